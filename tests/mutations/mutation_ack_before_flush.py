@@ -6,9 +6,9 @@ NAME = "ack_before_flush"
 HAZARD = "4: a follower acknowledges before its own write is durable"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_follower.py::test_entries_are_acknowledged_only_once_durable",
-    "tests/unit/consensus/core/test_core_follower.py::test_duplicate_of_what_is_being_written_is_not_acknowledged",
-    "tests/unit/consensus/core/test_core_follower.py::test_empty_request_behind_what_is_being_written_is_not_acknowledged",
-    "tests/unit/consensus/core/test_core_follower.py::test_heartbeat_answer_speaks_of_the_flushed_cursor",
+    "tests/unit/consensus/core/test_core_follower.py::test_duplicate_append_is_not_acknowledged_until_durable",
+    "tests/unit/consensus/core/test_core_follower.py::test_empty_append_does_not_acknowledge_pending_write",
+    "tests/unit/consensus/core/test_core_follower.py::test_heartbeat_response_reports_only_durable_entries",
 ]
 
 

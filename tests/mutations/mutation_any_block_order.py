@@ -7,7 +7,7 @@ from paramserver.server.shard.aggregation import GradientAggregator
 NAME = "any_block_order"
 HAZARD = "36: each rank sends blocks in its own order into a bounded window"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_leader.py::test_a_rank_with_an_order_of_its_own_is_told_so_instead_of_blocking_all",
+    "tests/unit/server/shard/test_shard_leader.py::test_out_of_order_blocks_are_rejected_to_prevent_deadlock",
 ]
 
 

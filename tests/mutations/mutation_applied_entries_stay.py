@@ -7,8 +7,8 @@ from paramserver.consensus.core.replica.log import Log
 NAME = "applied_entries_stay"
 HAZARD = "27: the log in memory grows to several times the state"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_unloading.py::test_a_leader_keeps_what_a_member_that_answers_lacks_up_to_the_bound",
-    "tests/unit/consensus/core/test_core_unloading.py::test_a_follower_leaves_what_it_applied_and_nothing_else",
+    "tests/unit/consensus/core/test_core_unloading.py::test_leader_keeps_payloads_for_lagging_peer_up_to_limit",
+    "tests/unit/consensus/core/test_core_unloading.py::test_follower_unloads_only_applied_entries",
 ]
 
 

@@ -11,8 +11,8 @@ from paramserver.consensus.storage.snapshots import SnapshotFiles
 NAME = "applied_index_apart"
 HAZARD = "9: the applied index is stored separately from the state that it describes"
 CAUGHT_BY = [
-    "tests/unit/consensus/storage/test_snapshot_files.py::test_the_state_and_the_index_it_goes_up_to_never_part[stop]",
-    "tests/unit/consensus/storage/test_snapshot_files.py::test_the_state_and_the_index_it_goes_up_to_never_part[fail]",
+    "tests/unit/consensus/storage/test_snapshot_files.py::test_snapshot_contents_match_recorded_index_after_any_fault[stop]",
+    "tests/unit/consensus/storage/test_snapshot_files.py::test_snapshot_contents_match_recorded_index_after_any_fault[fail]",
 ]
 
 _decode_meta = snapshots.decode_meta

@@ -7,7 +7,7 @@ from paramserver.consensus.runtime.group import GroupHandle
 NAME = "apply_lag_unbounded"
 HAZARD = "27: the log grows without bound behind a slow state machine"
 CAUGHT_BY = [
-    "tests/unit/consensus/runtime/test_node_runtime.py::test_a_state_machine_that_lags_holds_up_who_proposes_and_who_sends",
+    "tests/unit/consensus/runtime/test_node_runtime.py::test_lagging_state_machine_applies_backpressure",
 ]
 
 

@@ -5,7 +5,7 @@ from paramserver.consensus.core.replica import reconfiguration
 NAME = "change_before_own_term"
 HAZARD = "18: a configuration change is appended before the leader committed an entry of its own term"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_membership.py::test_refused_until_an_entry_of_the_own_term_is_committed",
+    "tests/unit/consensus/core/test_core_membership.py::test_change_is_rejected_until_leader_commits_in_its_term",
 ]
 
 

@@ -6,7 +6,7 @@ NAME = "commit_older_terms"
 HAZARD = "1: entries of an older term are committed by counting replicas (figure 8)"
 CAUGHT_BY = [
     "tests/paper/test_paper_raft.py::test_5_4_2_entries_of_an_earlier_term_are_not_committed_by_counting",
-    "tests/paper/test_paper_raft.py::test_5_4_2_figure_8_step_by_step",
+    "tests/paper/test_paper_raft.py::test_5_4_2_figure_8_entry_that_can_be_overwritten_is_not_applied",
 ]
 
 

@@ -7,7 +7,7 @@ from paramserver.consensus.core.replica.durability import Durability
 NAME = "completions_strand"
 HAZARD = "29: out-of-order write completions stall progress"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_durability.py::test_a_report_speaks_of_all_batches_before_it",
+    "tests/unit/consensus/core/test_core_durability.py::test_completion_covers_all_earlier_batches",
 ]
 
 

@@ -9,9 +9,9 @@ from paramserver.consensus.core.replica.membership import Membership
 NAME = "configuration_effective_at_apply"
 HAZARD = "19: a configuration takes effect when its entry is applied, not when it is appended"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_configurations.py::test_truncation_brings_the_one_before_back",
+    "tests/unit/consensus/core/test_core_configurations.py::test_truncation_restores_previous_configuration",
     "tests/paper/test_paper_membership.py::test_6_a_server_always_uses_the_latest_configuration_in_its_log",
-    "tests/paper/test_paper_membership.py::test_dissertation_4_3_two_majorities_never_decide_apart",
+    "tests/paper/test_paper_membership.py::test_dissertation_4_3_old_and_new_majorities_never_decide_independently",
 ]
 
 

@@ -5,8 +5,8 @@ from paramserver.consensus.core.replica.membership import Membership
 NAME = "configuration_stays_after_truncation"
 HAZARD = "19: a configuration is not rolled back when its entry is truncated"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_configurations.py::test_truncation_brings_the_one_before_back",
-    "tests/unit/consensus/core/test_core_configurations.py::test_a_new_life_goes_on_with_the_configuration_of_its_log",
+    "tests/unit/consensus/core/test_core_configurations.py::test_truncation_restores_previous_configuration",
+    "tests/unit/consensus/core/test_core_configurations.py::test_restart_recovers_configuration_from_log",
 ]
 
 

@@ -10,8 +10,8 @@ NAME = "control_over_bulk"
 HAZARD = "30: heartbeats stuck behind a large entry start elections"
 CAUGHT_BY = [
     "tests/unit/consensus/transport/test_grpc_transport.py::test_heartbeats_do_not_wait_behind_payload",
-    "tests/unit/consensus/transport/test_grpc_cluster.py::test_a_held_bulk_connection_starts_no_election",
-    "tests/unit/consensus/transport/test_grpc_cluster.py::test_votes_go_on_while_bulk_connections_are_held",
+    "tests/unit/consensus/transport/test_grpc_cluster.py::test_blocked_bulk_connection_causes_no_election",
+    "tests/unit/consensus/transport/test_grpc_cluster.py::test_election_succeeds_while_bulk_connections_are_blocked",
 ]
 
 

@@ -9,7 +9,7 @@ from paramserver.consensus.storage.wal.batches import Evidence
 
 NAME = "damage_taken_for_a_tear"
 HAZARD = "23: corruption in the middle of the log is truncated as if it were a torn tail"
-CAUGHT_BY = ["tests/unit/consensus/storage/test_damage.py::test_a_flip_below_a_durable_batch_is_always_noticed"]
+CAUGHT_BY = ["tests/unit/consensus/storage/test_wal_corruption.py::test_bit_flip_before_last_batch_is_always_reported"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

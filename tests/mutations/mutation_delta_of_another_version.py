@@ -9,7 +9,7 @@ from paramserver.server.catalogue.state import VersionRecord
 NAME = "delta_of_another_version"
 HAZARD = "37: a delta is applied to the wrong base version (P5)"
 CAUGHT_BY = [
-    "tests/unit/server/catalogue/test_catalogue_publishing.py::test_what_is_kept_is_bounded_and_deltas_lead_to_the_newest"
+    "tests/unit/server/catalogue/test_catalogue_publishing.py::test_retention_obeys_limits_and_keeps_newest_version_readable"
 ]
 
 

@@ -4,9 +4,7 @@ from paramserver.consensus.core.paxos.recovery import LogRecovery
 
 NAME = "donor_restart_unnoticed"
 HAZARD = "52: Paxos: the donor restarts with another log during the recovery"
-CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_paxos.py::test_entries_of_a_restarted_donor_are_not_taken_for_the_promised_log"
-]
+CAUGHT_BY = ["tests/unit/consensus/core/test_core_paxos.py::test_proposer_ignores_entries_from_restarted_donor"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ from paramserver.server.shard.machine import ShardMachine, StepOrder
 NAME = "duplicate_not_checked_in_apply"
 HAZARD = "34: only the leader detects duplicates, and the state machine does not"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_machine.py::test_a_command_that_stands_in_the_log_twice_counts_once",
+    "tests/unit/server/shard/test_shard_machine.py::test_update_logged_twice_is_applied_once",
 ]
 
 

@@ -9,7 +9,7 @@ from paramserver.server.catalogue.locks.leases import LockLeases
 NAME = "ending_lock_renewed"
 HAZARD = "33: a lease is renewed while its expiry is being committed (L2)"
 CAUGHT_BY = [
-    "tests/unit/server/catalogue/test_catalogue_locks.py::test_a_claim_is_not_renewed_once_its_end_was_proposed"
+    "tests/unit/server/catalogue/test_catalogue_locks.py::test_claim_cannot_be_renewed_once_its_expiry_is_proposed"
 ]
 
 

@@ -8,7 +8,7 @@ from paramserver.consensus.storage.wal.wal import Wal
 
 NAME = "failed_write_goes_on"
 HAZARD = "6: the leader's own append fails and its index is used again in the same term"
-CAUGHT_BY = ["tests/unit/consensus/storage/test_crash_points.py::test_io_error_at_every_call"]
+CAUGHT_BY = ["tests/unit/consensus/storage/test_crash_points.py::test_synced_writes_survive_io_error_at_every_call"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

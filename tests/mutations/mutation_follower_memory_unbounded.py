@@ -7,8 +7,8 @@ from paramserver.consensus.core.replica.follower import Follower
 NAME = "follower_memory_unbounded"
 HAZARD = "27: the memory of a follower whose disk is stuck grows without bound"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_bounds.py::test_follower_with_a_stuck_disk_drops_what_crosses_its_bound",
-    "tests/unit/consensus/core/test_core_bounds.py::test_leader_brings_a_follower_back_when_its_disk_moves_again",
+    "tests/unit/consensus/core/test_core_memory_limits.py::test_follower_with_stalled_disk_drops_entries_above_limit",
+    "tests/unit/consensus/core/test_core_memory_limits.py::test_follower_catches_up_after_disk_stall",
 ]
 
 

@@ -5,8 +5,8 @@ from paramserver.consensus.core.replica.progress import Progress
 NAME = "forgetful_replica_counts"
 HAZARD = "23: a replica that may have lost entries counts toward commit and check-quorum (W7 forgetful-replicas)"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_rejoin.py::test_what_a_forgetful_replica_holds_commits_nothing_until_it_counts_again",
-    "tests/unit/consensus/core/test_core_rejoin.py::test_a_forgetful_replica_is_no_sign_of_life_for_check_quorum",
+    "tests/unit/consensus/core/test_core_rejoin.py::test_forgetful_acknowledgement_does_not_count_for_commit",
+    "tests/unit/consensus/core/test_core_rejoin.py::test_forgetful_replica_does_not_count_for_check_quorum",
 ]
 
 

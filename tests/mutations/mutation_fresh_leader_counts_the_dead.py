@@ -7,7 +7,7 @@ from paramserver.consensus.core.replica.reconfiguration import Reconfiguration
 NAME = "fresh_leader_counts_the_dead"
 HAZARD = "18: a new leader changes the membership before it knows which voters are reachable"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_membership.py::test_a_new_leader_does_not_take_for_alive_who_never_answered_it",
+    "tests/unit/consensus/core/test_core_membership.py::test_new_leader_treats_peer_as_unreachable_until_it_responds",
 ]
 
 

@@ -12,7 +12,7 @@ from paramserver.wire.messages import read
 NAME = "gather_changes_when_repeated"
 HAZARD = "31: a gather changes after it was complete (S18)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_recipe.py::test_a_gather_is_the_same_for_a_rank_that_repeats_it",
+    "tests/simulation/test_simulation_param_groups.py::test_a_gather_is_the_same_for_a_rank_that_repeats_it",
 ]
 
 

@@ -11,7 +11,7 @@ from paramserver.server.shard.results import StatusResult
 NAME = "groups_choose_their_workers"
 HAZARD = "38: data groups disagree on the set of workers"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_elastic.py::test_workers_come_and_go_and_the_others_go_on",
+    "tests/simulation/test_simulation_elastic.py::test_training_continues_as_workers_join_and_leave",
 ]
 
 

@@ -7,7 +7,7 @@ from paramserver.server.catalogue.models.lifecycle import Lifecycle
 NAME = "half_a_version_published"
 HAZARD = "37: a version is published before all its weights have arrived (P1)"
 CAUGHT_BY = [
-    "tests/unit/server/catalogue/test_catalogue_publishing.py::test_a_version_is_published_when_every_group_has_all_of_it"
+    "tests/unit/server/catalogue/test_catalogue_publishing.py::test_publish_requires_complete_weights_in_every_group"
 ]
 
 

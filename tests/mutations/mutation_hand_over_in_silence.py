@@ -7,8 +7,8 @@ from paramserver.consensus.core.raft import RaftCore
 NAME = "hand_over_in_silence"
 HAZARD = "16: a disk stall starts a leadership transfer that fails, and the group stalls forever"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_transfer.py::test_the_observable_state_shows_a_hand_over_and_its_end",
-    "tests/unit/consensus/runtime/test_runtime_members.py::test_the_owner_hears_of_a_hand_over_that_a_stalled_disk_began",
+    "tests/unit/consensus/core/test_core_transfer.py::test_observable_state_changes_when_transfer_starts_and_ends",
+    "tests/unit/consensus/runtime/test_runtime_members.py::test_listener_sees_start_and_end_of_transfer_caused_by_stall",
 ]
 
 

@@ -11,8 +11,8 @@ from paramserver.consensus.storage.wal.records import Kind, Record
 NAME = "hard_state_not_durable"
 HAZARD = "7: the term and vote are not durable"
 CAUGHT_BY = [
-    "tests/unit/consensus/storage/test_crash_points.py::test_power_cut_at_every_call[hard state]",
-    "tests/unit/consensus/storage/test_wal.py::test_what_many_groups_wrote_comes_back",
+    "tests/unit/consensus/storage/test_crash_points.py::test_synced_writes_survive_power_cut_at_every_call[hard state]",
+    "tests/unit/consensus/storage/test_wal.py::test_interleaved_writes_of_several_groups_are_recovered",
 ]
 
 _records_of = wal.records_of

@@ -9,9 +9,9 @@ HAZARD = "25: the sender waits forever for a restarted receiver to install a sna
 CAUGHT_BY = [
     (
         "tests/unit/consensus/runtime/test_snapshot_transfer.py"
-        "::test_a_receiver_that_was_killed_before_it_installed_what_it_holds_is_sent_it_again"
+        "::test_snapshot_is_resent_if_receiver_is_killed_before_install"
     ),
-    "tests/unit/consensus/runtime/test_snapshot_transfer.py::test_a_receiver_whose_restart_closed_no_connection_yet_too",
+    "tests/unit/consensus/runtime/test_snapshot_transfer.py::test_receiver_recovers_from_unnoticed_restart_before_install",
 ]
 
 

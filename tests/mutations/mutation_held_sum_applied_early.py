@@ -11,7 +11,7 @@ from paramserver.wire.frames import PushFrame
 NAME = "held_sum_applied_early"
 HAZARD = "34: a held sum is applied before its release (S15)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_recipe.py::test_a_held_step_is_applied_only_after_it_is_submitted",
+    "tests/simulation/test_simulation_param_groups.py::test_a_held_step_is_applied_only_after_it_is_submitted",
 ]
 
 

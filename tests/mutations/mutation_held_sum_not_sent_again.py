@@ -9,7 +9,7 @@ from paramserver.worker.push.group_step import GroupStep
 NAME = "held_sum_not_sent_again"
 HAZARD = "35: a step is lost with a leader that is killed between sum and apply (S15)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_recipe.py::test_a_leader_killed_between_sum_and_apply_loses_nothing",
+    "tests/simulation/test_simulation_param_groups.py::test_a_leader_killed_between_sum_and_apply_loses_nothing",
 ]
 
 

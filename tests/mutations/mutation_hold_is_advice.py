@@ -8,7 +8,7 @@ from paramserver.server.shard.results import RejectReason
 NAME = "hold_is_advice"
 HAZARD = "34: only the leader enforces a hold on updates, and the state machine does not (S9, S11)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_rates.py::test_nothing_of_a_step_is_applied_while_a_hold_stands_and_the_change_ends_it",
+    "tests/unit/server/shard/test_shard_rates.py::test_hold_blocks_its_step_until_the_rate_is_set",
 ]
 
 

@@ -7,7 +7,7 @@ from paramserver.server.shard.machine import ShardMachine
 NAME = "initial_values_after_open"
 HAZARD = "41: a restarted worker resets the model"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_machine.py::test_after_open_no_initial_values_are_taken",
+    "tests/unit/server/shard/test_shard_machine.py::test_initial_values_are_rejected_after_open",
 ]
 
 

@@ -6,9 +6,7 @@ from paramserver.consensus.runtime.snapshots.sender import SnapshotSender
 
 NAME = "install_counts_as_chunk"
 HAZARD = "25: the acknowledgement times out because installing took longer than the chunk timeout"
-CAUGHT_BY = [
-    "tests/unit/consensus/runtime/test_runtime_snapshots.py::test_a_receiver_that_is_slow_to_install_is_not_sent_everything_again"
-]
+CAUGHT_BY = ["tests/unit/consensus/runtime/test_runtime_snapshots.py::test_slow_installation_does_not_restart_transfer"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ from paramserver.server.shard.leader import ShardLeader
 NAME = "judge_before_no_op"
 HAZARD = "35: a new leader rejects valid pushes because it has not applied its log yet"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_leader.py::test_a_new_leader_parks_pushes_until_its_no_op_is_applied",
+    "tests/unit/server/shard/test_shard_leader.py::test_new_leader_holds_pushes_until_its_no_op_is_applied",
 ]
 
 

@@ -9,7 +9,7 @@ from paramserver.worker.push.rounds import MemberEngine, RoundOutcome
 NAME = "late_contribution_applied"
 HAZARD = "38: a late member's contribution is applied to the wrong round (E6)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_rounds.py::test_members_come_and_go_and_rounds_go_on",
+    "tests/simulation/test_simulation_rounds.py::test_rounds_continue_as_members_join_and_leave",
 ]
 
 

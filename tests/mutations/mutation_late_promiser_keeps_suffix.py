@@ -7,7 +7,7 @@ from paramserver.consensus.core.replica.log import Log
 
 NAME = "late_promiser_keeps_suffix"
 HAZARD = "50: Paxos: an acceptor whose promise came late keeps its longer, stale suffix"
-CAUGHT_BY = ["tests/unit/consensus/core/test_core_paxos.py::test_a_late_promiser_loses_its_longer_suffix"]
+CAUGHT_BY = ["tests/unit/consensus/core/test_core_paxos.py::test_longer_log_of_late_acceptor_is_truncated"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ NAME = "leader_commits_alone"
 HAZARD = "10: the leader commits without a quorum"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_replication.py::test_late_acknowledgement_of_an_earlier_term_does_not_count",
-    "tests/unit/consensus/core/test_core_replication.py::test_learners_are_served_but_do_not_count",
+    "tests/unit/consensus/core/test_core_replication.py::test_learner_receives_entries_but_does_not_count_for_commit",
 ]
 
 

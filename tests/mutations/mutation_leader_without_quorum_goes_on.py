@@ -7,8 +7,8 @@ from paramserver.consensus.core.replica.replication import Replication
 NAME = "leader_without_quorum_goes_on"
 HAZARD = "12: heartbeats from a leader without a quorum prevent a new election"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_quiescence.py::test_leader_whom_nobody_answers_stops_renewing",
-    "tests/unit/consensus/core/test_core_quiescence.py::test_bridge_is_free_of_a_leader_without_a_quorum",
+    "tests/unit/consensus/core/test_core_quiescence.py::test_leader_that_receives_no_responses_is_replaced",
+    "tests/unit/consensus/core/test_core_quiescence.py::test_leader_that_reaches_only_one_follower_is_replaced",
 ]
 
 

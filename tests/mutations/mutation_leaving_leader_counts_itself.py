@@ -10,7 +10,7 @@ NAME = "leaving_leader_counts_itself"
 HAZARD = "10: a leader that is no longer a voter counts itself, and commits without a quorum"
 CAUGHT_BY = [
     "tests/paper/test_paper_membership.py::test_6_a_leader_that_is_not_in_the_new_configuration_does_not_count_itself",
-    "tests/unit/consensus/core/test_core_membership.py::test_a_leader_that_leaves_does_not_count_itself",
+    "tests/unit/consensus/core/test_core_membership.py::test_departing_leader_does_not_count_itself_for_commit",
 ]
 
 

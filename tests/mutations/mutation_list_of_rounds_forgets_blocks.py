@@ -8,7 +8,7 @@ from paramserver.wire.block_runs import Runs
 NAME = "list_of_rounds_forgets_blocks"
 HAZARD = "38: replaying the round history does not reproduce the run's weights (E7)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_rounds.py::test_members_come_and_go_and_rounds_go_on",
+    "tests/simulation/test_simulation_rounds.py::test_rounds_continue_as_members_join_and_leave",
 ]
 
 

@@ -8,8 +8,8 @@ from paramserver.server.shard.state import Shard
 NAME = "loaded_without_optimizer"
 HAZARD = "37: a loaded model has the checkpoint's weights but the initial optimizer state (M1)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_loading.py::test_training_goes_on_with_the_bits_of_a_run_that_never_stopped",
-    "tests/simulation/test_simulation_keeping.py::test_a_generation_has_the_bits_of_its_file_and_of_no_other",
+    "tests/unit/server/shard/test_shard_loading.py::test_training_from_a_checkpoint_is_bit_identical",
+    "tests/simulation/test_simulation_checkpoints.py::test_each_generation_resumes_exactly_from_its_checkpoint",
 ]
 
 

@@ -8,10 +8,7 @@ from paramserver.consensus.runtime.snapshots.writer import SnapshotWriter
 NAME = "log_released_before_record"
 HAZARD = "24: the log is released before the snapshot record is durable"
 CAUGHT_BY = [
-    (
-        "tests/unit/consensus/runtime/test_runtime_snapshots.py"
-        "::test_the_file_is_durable_before_its_record_and_its_record_before_the_log_is_released"
-    )
+    ("tests/unit/consensus/runtime/test_runtime_snapshots.py::test_snapshot_file_and_record_precede_log_release")
 ]
 
 

@@ -11,7 +11,7 @@ from paramserver.server.shard.tables.shard import TableShard
 NAME = "lookup_sees_half_a_step"
 HAZARD = "37: a lookup has some rows before a step and some after it (T3)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_tables.py::test_a_restarted_rank_looks_up_the_rows_before_a_step_that_some_parts_have",
+    "tests/simulation/test_simulation_tables.py::test_restarted_rank_looks_up_rows_from_before_partial_step",
 ]
 
 

@@ -6,7 +6,7 @@ from paramserver.consensus.core.replica.rejoin import Rejoin
 
 NAME = "mark_ends_unasked"
 HAZARD = "23: a wiped replica counts toward quorums before it learns which entries it needs"
-CAUGHT_BY = ["tests/unit/consensus/core/test_core_rejoin.py::test_without_a_leader_it_stays_forgetful_whatever_is_left"]
+CAUGHT_BY = ["tests/unit/consensus/core/test_core_rejoin.py::test_empty_replica_stays_forgetful_without_leader"]
 
 
 def due(self: Rejoin) -> bool:

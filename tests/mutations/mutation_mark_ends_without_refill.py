@@ -5,7 +5,7 @@ from paramserver.consensus.core.replica.rejoin import Rejoin
 NAME = "mark_ends_without_refill"
 HAZARD = "23: a replica that lost entries counts toward quorums before it is resynchronized (W7 forgetful-replicas)"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_rejoin.py::test_it_counts_again_once_it_holds_what_the_leader_named",
+    "tests/unit/consensus/core/test_core_rejoin.py::test_replica_rejoins_once_leaders_last_index_is_durable",
 ]
 
 

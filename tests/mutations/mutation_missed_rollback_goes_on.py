@@ -8,7 +8,7 @@ from paramserver.worker.publish.publishing import Publishing
 NAME = "missed_rollback_goes_on"
 HAZARD = "37: the parts of one version are based on different earlier versions (P1)"
 CAUGHT_BY = [
-    "tests/unit/worker/publish/test_published_sending.py::test_who_missed_a_rollback_is_refused_before_anything_is_sent",
+    "tests/unit/worker/publish/test_published_sending.py::test_publisher_that_missed_a_rollback_sends_nothing",
 ]
 
 

@@ -10,7 +10,7 @@ from paramserver.server.catalogue.state import ModelRecord
 NAME = "name_changes_hands_early"
 HAZARD = "41: after a loader crashes, the model's name refers to an incomplete model (M1)"
 CAUGHT_BY = [
-    "tests/unit/server/catalogue/test_catalogue_models.py::test_a_load_leaves_the_generation_before_alone_until_it_is_open"
+    "tests/unit/server/catalogue/test_catalogue_models.py::test_load_replaces_previous_generation_only_when_opened"
 ]
 
 

@@ -8,7 +8,7 @@ from paramserver.worker.cluster.catalogue import Description
 NAME = "name_taken_from_who_fills_it"
 HAZARD = "41: a name is reassigned while another client is initializing its model"
 CAUGHT_BY = [
-    "tests/unit/worker/test_worker_creating.py::test_who_is_giving_values_is_not_interrupted",
+    "tests/unit/worker/test_worker_model_creation.py::test_model_is_not_replaced_while_its_initialization_lease_is_held",
 ]
 
 

@@ -8,7 +8,7 @@ from paramserver.worker.push.control import ANY_VIEW, StepControl
 NAME = "norm_not_adopted"
 HAZARD = "37: two data groups clip one step by different norms (S16)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_recipe.py::test_a_step_has_one_norm_when_its_contributions_change",
+    "tests/simulation/test_simulation_param_groups.py::test_a_step_has_one_norm_when_its_contributions_change",
 ]
 
 

@@ -8,8 +8,8 @@ from paramserver.server.shard.divergence import DivergenceMonitor
 NAME = "odd_digest_only_alarms"
 HAZARD = "23: memory corruption is detected but not repaired"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_divergence.py::test_the_odd_one_of_three_serves_nothing_until_it_is_rebuilt",
-    "tests/simulation/test_simulation_diverging.py::test_a_wrong_follower_is_rebuilt_and_training_has_the_same_bits",
+    "tests/unit/server/shard/test_shard_divergence.py::test_divergent_follower_rejects_reads_until_it_is_rebuilt",
+    "tests/simulation/test_simulation_diverging.py::test_corrupt_follower_is_rebuilt_and_weights_are_bit_identical",
 ]
 
 

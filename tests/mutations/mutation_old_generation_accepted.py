@@ -8,7 +8,7 @@ from paramserver.server.shard.state import Shard
 
 NAME = "old_generation_accepted"
 HAZARD = "41: a recreated model accepts delayed pushes for the old model"
-CAUGHT_BY = ["tests/unit/server/shard/test_shard_machine.py::test_updates_that_do_not_fit_are_refused_without_effect"]
+CAUGHT_BY = ["tests/unit/server/shard/test_shard_machine.py::test_mismatched_update_is_rejected_without_effect"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ from paramserver.consensus.transport.grpc.introduction import Introductions
 NAME = "older_folder_taken_back"
 HAZARD = "7: restoring an old copy of the data directory rolls back the term and vote"
 CAUGHT_BY = [
-    "tests/unit/consensus/transport/test_grpc_transport.py::test_a_folder_that_was_put_back_is_refused_with_the_repair",
+    "tests/unit/consensus/transport/test_grpc_transport.py::test_rolled_back_data_directory_is_rejected",
 ]
 
 

@@ -6,9 +6,9 @@ from paramserver.consensus.core.interface import Configuration, ReplicaId
 NAME = "one_majority_of_a_joint_configuration"
 HAZARD = "10: a joint configuration commits with a majority of the new voters only"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_quorum.py::test_a_joint_quorum_is_a_majority_of_both",
+    "tests/unit/consensus/core/test_core_quorum.py::test_joint_quorum_needs_old_and_new_majorities",
     "tests/unit/consensus/core/test_core_quorum.py::test_committed_index_is_the_highest_that_a_quorum_holds",
-    "tests/unit/consensus/core/test_core_quorum.py::test_election_outcome_is_what_counting_says_for_both",
+    "tests/unit/consensus/core/test_core_quorum.py::test_joint_election_outcome_matches_naive_count",
 ]
 
 

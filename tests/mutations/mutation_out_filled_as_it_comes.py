@@ -10,8 +10,8 @@ from paramserver.worker.types.tensors import Tensors
 NAME = "out_filled_as_it_comes"
 HAZARD = "37: an interrupted pull leaves a mix of two versions in the caller's arrays"
 CAUGHT_BY = [
-    "tests/unit/worker/test_worker_whole_weights.py::test_a_pull_that_ran_out_of_time_has_touched_nothing",
-    "tests/unit/worker/test_worker_whole_weights.py::test_a_step_that_ran_out_of_time_has_touched_nothing",
+    "tests/unit/worker/test_worker_atomic_output.py::test_timed_out_pull_leaves_out_untouched",
+    "tests/unit/worker/test_worker_atomic_output.py::test_timed_out_step_leaves_out_untouched",
 ]
 
 

@@ -7,7 +7,7 @@ from paramserver.consensus.storage.wal.live_entries import LiveLog
 NAME = "overwritten_entry_read_back"
 HAZARD = "5: a pending read of an overwritten entry returns the entry that replaced it"
 CAUGHT_BY = [
-    "tests/unit/consensus/storage/test_log_reading.py::test_what_was_superseded_released_or_covered_is_not_there",
+    "tests/unit/consensus/storage/test_log_reading.py::test_load_returns_none_for_entries_no_longer_in_log",
 ]
 
 

@@ -13,8 +13,8 @@ from paramserver.server.catalogue.state import ModelRecord, SessionId
 NAME = "parts_go_back_alone"
 HAZARD = "37: a version mixes parts from before and after a rollback (P1)"
 CAUGHT_BY = [
-    "tests/unit/server/catalogue/test_catalogue_parts.py::test_all_parts_go_back_with_the_first_call",
-    "tests/simulation/test_simulation_publishing_parts.py::test_all_parts_of_a_version_follow_the_same_one",
+    "tests/unit/server/catalogue/test_catalogue_parts.py::test_first_rollback_call_rolls_back_all_parts",
+    "tests/simulation/test_simulation_publishing_parts.py::test_all_parts_of_a_version_have_same_predecessor",
 ]
 
 

@@ -13,7 +13,7 @@ NAME = "piece_applied_twice"
 HAZARD = "31: a piece of a table's update that a new leader logs again is applied twice (T2)"
 CAUGHT_BY = [
     "tests/simulation/test_simulation_tables.py::test_a_piece_that_a_new_leader_logs_again_counts_once",
-    "tests/unit/server/shard/test_shard_tables.py::test_pieces_count_once_in_any_order_and_show_only_together",
+    "tests/unit/server/shard/test_shard_tables.py::test_pieces_are_applied_atomically_in_any_order",
 ]
 
 

@@ -10,7 +10,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 NAME = "pin_not_in_snapshot"
 HAZARD = "9: a snapshot omits the pin (R4)"
-CAUGHT_BY = ["tests/unit/server/shard/test_shard_pins.py::test_a_snapshot_holds_what_is_pinned"]
+CAUGHT_BY = ["tests/unit/server/shard/test_shard_pins.py::test_snapshot_preserves_the_pin"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ from paramserver.server.shard.state import Shard
 NAME = "pinned_slots_in_place"
 HAZARD = "37: a pinned version has the optimizer state of a later version (R4)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_pins.py::test_the_pinned_version_is_kept_with_all_that_the_optimizer_holds",
+    "tests/unit/server/shard/test_shard_pins.py::test_pin_keeps_weights_and_optimizer_state",
 ]
 
 

@@ -11,7 +11,7 @@ from paramserver.wire.frames import PushFrame
 NAME = "plans_not_compared"
 HAZARD = "37: two data groups apply one step with different hyperparameters (S14)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_recipe.py::test_ranks_that_disagree_on_the_plan_apply_nothing",
+    "tests/simulation/test_simulation_param_groups.py::test_ranks_that_disagree_on_the_plan_apply_nothing",
 ]
 
 

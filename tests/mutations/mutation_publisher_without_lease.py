@@ -6,9 +6,7 @@ from paramserver.server.catalogue.publishing import versions
 
 NAME = "publisher_without_lease"
 HAZARD = "41: a superseded publisher can still publish (P3)"
-CAUGHT_BY = [
-    "tests/unit/server/catalogue/test_catalogue_publishing.py::test_who_lost_the_lease_publishes_nothing_and_what_it_sent_goes"
-]
+CAUGHT_BY = ["tests/unit/server/catalogue/test_catalogue_publishing.py::test_publisher_with_expired_lease_is_fenced"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

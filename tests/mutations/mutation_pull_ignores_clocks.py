@@ -8,7 +8,7 @@ from paramserver.worker.push.asynchronous import AsyncEngine
 NAME = "pull_ignores_clocks"
 HAZARD = "39: a pull misses the rank's own pushes, or exceeds the staleness (Y3)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_counting.py::test_ssp_reaches_its_limit_and_never_exceeds_it",
+    "tests/simulation/test_simulation_async.py::test_ssp_reaches_its_limit_and_never_exceeds_it",
 ]
 
 

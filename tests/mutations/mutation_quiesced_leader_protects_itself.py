@@ -7,8 +7,8 @@ from paramserver.consensus.core.replica.quiescence import Quiescence
 NAME = "quiesced_leader_protects_itself"
 HAZARD = "17: a quiescent leader, whose timers were stopped, rejects vote requests"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_quiescence.py::test_quiesced_leader_gives_way_to_a_candidate",
-    "tests/unit/consensus/core/test_core_quiescence.py::test_quiesced_leader_asked_for_a_vote_protects_itself_only_once_confirmed",
+    "tests/unit/consensus/core/test_core_quiescence.py::test_quiescent_leader_steps_down_for_candidate",
+    "tests/unit/consensus/core/test_core_quiescence.py::test_woken_leader_rejects_votes_only_after_quorum_confirms_it",
 ]
 
 

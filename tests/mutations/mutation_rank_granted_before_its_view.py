@@ -9,7 +9,7 @@ from paramserver.server.shard.results import StatusResult
 NAME = "rank_granted_before_its_view"
 HAZARD = "35: a rank is granted before the data groups have applied its view (S9)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_machine.py::test_what_was_applied_is_answered_again_without_a_log",
+    "tests/unit/server/shard/test_shard_machine.py::test_repeated_command_gets_its_result_without_a_log_entry",
 ]
 
 

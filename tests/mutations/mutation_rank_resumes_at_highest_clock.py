@@ -9,7 +9,7 @@ from paramserver.worker.types.consistency import LINEARIZABLE
 NAME = "rank_resumes_at_highest_clock"
 HAZARD = "39: one sequence number for all blocks hides half a push (Y2)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_counting.py::test_asp_counts_every_push_once",
+    "tests/simulation/test_simulation_async.py::test_asp_counts_every_push_once",
 ]
 
 

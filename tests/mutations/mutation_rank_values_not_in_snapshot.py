@@ -8,7 +8,7 @@ from paramserver.server.shard.rank_values import NO_VALUES
 NAME = "rank_values_not_in_snapshot"
 HAZARD = "37: a snapshot has the weights but not the values of the ranks (S17, S18)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_recipe.py::test_rank_values_survive_snapshots",
+    "tests/simulation/test_simulation_param_groups.py::test_rank_values_survive_snapshots",
 ]
 
 

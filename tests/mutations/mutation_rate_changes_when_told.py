@@ -7,8 +7,8 @@ from paramserver.server.shard.step_state import StepState
 NAME = "rate_changes_when_told"
 HAZARD = "37: blocks switch to a new learning rate at different steps (S11)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_rates.py::test_the_rate_changes_at_its_step_and_not_when_it_is_told",
-    "tests/simulation/test_simulation_changing.py::test_the_rate_changes_in_all_blocks_at_one_step",
+    "tests/unit/server/shard/test_shard_rates.py::test_new_rate_takes_effect_at_its_step",
+    "tests/simulation/test_simulation_rate_changes.py::test_learning_rate_changes_at_same_step_in_all_blocks",
 ]
 
 

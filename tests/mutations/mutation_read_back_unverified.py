@@ -7,8 +7,8 @@ from paramserver.consensus.storage.wal import entry_reader
 NAME = "read_back_unverified"
 HAZARD = "40: data in a recycled segment is mistaken for the entry that was stored there"
 CAUGHT_BY = [
-    "tests/unit/consensus/storage/test_log_reading.py::test_a_segment_may_be_recycled_under_a_reader",
-    "tests/unit/consensus/storage/test_log_reading.py::test_damage_is_never_handed_out",
+    "tests/unit/consensus/storage/test_log_reading.py::test_load_returns_none_if_segment_is_recycled_during_read",
+    "tests/unit/consensus/storage/test_log_reading.py::test_loading_corrupt_entry_raises",
 ]
 
 

@@ -8,8 +8,8 @@ from paramserver.consensus.core.replica.reads import Reads
 NAME = "read_before_own_commit"
 HAZARD = "14: a leader serves ReadIndex before it has committed an entry in its term"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_reads.py::test_read_waits_for_an_entry_of_the_own_term",
-    "tests/unit/consensus/core/test_core_random_reads.py::test_reads_never_go_back",
+    "tests/unit/consensus/core/test_core_reads.py::test_read_waits_until_leader_commits_in_its_term",
+    "tests/unit/consensus/core/test_core_random_reads.py::test_reads_are_never_stale_under_random_faults",
 ]
 
 

@@ -7,7 +7,7 @@ from paramserver.consensus.core.replica.reads import Reads
 NAME = "read_confirmed_by_its_own_number"
 HAZARD = "13: a stale leader confirms a read because the client reused a token"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_reads.py::test_number_that_a_reader_chose_again_gets_no_old_answer",
+    "tests/unit/consensus/core/test_core_reads.py::test_reused_read_token_needs_new_confirmation",
 ]
 
 

@@ -7,8 +7,8 @@ from paramserver.consensus.core.replica.reads import Reads
 NAME = "read_rides_on_an_old_round"
 HAZARD = "15: a leader serves stale reads after a pause longer than the election timeout"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_reads.py::test_reads_do_not_ride_on_old_confirmations",
-    "tests/unit/consensus/core/test_core_random_reads.py::test_reads_never_go_back",
+    "tests/unit/consensus/core/test_core_reads.py::test_round_completed_before_read_does_not_confirm_it",
+    "tests/unit/consensus/core/test_core_random_reads.py::test_reads_are_never_stale_under_random_faults",
 ]
 
 

@@ -7,7 +7,7 @@ from paramserver.consensus.core.replica import reads
 NAME = "read_token_repeats"
 HAZARD = "13: ReadIndex tokens repeat after the reader restarts"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_reads.py::test_forwarded_numbers_never_come_again_in_a_later_life",
+    "tests/unit/consensus/core/test_core_reads.py::test_forwarded_read_tokens_are_not_reused_after_restart",
 ]
 
 

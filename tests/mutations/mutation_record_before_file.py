@@ -7,10 +7,7 @@ from paramserver.consensus.storage.snapshots import SnapshotFile
 NAME = "record_before_file"
 HAZARD = "24: the snapshot record is logged before the snapshot file is durable"
 CAUGHT_BY = [
-    (
-        "tests/unit/consensus/runtime/test_runtime_snapshots.py"
-        "::test_the_file_is_durable_before_its_record_and_its_record_before_the_log_is_released"
-    )
+    ("tests/unit/consensus/runtime/test_runtime_snapshots.py::test_snapshot_file_and_record_precede_log_release")
 ]
 
 

@@ -7,9 +7,7 @@ from paramserver.consensus.core.paxos.recovery import LogRecovery
 
 NAME = "recovered_entries_restamped"
 HAZARD = "48: Paxos: recovered entries get the new ballot, and are chosen by counting"
-CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_paxos.py::test_recovered_entries_keep_their_ballots_and_are_chosen_only_with_the_no_op"
-]
+CAUGHT_BY = ["tests/unit/consensus/core/test_core_paxos.py::test_recovered_entries_keep_ballots_and_commit_with_no_op"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,9 @@ from paramserver.consensus.storage.wal import records
 
 NAME = "recycled_records_verify"
 HAZARD = "40: old records in a recycled log segment pass verification"
-CAUGHT_BY = ["tests/unit/consensus/storage/test_damage.py::test_records_of_another_place_never_verify"]
+CAUGHT_BY = [
+    "tests/unit/consensus/storage/test_wal_corruption.py::test_records_do_not_verify_at_another_segment_or_offset"
+]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

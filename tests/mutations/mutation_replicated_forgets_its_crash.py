@@ -9,8 +9,8 @@ HAZARD = (
     "(W7 forgetful-replicas, W8 durability)"
 )
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_replicated.py::test_a_stopped_machine_is_filled_again_before_it_counts",
-    "tests/unit/consensus/storage/test_life_mark.py::test_a_stopped_machine_may_have_forgotten_and_stays_marked",
+    "tests/simulation/test_simulation_replicated.py::test_replica_is_resynchronized_after_power_cut",
+    "tests/unit/consensus/storage/test_clean_shutdown.py::test_power_cut_marks_group_forgetful",
 ]
 
 

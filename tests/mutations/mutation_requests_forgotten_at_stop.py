@@ -7,8 +7,8 @@ from paramserver.consensus.runtime.group import GroupHandle
 NAME = "requests_forgotten_at_stop"
 HAZARD = "28: pending requests get no response when a replica stops"
 CAUGHT_BY = [
-    "tests/unit/consensus/runtime/test_runtime_members.py::test_a_change_that_waits_gets_an_outcome_when_the_node_stops",
-    "tests/unit/consensus/runtime/test_runtime_reads.py::test_reads_that_wait_are_bounded_and_answered_when_the_node_stops",
+    "tests/unit/consensus/runtime/test_runtime_members.py::test_stop_completes_pending_change_as_unknown",
+    "tests/unit/consensus/runtime/test_runtime_reads.py::test_pending_reads_are_limited_and_completed_on_stop",
 ]
 
 

@@ -7,8 +7,8 @@ from paramserver.consensus.core.replica.progress import Progress
 NAME = "resend_in_flight"
 HAZARD = "3: the leader resends from acked + 1 while later batches are in flight"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_replication.py::test_nothing_in_flight_is_sent_again_when_its_beginning_is_acknowledged",
-    "tests/unit/consensus/core/test_core_replication.py::test_silence_is_answered_by_a_question_behind_everything_sent",
+    "tests/unit/consensus/core/test_core_replication.py::test_partial_acknowledgement_does_not_resend_inflight_entries",
+    "tests/unit/consensus/core/test_core_replication.py::test_leader_sends_empty_append_to_silent_peer",
 ]
 
 

@@ -8,10 +8,7 @@ from paramserver.consensus.core.replica.replication import Replication
 NAME = "reset_follower_waits_for_proposal"
 HAZARD = "26: a leader with a purged log and a reset follower sends nothing until the next proposal"
 CAUGHT_BY = [
-    (
-        "tests/unit/consensus/runtime/test_snapshot_transfer.py"
-        "::test_a_leader_whose_log_is_purged_reaches_a_reset_follower_without_a_proposal"
-    )
+    ("tests/unit/consensus/runtime/test_snapshot_transfer.py::test_wiped_follower_catches_up_without_new_proposal")
 ]
 
 

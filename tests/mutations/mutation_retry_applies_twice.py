@@ -9,7 +9,7 @@ from paramserver.wire.frames import PushFrame
 
 NAME = "retry_applies_twice"
 HAZARD = "31: a retry after a timeout applies twice"
-CAUGHT_BY = ["tests/simulation/test_simulation_training.py::test_a_step_sent_again_counts_once"]
+CAUGHT_BY = ["tests/simulation/test_simulation_training.py::test_resent_step_is_applied_once"]
 
 judge = GradientAggregator._judge
 

@@ -7,7 +7,7 @@ from paramserver.worker.transport.retry import Budget
 NAME = "retry_for_ever"
 HAZARD = "32: clients retry forever"
 CAUGHT_BY = [
-    "tests/unit/worker/test_worker_routing.py::test_a_budget_counts_down_and_bounds_every_attempt",
+    "tests/unit/worker/test_worker_routing.py::test_time_budget_limits_each_attempt_and_then_expires",
 ]
 
 

@@ -7,7 +7,7 @@ from paramserver.server.shard.state import ShardInfo
 NAME = "roster_of_another_round"
 HAZARD = "38: a round is applied before the metadata group has decided its members (E2)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_rounds.py::test_a_roster_is_for_one_round",
+    "tests/unit/server/shard/test_shard_rounds.py::test_roster_is_valid_for_one_round_only",
 ]
 
 

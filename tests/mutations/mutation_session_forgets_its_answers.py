@@ -8,8 +8,8 @@ NAME = "session_forgets_its_answers"
 HAZARD = "31: the metadata group applies a retried command twice"
 CAUGHT_BY = [
     "tests/paper/test_paper_sessions.py::test_6_3_a_command_in_the_log_twice_is_executed_once",
-    "tests/paper/test_paper_sessions.py::test_6_3_the_state_machine_keeps_the_response_and_gives_it_again",
-    "tests/unit/server/catalogue/test_catalogue_machine.py::test_a_command_sent_again_has_no_second_effect",
+    "tests/paper/test_paper_sessions.py::test_6_3_retried_command_returns_the_stored_response",
+    "tests/unit/server/catalogue/test_catalogue_machine.py::test_retried_command_returns_first_result_without_reapplying",
 ]
 
 

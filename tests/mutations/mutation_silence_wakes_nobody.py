@@ -7,8 +7,8 @@ from paramserver.consensus.runtime.heartbeats import Heartbeats
 NAME = "silence_wakes_nobody"
 HAZARD = "12: a quiescent leader never detects that it has lost its quorum"
 CAUGHT_BY = [
-    "tests/unit/consensus/runtime/test_heartbeats.py::test_a_silent_node_wakes_the_groups_it_concerns",
-    "tests/unit/consensus/runtime/test_heartbeats.py::test_silence_is_measured_only_while_something_sleeps",
+    "tests/unit/consensus/runtime/test_heartbeats.py::test_silent_node_wakes_affected_groups",
+    "tests/unit/consensus/runtime/test_heartbeats.py::test_silence_timer_starts_when_group_quiesces",
 ]
 
 

@@ -7,9 +7,7 @@ from paramserver.consensus.runtime.snapshots.writer import SnapshotWriter
 
 NAME = "snapshot_index_apart"
 HAZARD = "9: a snapshot's index and state are captured at different times"
-CAUGHT_BY = [
-    "tests/unit/consensus/runtime/test_runtime_snapshots.py::test_the_index_of_a_snapshot_is_that_of_the_state_it_describes"
-]
+CAUGHT_BY = ["tests/unit/consensus/runtime/test_runtime_snapshots.py::test_snapshot_index_matches_captured_state"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

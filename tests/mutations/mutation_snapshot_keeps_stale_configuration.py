@@ -6,7 +6,7 @@ from paramserver.consensus.core.replica.membership import Membership
 NAME = "snapshot_keeps_stale_configuration"
 HAZARD = "20: a snapshot install leaves a stale uncommitted configuration behind"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_configurations.py::test_a_snapshot_leaves_no_uncommitted_configuration_behind",
+    "tests/unit/consensus/core/test_core_configurations.py::test_installed_snapshot_replaces_uncommitted_configuration",
 ]
 
 

@@ -7,7 +7,7 @@ from paramserver.server.shard.tables.store.row_store import PartView
 NAME = "snapshot_mixes_two_steps"
 HAZARD = "37: a snapshot has some rows of one step and some of a later one (T2)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_tables.py::test_a_snapshot_that_is_written_during_training_has_one_step",
+    "tests/simulation/test_simulation_tables.py::test_snapshot_written_during_training_is_consistent",
     "tests/unit/server/shard/test_shard_tables.py::test_a_snapshot_shows_its_step_while_training_continues",
 ]
 

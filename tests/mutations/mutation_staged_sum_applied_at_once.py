@@ -9,7 +9,7 @@ from paramserver.server.shard.machine import ShardMachine
 NAME = "staged_sum_applied_at_once"
 HAZARD = "34: a staged sum is applied before its release (S19)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_recipe.py::test_a_leader_killed_between_staging_and_release_loses_nothing",
+    "tests/simulation/test_simulation_param_groups.py::test_a_leader_killed_between_staging_and_release_loses_nothing",
 ]
 
 

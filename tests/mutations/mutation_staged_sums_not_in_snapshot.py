@@ -8,7 +8,7 @@ NAME = "staged_sums_not_in_snapshot"
 HAZARD = "35: a replica that is restored between the two commits of a step misses the step (S19)"
 CAUGHT_BY = [
     "tests/unit/server/shard/test_shard_staging.py::test_a_snapshot_between_the_two_commits_keeps_the_staged_sums",
-    "tests/simulation/test_simulation_recipe.py::test_staged_sums_survive_snapshots",
+    "tests/simulation/test_simulation_param_groups.py::test_staged_sums_survive_snapshots",
 ]
 
 

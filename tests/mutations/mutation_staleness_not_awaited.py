@@ -7,7 +7,7 @@ from paramserver.server.shard.async_pushes import AsyncPushes
 NAME = "staleness_not_awaited"
 HAZARD = "39: SSP returns weights that are too stale (Y3)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_counting.py::test_ssp_reaches_its_limit_and_never_exceeds_it",
+    "tests/simulation/test_simulation_async.py::test_ssp_reaches_its_limit_and_never_exceeds_it",
 ]
 
 

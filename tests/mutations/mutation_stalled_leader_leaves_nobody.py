@@ -7,7 +7,7 @@ from paramserver.consensus.core.replica.transfer import Transfer
 NAME = "stalled_leader_leaves_nobody"
 HAZARD = "16: a leader with a stalled disk steps down, and no replica can replace it"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_transfer.py::test_stalled_leader_that_those_who_are_left_need_keeps_trying",
+    "tests/unit/consensus/core/test_core_transfer.py::test_stalled_leader_stays_until_only_live_peer_catches_up",
 ]
 
 

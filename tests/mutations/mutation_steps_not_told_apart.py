@@ -12,8 +12,8 @@ from paramserver.wire.frames import PushFrame
 NAME = "steps_not_told_apart"
 HAZARD = "31: a retry after a timeout applies twice"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_leader.py::test_a_step_survives_any_number_of_leaders_bit_by_bit",
-    "tests/unit/server/shard/test_shard_machine.py::test_a_command_that_stands_in_the_log_twice_counts_once",
+    "tests/unit/server/shard/test_shard_leader.py::test_step_is_applied_once_across_a_leader_change",
+    "tests/unit/server/shard/test_shard_machine.py::test_update_logged_twice_is_applied_once",
 ]
 
 judge = GradientAggregator._judge

@@ -6,7 +6,7 @@ from paramserver.consensus.storage.wal.wal import Wal
 
 NAME = "sync_retried"
 HAZARD = "22: a failed fsync is retried until it succeeds"
-CAUGHT_BY = ["tests/unit/consensus/storage/test_crash_points.py::test_a_failed_sync_is_the_end"]
+CAUGHT_BY = ["tests/unit/consensus/storage/test_crash_points.py::test_log_rejects_all_writes_after_failed_sync"]
 
 
 def _datasync(self: Wal) -> None:

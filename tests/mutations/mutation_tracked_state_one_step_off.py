@@ -7,7 +7,7 @@ from paramserver.server.shard.rank_values import RankValues
 NAME = "tracked_state_one_step_off"
 HAZARD = "37: the weights and the tracked state come from different steps (S17)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_recipe.py::test_a_restarted_rank_resumes_from_the_record_of_its_step",
+    "tests/simulation/test_simulation_param_groups.py::test_a_restarted_rank_resumes_from_the_record_of_its_step",
 ]
 
 

@@ -8,7 +8,7 @@ from paramserver.consensus.storage.snapshots import SnapshotFile
 NAME = "transfer_starts_over"
 HAZARD = "25: a snapshot transfer keeps restarting instead of resuming at its offset"
 CAUGHT_BY = [
-    "tests/unit/consensus/runtime/test_snapshot_transfer.py::test_a_receiver_that_was_killed_goes_on_with_what_it_holds",
+    "tests/unit/consensus/runtime/test_snapshot_transfer.py::test_transfer_resumes_after_receiver_is_killed",
 ]
 
 

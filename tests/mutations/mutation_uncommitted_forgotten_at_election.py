@@ -7,7 +7,7 @@ from paramserver.consensus.core.replica.log import Log
 NAME = "uncommitted_forgotten_at_election"
 HAZARD = "27: the uncommitted log grows without bound across term changes"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_bounds.py::test_uncommitted_entries_of_earlier_leaders_count",
+    "tests/unit/consensus/core/test_core_memory_limits.py::test_uncommitted_entries_of_earlier_leaders_count",
 ]
 
 

@@ -7,8 +7,8 @@ from paramserver.consensus.core.raft import RaftCore
 NAME = "unloaded_before_durable"
 HAZARD = "5: a queued write is treated as durable, and its payload is dropped"
 CAUGHT_BY = [
-    "tests/unit/consensus/core/test_core_unloading.py::test_a_leader_keeps_what_is_not_applied",
-    "tests/unit/consensus/core/test_core_unloading.py::test_a_follower_leaves_what_it_applied_and_nothing_else",
+    "tests/unit/consensus/core/test_core_unloading.py::test_leader_keeps_unapplied_entries_in_memory",
+    "tests/unit/consensus/core/test_core_unloading.py::test_follower_unloads_only_applied_entries",
 ]
 
 

@@ -6,9 +6,9 @@ from paramserver.consensus.core.replica import reconfiguration
 NAME = "voters_change_in_one_step"
 HAZARD = "18: several voters change without a joint configuration, which allows two disjoint majorities"
 CAUGHT_BY = [
-    "tests/paper/test_paper_membership.py::test_dissertation_4_3_two_majorities_never_decide_apart",
+    "tests/paper/test_paper_membership.py::test_dissertation_4_3_old_and_new_majorities_never_decide_independently",
     "tests/unit/consensus/core/test_core_membership.py::test_a_change_of_voters_passes_through_a_joint_configuration",
-    "tests/unit/consensus/core/test_core_churn.py::test_members_that_come_and_go_break_no_promise",
+    "tests/unit/consensus/core/test_core_churn.py::test_random_membership_changes_preserve_safety",
 ]
 
 

@@ -9,8 +9,8 @@ from paramserver.server.shard import open_sum
 NAME = "weight_counted_twice"
 HAZARD = "38: a round's mean does not use the member weights that the metadata group decided (E5)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_rounds.py::test_a_round_is_the_mean_by_weight",
-    "tests/simulation/test_simulation_rounds.py::test_members_come_and_go_and_rounds_go_on",
+    "tests/unit/server/shard/test_shard_rounds.py::test_round_applies_the_weighted_mean",
+    "tests/simulation/test_simulation_rounds.py::test_rounds_continue_as_members_join_and_leave",
 ]
 
 

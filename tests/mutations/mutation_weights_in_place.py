@@ -8,7 +8,7 @@ from paramserver.server.shard.state import BlockVersion, Shard
 NAME = "weights_in_place"
 HAZARD = "37: weights are overwritten in place"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_machine.py::test_the_version_before_stays_as_it_was",
+    "tests/unit/server/shard/test_shard_machine.py::test_update_preserves_the_previous_version",
 ]
 
 

@@ -1,7 +1,7 @@
 """Each of the simulator's checks fails on a hand-built state that violates its invariant.
 
 `test_core_random` covers the checker of Raft's properties, and `test_linearizability` covers the history checker.
-`test_simulation_catches` shows that random faults expose real bugs.
+`test_simulation_mutations` shows that random faults expose real bugs.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ import pytest
 
 from tests import protocols
 from tests.unit.consensus.core import test_core_churn as churn
-from tests.unit.consensus.core import test_core_everything as everything
+from tests.unit.consensus.core import test_core_combined_faults as everything
 from tests.unit.consensus.core import test_core_random_reads as reads
 
 
