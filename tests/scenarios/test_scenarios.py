@@ -14,6 +14,7 @@ from tests.scenarios.script import replay, scripts
 def test_scenario_prints_its_recorded_output(path: Path, request: pytest.FixtureRequest) -> None:
     """Each command in the file prints exactly the lines that are recorded below it."""
     text = path.read_text(encoding="utf-8")
+    assert "\n> " in text, "the scenario has no commands"
     printed = replay(text)
     if request.config.getoption("--rewrite-scenarios"):
         path.write_text(printed, encoding="utf-8")
