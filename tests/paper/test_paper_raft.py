@@ -353,7 +353,8 @@ def test_5_4_2_entries_of_an_earlier_term_are_not_committed_by_counting() -> Non
 def test_5_4_2_figure_8_entry_that_can_be_overwritten_is_not_applied() -> None:
     """S1 leads term 4, replicates its entry from term 2 to a majority, and crashes.
 
-    S5 has an entry from term 3 at that index and could still win, so the entry from term 2 must not be applied.
+    S5 has an entry from term 3 at that index and wins the next election. It overwrites the entry from term 2 on every
+    replica, so no replica may have applied that entry.
     """
     logs = {1: (1, 2), 2: (1, 2), 3: (1,), 4: (1,), 5: (1, 3)}
     everybody = Configuration((1, 2, 3, 4, 5))
@@ -372,10 +373,16 @@ def test_5_4_2_figure_8_entry_that_can_be_overwritten_is_not_applied() -> None:
     for host in cluster.up():
         host.sent.clear()
     assert [one.index for one in cluster.hosts[3].applied] == [1]
+    assert cluster.hosts[3].terms() == [1, 2]
     # Figure 8 (d): with S2 down, S5 can win with the votes of S3 and S4, and overwrite the entry.
     cluster.down.add(2)
     cluster.run(3000)
-    assert cluster.leader().replica in (3, 5)
+    assert cluster.leader().replica == 5
+    cluster.down.clear()
+    cluster.run(1000)
+    for host in cluster.up():
+        assert host.terms()[:2] == [1, 3]
+        assert [one.term for one in host.applied if one.index == 2] == [3]
 
 
 def test_5_4_3_committed_entries_survive_every_change_of_leader() -> None:

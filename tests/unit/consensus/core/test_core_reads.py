@@ -7,6 +7,7 @@ import pytest
 from paramserver.consensus.core.interface import (
     AnyMessage,
     Configuration,
+    HeartbeatResponse,
     MembershipChange,
     ReadRequest,
     ReadResponse,
@@ -169,12 +170,15 @@ def test_read_in_joint_configuration_needs_both_majorities() -> None:
 
 
 def test_learner_does_not_confirm_read() -> None:
-    """Voter 2 is forgetful, and the learner's response does not count. The read completes when voter 3 responds."""
+    """Responses from the learner and from forgetful voter 2 do not count. The read completes when voter 3 responds."""
     host = Host(1, LEARNING).lead()
     serving_leader(host)
-    host.step(host.message(AppendResponse, sender=2, rejected=False, match_index=0, forgetful=True))
+    # A replica becomes forgetful only by restarting, so voter 2 responds as a new incarnation.
+    host.step(host.message(AppendResponse, sender=2, incarnation=2, rejected=False, match_index=0, forgetful=True))
     (number,) = rounds(start_read(host, 1))
     host.answer_round(4, number)
+    assert host.reads == []
+    host.step(host.message(HeartbeatResponse, sender=2, incarnation=2, round=number, match_index=0, forgetful=True))
     assert host.reads == []
     host.answer_round(3, number)
     assert [one.token for one in host.reads] == [1]

@@ -86,8 +86,9 @@ def test_transfer_fails_when_target_dies_while_draining() -> None:
     assert [type(outcome) for outcome in outcomes] == [Refused]
     assert first.handle.ready_to_serve
     assert first.listener.of("handing over")[-1] == ("handing over", 0)
-    assert isinstance(cluster.propose(b"on", at=first), list)
-    cluster.commit(b"on")
+    proposal = cluster.propose(b"after the failed transfer", at=first)
+    cluster.run(100)
+    assert [type(outcome) for outcome in proposal] == [Committed]
 
 
 @pytest.mark.parametrize(("to", "reason"), [(9, "not a member"), (2, "not connected")])

@@ -2,6 +2,7 @@
 
 import contextlib
 import random
+from collections import Counter
 
 import pytest
 
@@ -55,15 +56,17 @@ def test_failing_to_allocate_extra_spare_does_not_mark_log_full() -> None:
 
 
 def test_writes_resume_when_space_is_freed() -> None:
-    """The disk repeatedly fills up and gains more space. Recovery returns exactly the accepted entries."""
+    """The disk repeatedly fills up and grows. Writes resume, and exactly the accepted ones are recovered."""
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     disk.faults.capacity_bytes = disk.used_bytes()
     last = 0
+    rejections: Counter[int] = Counter()
     for _ in range(200):
         try:
             wal.write([append(1, last + 1, last + 10, size=900)])
         except StorageFull:
+            rejections[last + 1] += 1
             wal.write([vote(1, last + 1)])
             wal.sync()
             wal.idle()
@@ -72,6 +75,8 @@ def test_writes_resume_when_space_is_freed() -> None:
         wal.sync()
         last += 10
         wal.prepare()
+    assert len(rejections) > 1, "writes must resume and fill the disk again"
+    assert max(rejections.values()) <= 2, "a write must succeed once `idle` has found the new space"
     wal.close()
     assert indexes(open_log(disk)[1], 1) == span(1, last)
 

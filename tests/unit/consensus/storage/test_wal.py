@@ -164,6 +164,7 @@ def test_recycled_segments_get_new_numbers_and_limit_disk_use(disk: MemoryFileSy
     """Sixty rounds of writing and compaction use more than 15 segment numbers, but less than 12 segments of space."""
     wal, _ = open_log(disk)
     seen: set[int] = set()
+    previous: set[int] = set()
     used_bytes_max = 0
     last = 0
     for _ in range(60):
@@ -175,7 +176,8 @@ def test_recycled_segments_get_new_numbers_and_limit_disk_use(disk: MemoryFileSy
         wal.release(1, last - 4)
         wal.idle()
         now = set(segment_files(disk))
-        assert not (now - seen) & {number for number in seen if number not in now}
+        assert all(number > max(seen, default=-1) for number in now - previous), "segment numbers must not be reused"
+        previous = now
         seen |= now
         used_bytes_max = max(used_bytes_max, disk.used_bytes())
     assert used_bytes_max < 12 * OPTIONS.segment_bytes

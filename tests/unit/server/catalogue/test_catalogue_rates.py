@@ -157,11 +157,11 @@ def test_new_leader_completes_an_interrupted_rate_change() -> None:
 
 
 def test_concurrent_rate_changes_each_complete_or_fail() -> None:
-    """Two changes are requested at once. The catalogue records one completed change per successful request."""
+    """Two changes are requested at once. At least one succeeds, and only successful requests take effect."""
 
     async def story(world: World) -> None:
         model = await world.opened()
-        Groups(world, {1: 0, 2: 0, 3: 0})
+        groups = Groups(world, {1: 0, 2: 0, 3: 0})
         asked = [
             world.leader.changes.set_learning_rate(world.caller(), model.model, 1, 0.5 / number, 10 * number)
             for number in (1, 2)
@@ -172,6 +172,11 @@ def test_concurrent_rate_changes_each_complete_or_fail() -> None:
         assert [one.stage for one in world.machine.models[model.model].rates] == [RateStage.DONE] * sum(
             isinstance(step, int) for step in results
         )
+        succeeded = [step for step in results if isinstance(step, int)]
+        assert succeeded
+        assert all(error.reason is Reason.CONFLICT for error in results if isinstance(error, Refusal))
+        expected = (succeeded[-1], {10: 0.5, 20: 0.25}[succeeded[-1]])
+        assert [(rate.step, rate.learning_rate) for rate in groups.rates.values()] == [expected] * 3
 
     run(story)
 

@@ -174,11 +174,15 @@ def test_cancelled_move_removes_and_deletes_the_learner() -> None:
 
 
 def test_leadership_moves_when_the_leaders_replica_is_removed() -> None:
+    """The leader's replica moves to another node. Leadership is transferred before the change that removes it."""
     cluster = FakeCluster()
     request_move(cluster, group=3)  # node 3 leads group 3
-    leaders: list[int] = []
-    cluster.before = lambda what: leaders.append(cluster.groups[3].leader) if what == "changed" else None
+    leaders: list[int] = []  # The leader before and after each configuration change.
+    cluster.before = lambda what: leaders.append(cluster.groups[3].leader) if what in ("change", "changed") else None
     asyncio.run(drive(cluster))
+    # The mock replaces a removed leader automatically, so only the leader before the change proves a transfer.
+    assert leaders[0] == 3
+    assert leaders[-2] in (1, 2)
     assert leaders[-1] in (1, 2)
     assert 3 not in cluster.groups[3].configuration.voters
 

@@ -244,15 +244,18 @@ def test_block_larger_than_the_budget_is_still_written() -> None:
 
 
 def test_stalled_reader_times_out_when_another_pull_waits() -> None:
-    """A stalled pull holds the entire budget. It times out, and the waiting pull completes."""
+    """A stalled pull holds the entire budget. It times out after `patience_ms`, and the waiting pull completes."""
 
     async def story() -> None:
         room = WritingRoom(BLOCK, timeout_ms=60_000, patience_ms=20)
+        simulated_time = asyncio.get_running_loop().time
+        started_s = simulated_time()
         stalled = Pull(room)
         await run_pending_tasks()
         waiting = Pull(room)
         await stalled.task
         assert stalled.ended == "too slow"
+        assert simulated_time() - started_s == pytest.approx(0.020)
         waiting.read.set()
         await waiting.task
         assert waiting.ended == "read"

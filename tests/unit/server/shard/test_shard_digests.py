@@ -94,13 +94,16 @@ def test_malformed_and_random_notes_are_counted_and_ignored() -> None:
 
 
 def test_at_most_one_backlog_of_early_digests_is_compared() -> None:
-    node, follower, rank = pair(digests_backlog=2)
-    rank.push(0, 0, 1, 2)
+    """Three digests arrive before the leader applies the step. With a backlog of two, it drops one and compares two."""
+    node, spec = started(ranks=1, options=LeaderOptions(digests_backlog=2))
+    follower = Node(node.log, 2)  # The default backlog lets the follower send all three digests.
+    Rank(node, spec).push(0, 0, 1, 2)
     node.log.commit()
     follower.apply()
     exchange(node, follower)
+    assert node.leader.counters["digests_dropped"] == 1
     node.apply()
-    assert node.leader.counters["digests_compared"] <= 2
+    assert node.leader.counters["digests_compared"] == 2
 
 
 def test_digest_tracking_is_limited_when_every_digest_differs() -> None:
