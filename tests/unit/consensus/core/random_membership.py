@@ -194,3 +194,26 @@ class Churn(Chaos):
                 self.collect(host)
             self.check()
         return max((one for one in self.hosts.values() if one.role is Role.LEADER), key=lambda one: one.term)
+
+
+def run_seed(seed: int) -> None:
+    """Run 1,000 random events, remove the faults, and check that the members converge."""
+    churn = Churn(seed, 1 + seed % 5)
+    for _ in range(1000):
+        churn.event()
+    leader = churn.heal()
+    end = leader.core.status()
+    assert end.configuration is not None
+    assert end.commit_index == end.last_index, f"seed {seed}"
+    assert not end.configuration.outgoing, f"seed {seed}"
+    for replica, host in churn.hosts.items():
+        status = host.core.status()
+        if replica in members_of(end.configuration):
+            assert not status.forgetful, f"seed {seed}, replica {replica}"
+            assert (status.last_index, status.commit_index, status.configuration) == (
+                end.last_index,
+                end.commit_index,
+                end.configuration,
+            ), f"seed {seed}, replica {replica}"
+        else:
+            assert status.role is not Role.LEADER, f"seed {seed}, replica {replica}"

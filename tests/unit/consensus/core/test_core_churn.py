@@ -9,9 +9,7 @@ current configuration. A failing seed replays exactly.
 
 import pytest
 
-from paramserver.consensus.core.configuration import members_of
-from paramserver.consensus.core.interface import Role
-from tests.unit.consensus.core.random_membership import Churn
+from tests.unit.consensus.core.random_membership import Churn, run_seed
 
 
 @pytest.mark.parametrize("block", range(10))
@@ -20,25 +18,7 @@ def test_random_membership_changes_preserve_safety(block: int) -> None:
     removed replica may lead.
     """
     for seed in range(block * 20, block * 20 + 20):
-        churn = Churn(seed, 1 + seed % 5)
-        for _ in range(1000):
-            churn.event()
-        leader = churn.heal()
-        end = leader.core.status()
-        assert end.configuration is not None
-        assert end.commit_index == end.last_index, f"seed {seed}"
-        assert not end.configuration.outgoing, f"seed {seed}"
-        for replica, host in churn.hosts.items():
-            status = host.core.status()
-            if replica in members_of(end.configuration):
-                assert not status.forgetful, f"seed {seed}, replica {replica}"
-                assert (status.last_index, status.commit_index, status.configuration) == (
-                    end.last_index,
-                    end.commit_index,
-                    end.configuration,
-                ), f"seed {seed}, replica {replica}"
-            else:
-                assert status.role is not Role.LEADER, f"seed {seed}, replica {replica}"
+        run_seed(seed)
 
 
 def test_random_membership_changes_cover_expected_events() -> None:

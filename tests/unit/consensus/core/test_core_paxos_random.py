@@ -3,9 +3,7 @@
 import pytest
 
 from tests import protocols
-from tests.unit.consensus.core import test_core_churn as churn
-from tests.unit.consensus.core import test_core_combined_faults as everything
-from tests.unit.consensus.core import test_core_random_reads as reads
+from tests.unit.consensus.core import random_combined, random_membership, random_reads
 
 
 @pytest.fixture(autouse=True)
@@ -20,14 +18,17 @@ def first_and_long(values: range) -> list[object]:
 
 @pytest.mark.parametrize("block", first_and_long(range(10)))
 def test_random_membership_changes_preserve_paxos_safety(block: int) -> None:
-    churn.test_random_membership_changes_preserve_safety(block)
+    for seed in range(block * 20, block * 20 + 20):
+        random_membership.run_seed(seed)
 
 
 @pytest.mark.parametrize("first", first_and_long(range(0, 40, 10)))
 def test_combined_random_faults_preserve_paxos_safety(first: int) -> None:
-    everything.test_combined_random_faults_preserve_safety(first)
+    for seed in range(first, first + 10):
+        random_combined.run_seed(seed)
 
 
 @pytest.mark.parametrize("first", first_and_long(range(0, 200, 20)))
 def test_paxos_reads_are_never_stale_under_random_faults(first: int) -> None:
-    reads.test_reads_are_never_stale_under_random_faults(first)
+    for seed in range(first, first + 20):
+        random_reads.run_seed(seed)
