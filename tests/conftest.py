@@ -30,7 +30,7 @@ from tests import protocols  # noqa: E402
 from tests.mutations import catalogue  # noqa: E402
 from tests.process.forks import Forks  # noqa: E402
 
-LOOK_S = 2.0
+CHECK_INTERVAL_S = 2.0
 """The interval between checks of a test's timeout."""
 IN_A_TEST = pytest.CallInfo.from_call.__func__.__code__  # type: ignore[attr-defined]
 """The pytest code that runs fixtures and tests and catches their exceptions."""
@@ -41,19 +41,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--mutation",
         metavar="NAME",
         default=None,
-        help="put the bug of tests/mutations/mutation_NAME.py back for this run",
+        help="reintroduce the bug in tests/mutations/mutation_NAME.py for this run",
     )
     parser.addoption(
-        "--rewrite-scenarios", action="store_true", help="write what the scripts of tests/scenarios print into them"
+        "--rewrite-scenarios", action="store_true", help="regenerate the expected output in tests/scenarios"
     )
     parser.addoption("--protocol", choices=("raft", "paxos"), help="run every test on this consensus protocol")
     parser.addoption("--no-forks", action="store_true", help="start each server and worker in a new interpreter")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "long: a long seed sweep, which make test-long runs and make test leaves out")
+    config.addinivalue_line("markers", "long: a long seed sweep; make test-long runs it, make test does not")
     config.addinivalue_line("markers", "slow: takes over ten seconds; make test-slow and CI run it, make test does not")
-    heed_interrupts()
+    let_children_receive_sigint()
     gc.set_threshold(20_000)
     patch = pytest.MonkeyPatch()
     config.add_cleanup(patch.undo)
@@ -109,7 +109,7 @@ def pytest_report_header(config: pytest.Config) -> str | None:
     return f"mutation: {name} (tests are expected to fail)" if name else None
 
 
-def heed_interrupts() -> None:
+def let_children_receive_sigint() -> None:
     """Let child processes receive SIGINT when pytest runs in the background.
 
     A shell starts background jobs with SIGINT ignored, and their children inherit that setting. Children do not inherit
@@ -127,12 +127,12 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Setting
     """
     patience = Patience(settings.timeout)
 
-    def look(_: int, frame: FrameType | None) -> None:
+    def check_timeout(_: int, frame: FrameType | None) -> None:
         if patience.over and any(one.f_code is IN_A_TEST for one, _ in traceback.walk_stack(frame)):
             pytest_timeout.timeout_sigalrm(item, settings)
-        signal.setitimer(signal.ITIMER_REAL, LOOK_S)
+        signal.setitimer(signal.ITIMER_REAL, CHECK_INTERVAL_S)
 
-    signal.signal(signal.SIGALRM, look)
-    signal.setitimer(signal.ITIMER_REAL, LOOK_S)
+    signal.signal(signal.SIGALRM, check_timeout)
+    signal.setitimer(signal.ITIMER_REAL, CHECK_INTERVAL_S)
     item.cancel_timeout = lambda: signal.setitimer(signal.ITIMER_REAL, 0)  # type: ignore[attr-defined]
     return True

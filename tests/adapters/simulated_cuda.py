@@ -197,10 +197,10 @@ def _backend(group, tensor):
 
 def _install_collectives():
     def options(kind, **values):
-        made = kind()
+        instance = kind()
         for name, value in values.items():
-            setattr(made, name, dist.ReduceOp(dist.ReduceOp.RedOpType(value.op())) if name == "reduceOp" else value)
-        return made
+            setattr(instance, name, dist.ReduceOp(dist.ReduceOp.RedOpType(value.op())) if name == "reduceOp" else value)
+        return instance
 
     def run(group, tensor, method, *arguments):
         work = getattr(_backend(dist.ProcessGroup.unbox(group), tensor), method)(*arguments)

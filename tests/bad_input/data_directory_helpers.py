@@ -16,21 +16,21 @@ OPTIONS = WalOptions(segment_bytes=128 << 10, reserve_bytes=16 << 10, open_copy_
 CONFIGURATION = Configuration((1, 2, 3), next_replica=4)
 
 
-def files(folder: str) -> dict[str, bytes]:
+def files(directory: str) -> dict[str, bytes]:
     """Return the contents of all files in the directory, by path."""
-    return {str(path): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+    return {str(path): path.read_bytes() for path in Path(directory).rglob("*") if path.is_file()}
 
 
-def call(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
+def call(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str, str]:
     """Run a command whose third argument is a data directory. Return its exit code, stdout and stderr."""
-    before = files(words[2]) if os.path.isdir(words[2]) else {}
-    code = run(words)
-    assert not before or files(words[2]) == before, "the inspection changed the directory"
+    before = files(args[2]) if os.path.isdir(args[2]) else {}
+    code = run(args)
+    assert not before or files(args[2]) == before, "the inspection changed the directory"
     shown = capsys.readouterr()
     return code, shown.out, shown.err
 
 
-def called(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, Any]:
+def called(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, Any]:
     """Run the command with `--json`. Return its exit code and parsed output."""
-    code, out, _ = call(capsys, *words, "--json")
+    code, out, _ = call(capsys, *args, "--json")
     return code, json.loads(out)

@@ -110,7 +110,7 @@ def administration(cluster: FakeCluster) -> Administration:
 
 
 @pytest.mark.parametrize(
-    ("make", "wish", "words"),
+    ("make", "admin_request", "phrases"),
     [
         (one_node, RemoveNode(1), ("group 0 has 1 voter on node 1 and needs 1", "node 1 is its last voter")),
         (one_node, DrainNode(1), ("has 1 voter on node 1 and needs 1", "it is the last voter", "leaves 0 nodes")),
@@ -133,7 +133,7 @@ def administration(cluster: FakeCluster) -> Administration:
     ],
 )
 def test_unsafe_request_is_rejected_with_quorum_explanation(
-    make: Callable[[], FakeCluster], wish: AdminRequest, words: tuple[str, ...]
+    make: Callable[[], FakeCluster], admin_request: AdminRequest, phrases: tuple[str, ...]
 ) -> None:
     """Each request is unsafe or impossible in the cluster's state. The error explains why, and the placement does
     not change.
@@ -141,15 +141,15 @@ def test_unsafe_request_is_rejected_with_quorum_explanation(
     cluster = make()
     before = cluster.placement
     with pytest.raises(Refusal) as caught:
-        asyncio.run(administration(cluster).plan(wish))
+        asyncio.run(administration(cluster).plan(admin_request))
     assert caught.value.code == PRECONDITION
-    for one in words:
+    for one in phrases:
         assert one in caught.value.message, caught.value.message
     assert cluster.placement == before
 
 
 @pytest.mark.parametrize(
-    ("wish", "words"),
+    ("admin_request", "pattern"),
     [
         (RemoveNode(9), "node 9 does not exist; known nodes: 1, 2, 3"),
         (DrainNode(9), "known nodes: 1, 2, 3"),
@@ -160,9 +160,9 @@ def test_unsafe_request_is_rejected_with_quorum_explanation(
         (CancelMove(1), "no replica of group 1 is being moved"),
     ],
 )
-def test_unknown_node_group_or_move_is_not_found(wish: AdminRequest, words: str) -> None:
-    with pytest.raises(Refusal, match=words) as caught:
-        asyncio.run(administration(healthy()).plan(wish))
+def test_unknown_node_group_or_move_is_not_found(admin_request: AdminRequest, pattern: str) -> None:
+    with pytest.raises(Refusal, match=pattern) as caught:
+        asyncio.run(administration(healthy()).plan(admin_request))
     assert caught.value.code == "NOT_FOUND"
 
 
@@ -170,8 +170,8 @@ def test_request_for_current_state_is_a_no_op() -> None:
     """A request that is already satisfied, such as adding an existing node, produces an empty plan."""
     cluster = healthy()
     admin = administration(cluster)
-    for wish in (TransferTo(1, 1), AddNode(1, "h:1"), ReplaceNode(3, 3, "h:3"), DrainNode(2, undo=True)):
-        plan = asyncio.run(admin.plan(wish))
+    for admin_request in (TransferTo(1, 1), AddNode(1, "h:1"), ReplaceNode(3, 3, "h:3"), DrainNode(2, undo=True)):
+        plan = asyncio.run(admin.plan(admin_request))
         assert plan.reshape is None
         assert plan.transfers == ()
         assert plan.steps[0].startswith("nothing: ")
@@ -199,7 +199,7 @@ def stub(cluster: Cluster) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(
-    ("wish", "words"),
+    ("admin_request", "message"),
     [
         (
             pb.ReshapeRequest(transfer=pb.TransferTo(group=1, to_node=3)),
@@ -210,21 +210,21 @@ def stub(cluster: Cluster) -> Iterator[Any]:
     ],
     ids=["transfer to a dead node", "drain", "remove"],
 )
-def test_running_servers_reject_unsafe_request(stub: Any, wish: pb.ReshapeRequest, words: str) -> None:
+def test_running_servers_reject_unsafe_request(stub: Any, admin_request: pb.ReshapeRequest, message: str) -> None:
     """With node 3 down, dry runs of a transfer to it and of draining or removing node 1 all fail."""
     before = stub.Members(pb.MembersRequest(), timeout=30)
-    wish.dry_run = True
+    admin_request.dry_run = True
     with pytest.raises(grpc.RpcError) as caught:
-        stub.Reshape(wish, timeout=30)
+        stub.Reshape(admin_request, timeout=30)
     assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
-    assert words in caught.value.details()
+    assert message in caught.value.details()
     assert "needs 2; up: " in caught.value.details()
     after = stub.Members(pb.MembersRequest(), timeout=30)
     assert (after.directory, list(after.moves), list(after.nodes)) == (before.directory, [], list(before.nodes))
 
 
 @pytest.mark.parametrize(
-    ("wish", "code", "field"),
+    ("admin_request", "code", "field"),
     [
         (pb.ReshapeRequest(), "INVALID_ARGUMENT", "kind"),
         (pb.ReshapeRequest(add=pb.AddNode(node=4, address="nowhere")), "INVALID_ARGUMENT", "add.address"),
@@ -236,11 +236,13 @@ def test_running_servers_reject_unsafe_request(stub: Any, wish: pb.ReshapeReques
     ],
     ids=["no wish", "no address", "node 0", "nobody there", "no folder", "to itself", "unknown"],
 )
-def test_invalid_reshape_request_is_rejected(stub: Any, wish: pb.ReshapeRequest, code: str, field: str) -> None:
+def test_invalid_reshape_request_is_rejected(
+    stub: Any, admin_request: pb.ReshapeRequest, code: str, field: str
+) -> None:
     """A request with a missing or impossible field fails with the expected status code and names the problem."""
-    wish.dry_run = True
+    admin_request.dry_run = True
     with pytest.raises(grpc.RpcError) as caught:
-        stub.Reshape(wish, timeout=30)
+        stub.Reshape(admin_request, timeout=30)
     assert (caught.value.code().name, field in caught.value.details()) == (code, True), caught.value.details()
 
 
@@ -253,10 +255,10 @@ def test_reshape_request_without_session_is_rejected(stub: Any) -> None:
 
 def test_cli_prints_cause_and_hint_for_rejected_request(cluster: Cluster) -> None:
     """A transfer to a dead node exits with 3 and prints two lines. Removing an unknown node exits with 2."""
-    refused = cluster.command("group", "transfer", "1", "--to", "3")
-    assert refused.returncode == 3
-    assert refused.stdout == ""
-    cause, hint = refused.stderr.splitlines()
+    result = cluster.command("group", "transfer", "1", "--to", "3")
+    assert result.returncode == 3
+    assert result.stdout == ""
+    cause, hint = result.stderr.splitlines()
     assert "needs 2; up: " in cause
     assert hint.startswith("hint: ")
     unknown = cluster.command("node", "remove", "9")

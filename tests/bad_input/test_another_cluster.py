@@ -50,7 +50,7 @@ def here(channel: grpc.Channel) -> pb.ClusterDescription:
     return ask(b"", timeout=30)
 
 
-def refusal(channel: grpc.Channel, service: str, method: str, metadata: Metadata) -> Refusal | None:
+def rejection_of(channel: grpc.Channel, service: str, method: str, metadata: Metadata) -> Refusal | None:
     """Send an empty request. Return the rejection, or None if the server accepts it."""
     path = f"/{service}/{method}"
     call: Any
@@ -69,7 +69,7 @@ def refusal(channel: grpc.Channel, service: str, method: str, metadata: Metadata
 
 @pytest.mark.parametrize(("service", "method"), METHODS)
 def test_every_method_rejects_calls_for_another_cluster(channel: grpc.Channel, service: str, method: str) -> None:
-    found = refusal(channel, service, method, ClusterIdentity(b"another cluster.").metadata())
+    found = rejection_of(channel, service, method, ClusterIdentity(b"another cluster.").metadata())
     assert found is not None
     assert (found.reason, found.code) == (Reason.WRONG_CLUSTER, "FAILED_PRECONDITION")
     assert f"the call is for cluster {b'another cluster.'.hex()[:12]}" in found.message
@@ -80,16 +80,20 @@ def test_call_with_matching_or_no_cluster_identity_is_served(
     channel: grpc.Channel, here: pb.ClusterDescription, method: str
 ) -> None:
     """The server accepts calls with its own cluster identity, and calls without one, which older clients send."""
-    folders = frozenset(node.node_uuid for node in here.nodes)
-    assert b"" not in folders
-    for metadata in ((), ClusterIdentity(here.cluster).metadata(), ClusterIdentity(here.cluster, folders).metadata()):
-        assert refusal(channel, "paramserver.v1.Catalogue", method, metadata) is None
+    directories = frozenset(node.node_uuid for node in here.nodes)
+    assert b"" not in directories
+    for metadata in (
+        (),
+        ClusterIdentity(here.cluster).metadata(),
+        ClusterIdentity(here.cluster, directories).metadata(),
+    ):
+        assert rejection_of(channel, "paramserver.v1.Catalogue", method, metadata) is None
 
 
 @pytest.mark.parametrize("name", [b"", b"short", bytes(16 * 300)])
 def test_malformed_cluster_identity_is_rejected(channel: grpc.Channel, name: bytes) -> None:
     metadata = (("paramserver-cluster-bin", name),)
-    found = refusal(channel, "paramserver.v1.Catalogue", "ListModels", metadata)
+    found = rejection_of(channel, "paramserver.v1.Catalogue", "ListModels", metadata)
     assert found is not None
     assert (found.reason, found.field) == (Reason.INVALID, "paramserver-cluster-bin")
 
@@ -101,8 +105,8 @@ def test_client_detects_recreated_cluster() -> None:
     """
     with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=20) as old:
         zeros = {"w": np.zeros(8, np.float32)}
-        how: Any = {"optimizer": paramserver.sgd(1.0), "ranks": 1, "rank": 0, "initial": zeros}
-        model = old.model("mine", {"w": (8,)}, **how)
+        options: Any = {"optimizer": paramserver.sgd(1.0), "ranks": 1, "rank": 0, "initial": zeros}
+        model = old.model("mine", {"w": (8,)}, **options)
         admin = Admin([cluster.endpoints])
         admin.members()
         cluster.kill(1)
@@ -110,7 +114,7 @@ def test_client_detects_recreated_cluster() -> None:
         cluster.start_server(1)
         with paramserver.connect(cluster.endpoints) as new:
             assert new.cluster == old.cluster
-            new.model("mine", {"w": (8,)}, **how).close()
+            new.model("mine", {"w": (8,)}, **options).close()
             for call in (old.models, lambda: old.delete("mine"), lambda: model.push_pull(zeros).result()):
                 with pytest.raises(paramserver.errors.FailedPrecondition, match="was recreated"):
                     call()

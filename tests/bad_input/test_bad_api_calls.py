@@ -26,8 +26,8 @@ from tests.unit.worker.helpers import client_of, gradients, initial, model_of
 
 @pytest.fixture
 def client() -> Iterator[Client]:
-    with client_of(FakeCluster()) as made:
-        yield made
+    with client_of(FakeCluster()) as connected:
+        yield connected
 
 
 @pytest.fixture
@@ -43,11 +43,11 @@ def test_float32_overflow_raises_without_warning(model: Model, partial: bool) ->
     """A gradient contains 1e300. The client raises NonFinite with the tensor and element, and emits no warning."""
     large = np.ones(3000)
     large[5] = 1e300
-    given = {"b": large} if partial else {**gradients(0), "b": large}
+    settings = {"b": large} if partial else {**gradients(0), "b": large}
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         with pytest.raises(errors.NonFinite, match="step 0: inf in tensor 'b' at element 5; nothing was sent"):
-            model.push_pull(given, partial=partial)
+            model.push_pull(settings, partial=partial)
         step = model.begin()
         with pytest.raises(errors.NonFinite, match="inf in tensor 'b' at element 5"):
             step.put("b", large)
@@ -60,8 +60,8 @@ def test_norm_error_names_tensor_with_largest_norm(client: Client, partial: bool
     given: dict[str, Any] = {"b": np.full(3000, 1e3), "c": np.full(1, 3e30)}
     if not partial:
         given["a"] = np.full((40, 50), 1e9)
-    words = "step 0: expected a norm of at most 10, received 3e.*30, most of it in tensor 'c'; nothing was sent"
-    with pytest.raises(errors.NormTooLarge, match=words):
+    pattern = "step 0: expected a norm of at most 10, received 3e.*30, most of it in tensor 'c'; nothing was sent"
+    with pytest.raises(errors.NormTooLarge, match=pattern):
         model.push_pull(given, partial=partial)
 
 
@@ -69,7 +69,7 @@ def test_norm_error_names_tensor_with_largest_norm(client: Client, partial: bool
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "pattern"),
     [
         ({"b": np.zeros(5)}, r"initial: tensor 'b': expected shape \(3000,\), received shape \(5,\)"),
         ({"b": np.zeros(3000, int)}, "initial: tensor 'b': expected floats, received int64"),
@@ -79,10 +79,10 @@ def test_norm_error_names_tensor_with_largest_norm(client: Client, partial: bool
         ("nothing", "initial: NoneType; expected a mapping of tensor names to arrays"),
     ],
 )
-def test_invalid_initial_values_are_rejected(client: Client, change: Any, words: str) -> None:
+def test_invalid_initial_values_are_rejected(client: Client, change: Any, pattern: str) -> None:
     """Initial values with a wrong shape, type or name raise InvalidArgument. A valid retry creates the model."""
     values: Any = {"ndarray": np.zeros(3), "nothing": lambda: None}.get(change) if isinstance(change, str) else None
-    with pytest.raises(errors.InvalidArgument, match=words):
+    with pytest.raises(errors.InvalidArgument, match=pattern):
         model_of(client, initial={**initial(), **change} if values is None else values)
     assert model_of(client).step == 0
 
@@ -92,7 +92,7 @@ def spec(tensors: dict[str, tuple[int, ...]]) -> ModelSpec:
 
 
 @pytest.mark.parametrize(
-    ("asked", "words"),
+    ("asked", "message"),
     [
         (
             {"w": (3,), "b": (2,)},
@@ -109,16 +109,16 @@ def spec(tensors: dict[str, tuple[int, ...]]) -> ModelSpec:
         ),
     ],
 )
-def test_spec_mismatch_names_differing_tensor(asked: dict[str, tuple[int, ...]], words: str) -> None:
-    refusal = mismatch(spec({"w": (3,), "b": (1,)}), spec(asked))
-    assert words in refusal.message
+def test_spec_mismatch_names_differing_tensor(asked: dict[str, tuple[int, ...]], message: str) -> None:
+    rejection = mismatch(spec({"w": (3,), "b": (1,)}), spec(asked))
+    assert message in rejection.message
 
 
 # --- Errors identify a tensor by name, not by index
 
 
 @pytest.mark.parametrize(
-    ("tensors", "words"),
+    ("tensors", "pattern"),
     [
         ({"w": (2,), "b": (0,)}, r"tensor 'b': shape: expected dimensions >= 1, received \(0,\)"),
         ({"w": (2,), "b": (1,) * 33}, "tensor 'b': shape: expected at most 32 dimensions, received 33 dimensions"),
@@ -127,8 +127,8 @@ def test_spec_mismatch_names_differing_tensor(asked: dict[str, tuple[int, ...]],
         ([TensorSpec("w", (2,)), TensorSpec("w", (3,))], "tensor 'w': name: expected a name of its own"),
     ],
 )
-def test_invalid_tensor_in_spec_is_reported_by_name(tensors: Any, words: str) -> None:
-    with pytest.raises(errors.InvalidArgument, match=words) as caught:
+def test_invalid_tensor_in_spec_is_reported_by_name(tensors: Any, pattern: str) -> None:
+    with pytest.raises(errors.InvalidArgument, match=pattern) as caught:
         paramserver.Spec(tensors, paramserver.sgd(0.1))
     assert str(caught.value).isprintable()
 
@@ -137,7 +137,7 @@ def test_invalid_tensor_in_spec_is_reported_by_name(tensors: Any, words: str) ->
 
 
 @pytest.mark.parametrize(
-    ("call", "words"),
+    ("call", "pattern"),
     [
         (lambda model: model.set_learning_rate(0.1, from_step="3"), "from_step '3'; expected a whole number from 0"),
         (lambda model: model.set_learning_rate(0.1, from_step=-1), "from_step -1; expected 0 to"),
@@ -148,8 +148,8 @@ def test_invalid_tensor_in_spec_is_reported_by_name(tensors: Any, words: str) ->
         (lambda model: model.save("x.npz", step=-1), "step -1; expected 0 to"),
     ],
 )
-def test_invalid_step_or_learning_rate_is_rejected(model: Model, call: Callable[[Model], Any], words: str) -> None:
-    with pytest.raises(errors.InvalidArgument, match=words):
+def test_invalid_step_or_learning_rate_is_rejected(model: Model, call: Callable[[Model], Any], pattern: str) -> None:
+    with pytest.raises(errors.InvalidArgument, match=pattern):
         call(model)
 
 

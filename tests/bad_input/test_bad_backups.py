@@ -23,13 +23,13 @@ STORED = Path(__file__).parents[1] / "compat" / "backup-1"
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def backup_dir(tmp_path: Path) -> Path:
     return Path(shutil.copytree(STORED, tmp_path / "backup"))
 
 
 def changed(name: str, change: Callable[[bytes], bytes]) -> Callable[[Path], object]:
     """Return a function that applies `change` to one file of a backup."""
-    return lambda folder: (folder / name).write_bytes(change((folder / name).read_bytes()))
+    return lambda backup_dir: (backup_dir / name).write_bytes(change((backup_dir / name).read_bytes()))
 
 
 def newer(raw: bytes) -> bytes:
@@ -42,28 +42,30 @@ def flipped(raw: bytes) -> bytes:
 
 DEFECTS: dict[str, tuple[Callable[[Path], object], int, str]] = {
     "missing": (shutil.rmtree, 2, "does not exist"),
-    "a file": (lambda folder: (shutil.rmtree(folder), folder.write_text("")), 2, "is not a directory"),
-    "no manifest": (lambda folder: (folder / "manifest.json").unlink(), 2, "is not a backup: it has no manifest.json"),
+    "a file": (lambda backup_dir: (shutil.rmtree(backup_dir), backup_dir.write_text("")), 2, "is not a directory"),
+    "no manifest": (lambda path: (path / "manifest.json").unlink(), 2, "is not a backup: it has no manifest.json"),
     "unfinished": (
-        lambda folder: (folder / "manifest.json").rename(folder / "unfinished.json"), 2, "was not finished",
+        lambda backup_dir: (backup_dir / "manifest.json").rename(backup_dir / "unfinished.json"), 2, "was not finished",
     ),
     "foreign": (changed("manifest.json", lambda _: b"{}"), 2, "does not belong to a paramserver backup"),
     "newer": (changed("manifest.json", newer), 1, "has format version 2; this program reads version 1"),
     "another step": (changed("manifest.json", lambda raw: raw.replace(b'"step": 2', b'"step": 3')), 1, "is corrupt"),
     "half a manifest": (changed("manifest.json", lambda raw: raw[:500]), 1, "is corrupt"),
-    "a file is gone": (lambda folder: (folder / "model-2.npz").unlink(), 1, "model-2.npz is missing"),
+    "a file is gone": (lambda backup_dir: (backup_dir / "model-2.npz").unlink(), 1, "model-2.npz is missing"),
     "a file is short": (changed("model-2.npz", lambda raw: raw[:-9]), 1, "model-2.npz has 1015 bytes, not 1024"),
     "a flipped bit": (changed("model-1.npz", flipped), 1, "model-1.npz is corrupt: its SHA-256 differs"),
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("how", DEFECTS)
-def test_verify_rejects_missing_or_corrupt_backup(how: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("defect", DEFECTS)
+def test_verify_rejects_missing_or_corrupt_backup(
+    defect: str, backup_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """For each defect, `backup verify` exits with the expected code and prints the cause."""
-    corrupt, expected, cause = DEFECTS[how]
-    corrupt(folder)
+    corrupt, expected, cause = DEFECTS[defect]
+    corrupt(backup_dir)
     with patch.dict(os.environ):
-        code = entry.run(["backup", "verify", str(folder)])
+        code = entry.run(["backup", "verify", str(backup_dir)])
     assert (code, cause in capsys.readouterr().err) == (expected, True)
 
 
@@ -71,68 +73,68 @@ def test_verify_accepts_stored_backup(capsys: pytest.CaptureFixture[str]) -> Non
     with patch.dict(os.environ):
         assert entry.run(["backup", "verify", str(STORED), "--json"]) == 0
     shown = json.loads(capsys.readouterr().out)
-    assert [(one["name"], one["step"]) for one in shown["models"]] == [("kept", 2), ("rounds", 2)]
+    assert [(model["name"], model["step"]) for model in shown["models"]] == [("kept", 2), ("rounds", 2)]
 
 
-def test_new_backup_rejects_unsuitable_directory(folder: Path, tmp_path: Path) -> None:
+def test_new_backup_rejects_unsuitable_directory(backup_dir: Path, tmp_path: Path) -> None:
     """The destination cannot be a finished backup, a non-empty directory, a file or a path without a parent."""
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "notes.txt").write_text("")
     (tmp_path / "file").write_text("")
     wrong = {
-        folder: "contains a finished backup",
+        backup_dir: "contains a finished backup",
         tmp_path / "full": "is not empty: it contains notes.txt",
         tmp_path / "file": "Not a directory",
         tmp_path / "not mounted" / "monday": "does not exist",
     }
-    for place, cause in wrong.items():
+    for path, cause in wrong.items():
         with pytest.raises(WrongFolder, match=cause):
-            backup_folder.open_new(place)
+            backup_folder.open_new(path)
 
 
 def test_unfinished_backup_is_resumed(tmp_path: Path) -> None:
     """An unfinished backup is reopened for the same cluster, and its partial file is removed. A concurrent writer
     and a different cluster are rejected.
     """
-    place = tmp_path / "new"
-    with backup_folder.open_new(place):
-        assert place.is_dir()
-    assert not place.exists(), "an unused directory must be removed"
-    with backup_folder.open_new(place) as to:
+    path = tmp_path / "new"
+    with backup_folder.open_new(path):
+        assert path.is_dir()
+    assert not path.exists(), "an unused directory must be removed"
+    with backup_folder.open_new(path) as writer:
         with pytest.raises(WrongFolder, match="another process is writing a backup"):
-            backup_folder.open_new(place)
-        to.begin("aa", ["f1", "f2"])
-        begun = to.manifest
-        (place / ".model-3.npz.x.tmp").write_text("half a model")
-    for cluster, folders in (("bb", ["f1"]), ("aa", ["f3"])):
-        with backup_folder.open_new(place) as to, pytest.raises(WrongFolder, match="of another cluster"):
-            to.begin(cluster, folders)
-    with backup_folder.open_new(place) as to:
-        assert to.manifest == begun
-        to.begin("aa", ["f2", "f3"])
-        assert os.listdir(place) == ["unfinished.json"]
-        assert to.finish() == backup_folder.read(place)
+            backup_folder.open_new(path)
+        writer.begin("aa", ["f1", "f2"])
+        begun = writer.manifest
+        (path / ".model-3.npz.x.tmp").write_text("half a model")
+    for cluster, directory_ids in (("bb", ["f1"]), ("aa", ["f3"])):
+        with backup_folder.open_new(path) as writer, pytest.raises(WrongFolder, match="of another cluster"):
+            writer.begin(cluster, directory_ids)
+    with backup_folder.open_new(path) as writer:
+        assert writer.manifest == begun
+        writer.begin("aa", ["f2", "f3"])
+        assert os.listdir(path) == ["unfinished.json"]
+        assert writer.finish() == backup_folder.read(path)
 
 
 def test_full_disk_is_reported_and_manifest_is_kept(tmp_path: Path) -> None:
     """A manifest update fails with ENOSPC. The error gives the cause, and the previous manifest is still readable."""
-    with backup_folder.open_new(tmp_path / "new") as to:
-        to.begin("aa", ["f1"])
+    with backup_folder.open_new(tmp_path / "new") as writer:
+        writer.begin("aa", ["f1"])
         with patch.object(os, "fsync", side_effect=OSError(28, "No space left on device")):
             with pytest.raises(BackupError, match="could not be written: No space left on device"):
-                to.put(Manifest())
-    with backup_folder.open_new(tmp_path / "new") as to:
-        assert to.manifest.cluster == "aa"
+                writer.put(Manifest())
+    with backup_folder.open_new(tmp_path / "new") as writer:
+        assert writer.manifest.cluster == "aa"
 
 
-def test_manifest_cannot_name_file_outside_backup(folder: Path) -> None:
+def test_manifest_cannot_name_file_outside_backup(backup_dir: Path) -> None:
     """A manifest with a valid checksum refers to `../secret`. It is rejected as corrupt."""
-    manifest = json.loads((folder / "manifest.json").read_text())["backup"]
+    manifest = json.loads((backup_dir / "manifest.json").read_text())["backup"]
     manifest["models"][0]["stored"]["file"] = "../secret"
     text = {"kind": backup_folder.KIND, "version": 1, "sha256": backup_folder._named(manifest), "backup": manifest}
-    (folder / "manifest.json").write_text(json.dumps(text))
+    (backup_dir / "manifest.json").write_text(json.dumps(text))
     with pytest.raises(Damaged):
-        backup_folder.read(folder)
+        backup_folder.read(backup_dir)
 
 
 def test_backup_waits_for_leaders_then_times_out() -> None:

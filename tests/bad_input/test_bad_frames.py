@@ -18,12 +18,12 @@ from tests.unit.seeded import SEEDED
 DECODERS = [decode_push, decode_block]
 
 
-def refusal_of(decode: Callable[[bytes], Any], data: bytes) -> Refusal | None:
+def rejection_of(decode: Callable[[bytes], Any], data: bytes) -> Refusal | None:
     """Return the rejection, or None if the data is a valid frame. Any other exception fails the test."""
     try:
         decode(data)
-    except Refusal as refusal:
-        return refusal
+    except Refusal as rejection:
+        return rejection
     return None
 
 
@@ -31,10 +31,10 @@ def refusal_of(decode: Callable[[bytes], Any], data: bytes) -> Refusal | None:
 @settings(SEEDED)
 @given(data=st.binary(max_size=200))
 def test_random_bytes_decode_or_are_rejected_cleanly(decode: Callable[[bytes], Any], data: bytes) -> None:
-    refusal = refusal_of(decode, data)
-    if refusal is not None:
-        assert refusal.code in ("INVALID_ARGUMENT", "RESOURCE_EXHAUSTED")
-        assert refusal.field
+    rejection = rejection_of(decode, data)
+    if rejection is not None:
+        assert rejection.code in ("INVALID_ARGUMENT", "RESOURCE_EXHAUSTED")
+        assert rejection.field
 
 
 @pytest.mark.parametrize("decode", DECODERS)
@@ -43,8 +43,8 @@ def test_random_bytes_decode_or_are_rejected_cleanly(decode: Callable[[bytes], A
 def test_random_headers_decode_or_are_rejected_cleanly(
     decode: Callable[[bytes], Any], header: bytes, payload: bytes
 ) -> None:
-    refusal = refusal_of(decode, join_frame(header, payload))
-    assert refusal is None or refusal.code == "INVALID_ARGUMENT"
+    rejection = rejection_of(decode, join_frame(header, payload))
+    assert rejection is None or rejection.code == "INVALID_ARGUMENT"
 
 
 def test_truncated_frame_is_rejected() -> None:

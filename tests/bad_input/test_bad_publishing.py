@@ -33,13 +33,13 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[paramserver.Cli
 
 @pytest.fixture(scope="module")
 def publisher(client: paramserver.Client) -> Iterator[paramserver.Publisher]:
-    with paramserver.Publisher(client, "policy") as made:
-        made.publish(FIRST, version=10)
-        yield made
+    with paramserver.Publisher(client, "policy") as opened:
+        opened.publish(FIRST, version=10)
+        yield opened
 
 
 @pytest.mark.parametrize(
-    ("weights", "version", "error", "said"),
+    ("weights", "version", "error", "message"),
     [
         (FIRST, 9, errors.FailedPrecondition, "version 9 of 'policy' is below the newest, 10; .*rollback"),
         ({**FIRST, "b": np.ones(3)}, 10, errors.FailedPrecondition, "version 10 of 'policy' is already published with"),
@@ -54,16 +54,16 @@ def publisher(client: paramserver.Client) -> Iterator[paramserver.Publisher]:
     ],
 )
 def test_invalid_publish_keeps_previous_version(
-    client: paramserver.Client, publisher: paramserver.Publisher, weights: Any, version: int, error: type, said: str
+    client: paramserver.Client, publisher: paramserver.Publisher, weights: Any, version: int, error: type, message: str
 ) -> None:
     """Publishing invalid weights or an invalid version number raises. Subscribers still read version 10."""
-    with pytest.raises(error, match=said):
+    with pytest.raises(error, match=message):
         publisher.publish(weights, version=version)
     assert paramserver.Subscriber(client, "policy").pull().version == 10
 
 
 @pytest.mark.parametrize(
-    ("tensors", "said"),
+    ("tensors", "message"),
     [
         ({"w": np.array([1, np.nan])}, "tensor 'w' element 1 is NaN or infinite"),
         ({"w": np.array([1j])}, "tensor 'w': complex128"),
@@ -77,12 +77,12 @@ def test_publishing_invalid_file_creates_no_model(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
     tensors: dict[str, np.ndarray],
-    said: str,
+    message: str,
 ) -> None:
     """`weights publish` fails on a file with invalid tensors, prints the cause and does not register the name."""
     np.savez(tmp_path / "refused.npz", **tensors)
     assert entry.run(["weights", "publish", str(tmp_path / "refused.npz"), "--servers", client.nodes[1]]) != 0
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
     assert "refused" not in [model.name for model in client.models()]
 
 
@@ -117,7 +117,7 @@ def test_changed_tensor_layout_starts_new_epoch(
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({"dtype": "int8"}, "dtype 'int8'"),
         ({"keep": 0}, "keep 0"),
@@ -129,8 +129,10 @@ def test_changed_tensor_layout_starts_new_epoch(
         ({"part": (2, 2)}, r"part \(2, 2\); expected \(index, count\)"),
     ],
 )
-def test_invalid_publisher_options_are_rejected(client: paramserver.Client, options: dict[str, Any], said: str) -> None:
-    with pytest.raises(errors.InvalidArgument, match=said):
+def test_invalid_publisher_options_are_rejected(
+    client: paramserver.Client, options: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(errors.InvalidArgument, match=message):
         paramserver.Publisher(client, "options", **options)
 
 

@@ -60,7 +60,7 @@ def data(cluster: Cluster) -> Iterator[Any]:
 
 
 @pytest.fixture(autouse=True)
-def still_up(cluster: Cluster) -> Iterator[None]:
+def check_server_survives(cluster: Cluster) -> Iterator[None]:
     yield
     assert cluster.servers[1].running
     assert "Traceback" not in cluster.servers[1].output()
@@ -68,7 +68,7 @@ def still_up(cluster: Cluster) -> Iterator[None]:
 
 def pull_request(anna: Client, model: pb.ModelDescription, **fields: Any) -> pb.PullRequest:
     """Return a valid pull request, with `fields` overridden."""
-    usual = {
+    defaults = {
         "cluster": anna.cluster_id,
         "group": 1,
         "model": model.model,
@@ -76,7 +76,7 @@ def pull_request(anna: Client, model: pb.ModelDescription, **fields: Any) -> pb.
         "placement_epoch": model.placement_epoch,
         "version": 0,
     }
-    return pb.PullRequest(**{**usual, **fields})
+    return pb.PullRequest(**{**defaults, **fields})
 
 
 def expect_rpc_error(call: Callable[[], Any]) -> grpc.RpcError:
@@ -152,9 +152,9 @@ def test_replica_waits_for_future_placement_epoch_then_rejects() -> None:
     async def scenario() -> None:
         world = World()
         world.replica.read = lambda want, wake: (_ for _ in ()).throw(read(PLACEMENT + 1))  # type: ignore[method-assign]
-        refusal = await world.refusal(time_left_s=0.1)
-        assert (refusal.reason, refusal.code) == (Reason.STALE_EPOCH, "FAILED_PRECONDITION")
-        assert (refusal.epoch, refusal.received) == (PLACEMENT, str(PLACEMENT + 1))
+        rejection = await world.refusal(time_left_s=0.1)
+        assert (rejection.reason, rejection.code) == (Reason.STALE_EPOCH, "FAILED_PRECONDITION")
+        assert (rejection.epoch, rejection.received) == (PLACEMENT, str(PLACEMENT + 1))
 
     asyncio.run(scenario())
 
@@ -169,8 +169,8 @@ def test_server_deadline_limits_waiting_pull(monkeypatch: pytest.MonkeyPatch, de
 
     async def scenario() -> None:
         world = World()
-        refusal = await world.refusal(version=6, time_left_s=deadline_s)
-        assert (refusal.reason, refusal.code) == (Reason.DEADLINE, "DEADLINE_EXCEEDED")
+        rejection = await world.refusal(version=6, time_left_s=deadline_s)
+        assert (rejection.reason, rejection.code) == (Reason.DEADLINE, "DEADLINE_EXCEEDED")
         assert world.puller.pulls == 0
 
     asyncio.run(asyncio.wait_for(scenario(), 30))
@@ -207,8 +207,8 @@ def test_full_pull_service_rejects_immediately() -> None:
         world.puller = PullService(world.groups, world.puller._leaders, world.freshness, Limits(pulls_max=1))
         first = asyncio.create_task(world.frame(version=6))
         await asyncio.sleep(0)
-        refusal = await world.refusal(version=6)
-        assert (refusal.reason, refusal.retry_after_ms) == (Reason.BUSY, Limits().retry_after_ms)
+        rejection = await world.refusal(version=6)
+        assert (rejection.reason, rejection.retry_after_ms) == (Reason.BUSY, Limits().retry_after_ms)
         first.cancel()
 
     asyncio.run(scenario())

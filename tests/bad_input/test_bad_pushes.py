@@ -40,10 +40,10 @@ def rejected_push(node: Node, spec: Any, **frame: Any) -> Refusal:
 @pytest.mark.parametrize("size", [0, 1, 2047, 2049, 4096])
 def test_encoded_payload_of_wrong_size_is_rejected(codec: Codec, size: int) -> None:
     """The error states the codec and both sizes. A payload of 4096 bytes is rejected too, although it fits fp32."""
-    refusal = rejected_push(*started(), codec=codec, payload=bytes(size))
-    assert (refusal.code, refusal.field) == ("INVALID_ARGUMENT", "payload")
+    rejection = rejected_push(*started(), codec=codec, payload=bytes(size))
+    assert (rejection.code, rejection.field) == ("INVALID_ARGUMENT", "payload")
     for part in ("2048 bytes", f"{size} bytes", codec.name):
-        assert part in refusal.message
+        assert part in rejection.message
 
 
 @pytest.mark.parametrize("codec", [Codec.BF16, Codec.FP16])
@@ -57,11 +57,11 @@ def test_non_finite_gradient_is_rejected_in_16_bit_codecs(codec: Codec, log_code
     payload = bytes(encode(codec, values))
     ranks = [Rank(node, spec, rank) for rank in range(2)]
     ranks[0].send(ranks[0].frame(0, 0, codec=codec, payload=payload, crc=crc32c(payload)))
-    refusal = ranks[0].replies.refusal
-    assert refusal is not None
-    assert (refusal.reason, refusal.field, refusal.rank) == (Reason.NON_FINITE, "weights", 0)
+    rejection = ranks[0].replies.refusal
+    assert rejection is not None
+    assert (rejection.reason, rejection.field, rejection.rank) == (Reason.NON_FINITE, "weights", 0)
     for part in (str(bad), "rank 0", "'weights' element 7", "step 0"):
-        assert part in refusal.message
+        assert part in rejection.message
     assert node.leader.counters["rejected_model_7_rank_0"] == 1
     again = Rank(node, spec)
     for rank in (again, ranks[1]):
@@ -71,36 +71,36 @@ def test_non_finite_gradient_is_rejected_in_16_bit_codecs(codec: Codec, log_code
 
 
 def test_encoded_payload_with_bad_checksum_gets_retryable_error() -> None:
-    refusal = rejected_push(*started(), codec=Codec.BF16, payload=bytes(2048), crc=123)
-    assert (refusal.reason, refusal.retryable) == (Reason.CHECKSUM, True)
+    rejection = rejected_push(*started(), codec=Codec.BF16, payload=bytes(2048), crc=123)
+    assert (rejection.reason, rejection.retryable) == (Reason.CHECKSUM, True)
 
 
 @pytest.mark.parametrize("size", [0, 1, 4095, 4097, 8192])
 def test_wrong_payload_size_error_states_both_sizes(size: int) -> None:
-    refusal = rejected_push(*started(), payload=bytes(size))
-    assert (refusal.code, refusal.field) == ("INVALID_ARGUMENT", "payload")
-    assert "4096 bytes" in refusal.message
-    assert f"{size} bytes" in refusal.message
+    rejection = rejected_push(*started(), payload=bytes(size))
+    assert (rejection.code, rejection.field) == ("INVALID_ARGUMENT", "payload")
+    assert "4096 bytes" in rejection.message
+    assert f"{size} bytes" in rejection.message
 
 
 def test_shorter_last_block_rejects_full_size_payload() -> None:
-    refusal = rejected_push(*started(), block=2, payload=bytes(4096))
-    assert "3696 bytes" in refusal.message
+    rejection = rejected_push(*started(), block=2, payload=bytes(4096))
+    assert "3696 bytes" in rejection.message
 
 
 def test_payload_with_bad_checksum_gets_retryable_error() -> None:
-    refusal = rejected_push(*started(), crc=123)
-    assert (refusal.reason, refusal.retryable) == (Reason.CHECKSUM, True)
+    rejection = rejected_push(*started(), crc=123)
+    assert (rejection.reason, rejection.retryable) == (Reason.CHECKSUM, True)
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("policy", [NonFinite.REJECT, NonFinite.SKIP])
 def test_non_finite_gradient_error_names_rank_tensor_and_step(bad: float, policy: NonFinite) -> None:
     node, spec = started(non_finite=policy)
-    refusal = rejected_push(node, spec, block=0, values=np.where(np.arange(1024) == 7, bad, 0).astype(np.float32))
-    assert (refusal.reason, refusal.field, refusal.rank) == (Reason.NON_FINITE, "weights", 0)
+    rejection = rejected_push(node, spec, block=0, values=np.where(np.arange(1024) == 7, bad, 0).astype(np.float32))
+    assert (rejection.reason, rejection.field, rejection.rank) == (Reason.NON_FINITE, "weights", 0)
     for part in ("rank 0", "'weights' element 7", "step 0"):
-        assert part in refusal.message
+        assert part in rejection.message
     assert node.leader.counters["rejected_model_7_rank_0"] == 1
 
 
@@ -154,9 +154,9 @@ def test_step_far_ahead_is_rejected(step: int) -> None:
     node, spec = started()
     rank = Rank(node, spec)
     rank.push(step, 0, values=np.zeros(1024, np.float32))
-    refusal = rank.replies.refusal
-    assert refusal is not None
-    assert (refusal.reason, refusal.code, refusal.version) == (Reason.FAR_AHEAD, "FAILED_PRECONDITION", 0)
+    rejection = rank.replies.refusal
+    assert rejection is not None
+    assert (rejection.reason, rejection.code, rejection.version) == (Reason.FAR_AHEAD, "FAILED_PRECONDITION", 0)
     assert_training_continues(node, spec)
 
 
@@ -172,8 +172,8 @@ def test_push_stream_rejects_second_hello_and_initial_values() -> None:
 
 def test_skip_or_empty_frame_with_payload_is_rejected() -> None:
     for kind in (PushKind.SKIP, PushKind.EMPTY):
-        refusal = rejected_push(*started(), kind=kind, payload=b"1234")
-        assert refusal.field == "payload"
+        rejection = rejected_push(*started(), kind=kind, payload=b"1234")
+        assert rejection.field == "payload"
 
 
 @pytest.mark.parametrize("proposed", [False, True])
@@ -185,10 +185,10 @@ def test_block_repeated_on_same_stream_is_rejected(proposed: bool) -> None:
     if proposed:
         Rank(node, spec, 1).push(0, 0)
     rank.push(0, 0)
-    refusal = rank.replies.refusal
-    assert refusal is not None
-    assert (refusal.code, refusal.field) == ("INVALID_ARGUMENT", "block")
-    assert "block 0 again" in refusal.message
+    rejection = rank.replies.refusal
+    assert rejection is not None
+    assert (rejection.code, rejection.field) == ("INVALID_ARGUMENT", "block")
+    assert "block 0 again" in rejection.message
     assert_training_continues(node, spec)
 
 
@@ -219,10 +219,10 @@ def test_mismatched_hello_is_rejected(fields: dict[str, Any], reason: Reason, co
     node, spec = started()
     with pytest.raises(Refusal) as caught:
         Rank(node, spec, **fields)
-    refusal = caught.value
-    assert (refusal.reason, refusal.code, refusal.field) == (reason, code, field)
+    rejection = caught.value
+    assert (rejection.reason, rejection.code, rejection.field) == (reason, code, field)
     if reason is Reason.STALE_EPOCH:
-        assert refusal.epoch == PLACEMENT
+        assert rejection.epoch == PLACEMENT
     assert_training_continues(node, spec)
 
 
@@ -245,10 +245,10 @@ def test_leader_confirms_leadership_before_blaming_rank(bad: str, confirmed: boo
     assert len(node.asked) == 1
     assert rank.replies.refusal is None
     node.asked.pop()(ReadIndex(0, 0) if confirmed else Refused(1, 1))
-    refusal = rank.replies.refusal
-    assert refusal is not None
+    rejection = rank.replies.refusal
+    assert rejection is not None
     wrong = Reason.FAR_AHEAD if bad == "far ahead" else Reason.OUT_OF_ORDER
-    assert refusal.reason is (wrong if confirmed else Reason.NOT_LEADER)
-    assert refusal.leader_address == ""
+    assert rejection.reason is (wrong if confirmed else Reason.NOT_LEADER)
+    assert rejection.leader_address == ""
     node.asked = None
     assert_training_continues(node, spec)

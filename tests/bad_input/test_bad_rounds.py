@@ -118,7 +118,7 @@ def test_step_and_round_apis_cannot_be_mixed(client: paramserver.Client) -> None
 
 
 @pytest.mark.parametrize(
-    ("make", "words"),
+    ("make", "pattern"),
     [
         (lambda: paramserver.rounds(min_workers=0), "min_workers 0; expected 1 to 1024"),
         (lambda: paramserver.rounds(grace=-1), "grace -1; expected 0 to 86400 seconds"),
@@ -127,8 +127,8 @@ def test_step_and_round_apis_cannot_be_mixed(client: paramserver.Client) -> None
         (lambda: paramserver.bsp(elastic=1), "elastic 1; expected True or False"),  # type: ignore[arg-type]
     ],
 )
-def test_invalid_mode_options_are_rejected(make: Callable[[], object], words: str) -> None:
-    with pytest.raises(errors.InvalidArgument, match=words):
+def test_invalid_mode_options_are_rejected(make: Callable[[], object], pattern: str) -> None:
+    with pytest.raises(errors.InvalidArgument, match=pattern):
         make()
 
 
@@ -139,7 +139,7 @@ def test_min_workers_above_rank_count_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "pattern"),
     [
         ({"round_": 9}, "round: expected at most 0, received 9"),
         ({"weight": 2**24 + 1}, "weight: expected an integer from 0 to 16777216, received 16777217"),
@@ -147,7 +147,7 @@ def test_min_workers_above_rank_count_is_rejected() -> None:
         ({"lease_epoch": 9}, "does not hold the lease"),
     ],
 )
-def test_server_validates_ready_request(client: paramserver.Client, change: dict[str, int], words: str) -> None:
+def test_server_validates_ready_request(client: paramserver.Client, change: dict[str, int], pattern: str) -> None:
     """A request bypasses the client's validation. The server rejects its invalid round, weight, rank or lease."""
     with open_model(client, "checked") as model:
         model.join()
@@ -156,5 +156,5 @@ def test_server_validates_ready_request(client: paramserver.Client, change: dict
         catalogue: Catalogue = engine._catalogue
         valid_fields = {"rank": 0, "lease_epoch": engine._lease.lease_epoch, "round_": 0, "weight": 1, "size_bytes": 0}
         ready = catalogue.ready(engine.model, wait_ms=0, **{**valid_fields, **change})
-        with pytest.raises(errors.ParameterServerError, match=words):
+        with pytest.raises(errors.ParameterServerError, match=pattern):
             model._calls.result(model._calls.start(ready, 5.0, "ready"))

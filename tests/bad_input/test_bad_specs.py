@@ -17,24 +17,24 @@ from paramserver.wire.protos import spec_to_proto, valid_spec_from_proto
 def message(**change: Any) -> Any:
     """Return a valid spec message with the given fields replaced."""
     spec = ModelSpec("m", (TensorSpec("w", (2, 2)),), sgd(0.1), 1)
-    made = spec_to_proto(spec)
+    proto = spec_to_proto(spec)
     for field, value in change.items():
         if field == "tensors":
-            del made.tensors[:]
-            made.tensors.extend(value)
+            del proto.tensors[:]
+            proto.tensors.extend(value)
         elif field == "optimizer":
-            made.optimizer.CopyFrom(value)
+            proto.optimizer.CopyFrom(value)
         else:
-            setattr(made, field, value)
-    return made
+            setattr(proto, field, value)
+    return proto
 
 
-def rejection_of(made: Any) -> Refusal:
+def rejection_of(proto: Any) -> Refusal:
     """Return the error for an invalid spec message, and check that validation allocates less than 64 MiB."""
     tracemalloc.start()
     try:
         with pytest.raises(Refusal) as caught:
-            valid_spec_from_proto(made)
+            valid_spec_from_proto(proto)
         assert tracemalloc.get_traced_memory()[1] < 64 << 20
     finally:
         tracemalloc.stop()
@@ -50,8 +50,8 @@ def rejection_of(made: Any) -> Refusal:
     ids=str,
 )
 def test_invalid_shape_is_rejected(shape: tuple[int, ...]) -> None:
-    refusal = rejection_of(message(tensors=[pb.TensorSpec(name="w", shape=shape, dtype=1)]))
-    assert refusal.field == "tensors[0].shape"
+    rejection = rejection_of(message(tensors=[pb.TensorSpec(name="w", shape=shape, dtype=1)]))
+    assert rejection.field == "tensors[0].shape"
 
 
 def test_excessive_total_tensor_size_is_rejected() -> None:
@@ -77,14 +77,14 @@ def test_unsupported_dtype_is_rejected(dtype: int) -> None:
 )
 def test_invalid_model_or_tensor_name_is_rejected(name: str) -> None:
     """Empty, long, padded, unprintable and path-like names fail with a short, printable message."""
-    for made, field in (
+    for proto, field in (
         (message(name=name), "name"),
         (message(tensors=[pb.TensorSpec(name=name, shape=(1,), dtype=1)]), "tensors[0].name"),
     ):
-        refusal = rejection_of(made)
-        assert refusal.field == field
-        assert refusal.message.isprintable()
-        assert len(refusal.message) <= 400
+        rejection = rejection_of(proto)
+        assert rejection.field == field
+        assert rejection.message.isprintable()
+        assert len(rejection.message) <= 400
 
 
 def test_empty_oversized_or_duplicate_tensor_list_is_rejected() -> None:
@@ -120,10 +120,10 @@ def test_invalid_named_optimizer_is_rejected() -> None:
         ("adamw", [rate, pb.Parameter(name="__class__")], "adamw with learning_rate"),
     ):
         named = pb.NamedOptimizer(kind=kind, parameters=parameters)
-        refusal = rejection_of(message(optimizer=pb.OptimizerSpec(named=named)))
-        assert refusal.field == "optimizer"
-        assert refusal.expected.startswith(expected)
-        assert len(refusal.message) < 1000
+        rejection = rejection_of(message(optimizer=pb.OptimizerSpec(named=named)))
+        assert rejection.field == "optimizer"
+        assert rejection.expected.startswith(expected)
+        assert len(rejection.message) < 1000
 
 
 NAN, INF = float("nan"), float("inf")

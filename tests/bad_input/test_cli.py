@@ -21,8 +21,8 @@ PARAMSERVER = (sys.executable, "-m", "paramserver")
 UNREACHABLE = "127.0.0.1:1"
 
 
-def run(*words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*PARAMSERVER, *words], capture_output=True, text=True, check=False)
+def run(*args: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([*PARAMSERVER, *args], capture_output=True, text=True, check=False)
 
 
 def stderr_lines(done: subprocess.CompletedProcess[str]) -> list[str]:
@@ -33,19 +33,19 @@ def stderr_lines(done: subprocess.CompletedProcess[str]) -> list[str]:
 
 def test_server_reports_all_problems_at_once(tmp_path: Path) -> None:
     """A command line has four mistakes. The server reports all four, exits with 2 and creates no data directory."""
-    folder = tmp_path / "data"
-    done = run(
-        *("server", "--node", "9", "--members", "1=127.0.0.1:7001,2=127.0.0.1:7002", "--data-dir", str(folder)),
+    directory = tmp_path / "data"
+    result = run(
+        *("server", "--node", "9", "--members", "1=127.0.0.1:7001,2=127.0.0.1:7002", "--data-dir", str(directory)),
         *("--heartbeat-ms", "500", "--election-timeout-ms", "300", "--tokn", "x", "--lease-ms", "soon"),
     )
-    assert done.returncode == 2
-    stderr_output = stderr_lines(done)
+    assert result.returncode == 2
+    stderr_output = stderr_lines(result)
     assert any("unknown flag --tokn; did you mean --token?" in line for line in stderr_output), stderr_output
     assert any("--lease-ms 'soon'" in line for line in stderr_output), stderr_output
     assert any("heartbeat" in line and "election" in line for line in stderr_output), stderr_output
     assert any("9" in line and "member" in line for line in stderr_output), stderr_output
     assert stderr_output[-1].startswith("hint: ")
-    assert not folder.exists(), "the server created its data directory despite the errors"
+    assert not directory.exists(), "the server created its data directory despite the errors"
 
 
 def test_server_reports_port_in_use(tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_server_reports_port_in_use(tmp_path: Path) -> None:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
         port = holder.getsockname()[1]
-        done = run(
+        result = run(
             "server",
             "--node",
             "1",
@@ -64,14 +64,14 @@ def test_server_reports_port_in_use(tmp_path: Path) -> None:
             str(tmp_path / "data"),
             *SMALL.flags,
         )
-    assert done.returncode == 2
-    *others, told = stderr_lines(done)
-    assert f"cannot bind 127.0.0.1:{port}: Address already in use" in told
+    assert result.returncode == 2
+    *others, message = stderr_lines(result)
+    assert f"cannot bind 127.0.0.1:{port}: Address already in use" in message
     assert all(" INFO " in line for line in others), others
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("args", "message"),
     [
         ((), "usage: paramserver"),
         (("trian",), "unknown command 'trian'"),
@@ -111,21 +111,21 @@ def test_server_reports_port_in_use(tmp_path: Path) -> None:
     ],
 )
 def test_invalid_command_line_returns_2_with_cause(
-    words: tuple[str, ...], told: str, capfd: pytest.CaptureFixture[str]
+    args: tuple[str, ...], message: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """Each error is printed without a traceback or escape codes. The commands start nothing, so they run in-process."""
     with mock.patch.dict(os.environ):  # Commands set environment variables for their child processes.
-        assert main(list(words)) == 2
+        assert main(list(args)) == 2
     stderr_output = capfd.readouterr().err
-    assert told in stderr_output
+    assert message in stderr_output
     assert "Traceback" not in stderr_output
     assert "\x1b" not in stderr_output
 
 
 def test_status_exits_69_when_cluster_is_unreachable() -> None:
-    done = run("status", "--servers", UNREACHABLE)
-    assert done.returncode == 69
-    cause, hint = stderr_lines(done)
+    result = run("status", "--servers", UNREACHABLE)
+    assert result.returncode == 69
+    cause, hint = stderr_lines(result)
     assert UNREACHABLE in cause
     assert "refused" in cause
     assert hint.startswith("hint: ")
@@ -133,9 +133,9 @@ def test_status_exits_69_when_cluster_is_unreachable() -> None:
 
 def test_worker_exits_69_when_cluster_is_unreachable(tmp_path: Path) -> None:
     session = tmp_path / "session"
-    done = run("worker", "--servers", UNREACHABLE, "--steps", "1", "--timeout", "1", "--session", str(session))
-    assert done.returncode == 69
-    stderr_output = stderr_lines(done)
+    result = run("worker", "--servers", UNREACHABLE, "--steps", "1", "--timeout", "1", "--session", str(session))
+    assert result.returncode == 69
+    stderr_output = stderr_lines(result)
     assert stderr_output[-1].startswith("hint: ")
     assert not session.exists(), "the worker left a session file behind"
 
@@ -143,9 +143,9 @@ def test_worker_exits_69_when_cluster_is_unreachable(tmp_path: Path) -> None:
 def test_interrupted_worker_exits_130(tmp_path: Path) -> None:
     """A connecting worker receives SIGINT. It exits without a traceback and leaves no session file."""
     session = tmp_path / "session"
-    words = [*PARAMSERVER, "worker", "--servers", UNREACHABLE, "--timeout", "60", "--session", str(session)]
+    args = [*PARAMSERVER, "worker", "--servers", UNREACHABLE, "--timeout", "60", "--session", str(session)]
     # Once the worker has printed its first line, it is ready to handle SIGINT.
-    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(args, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         assert process.stderr is not None
         assert process.stdout.readline()
@@ -177,12 +177,12 @@ def test_closed_stdout_pipe_is_not_an_error(unbuffered: str) -> None:
     os.close(read)
     environment = os.environ | {"PYTHONUNBUFFERED": unbuffered}
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             [*PARAMSERVER, "--help"], stdout=write, stderr=subprocess.PIPE, env=environment, check=False
         )
     finally:
         os.close(write)
-    assert (done.returncode, done.stderr) == (0, b"")
+    assert (result.returncode, result.stderr) == (0, b"")
 
 
 def test_unbuffered_output_writes_complete_lines() -> None:
@@ -200,32 +200,30 @@ def test_failed_write_to_stdout_is_reported(unbuffered: str) -> None:
     """`--help` writes to /dev/full. It reports the lack of space and exits with 1."""
     environment = os.environ | {"PYTHONUNBUFFERED": unbuffered}
     with open("/dev/full", "wb") as full:
-        done = subprocess.run(
+        result = subprocess.run(
             [*PARAMSERVER, "--help"], stdout=full, stderr=subprocess.PIPE, env=environment, check=False
         )
-    assert done.returncode == 1
-    assert b"o space left" in done.stderr
-    assert b"is a bug" not in done.stderr
-    assert b"Exception ignored" not in done.stderr
+    assert result.returncode == 1
+    assert b"o space left" in result.stderr
+    assert b"is a bug" not in result.stderr
+    assert b"Exception ignored" not in result.stderr
 
 
-@pytest.mark.parametrize(
-    "words", ["--help", "status --servers 127.0.0.1:1", "worker --servers 127.0.0.1:1 --timeout 1"]
-)
-def test_commands_run_with_standard_streams_closed(words: str) -> None:
+@pytest.mark.parametrize("args", ["--help", "status --servers 127.0.0.1:1", "worker --servers 127.0.0.1:1 --timeout 1"])
+def test_commands_run_with_standard_streams_closed(args: str) -> None:
     """Commands return their usual exit codes. Files and sockets must not reuse the closed descriptor numbers."""
-    command = " ".join((*PARAMSERVER, words))
-    done = subprocess.run(["/bin/sh", "-c", f"{command} <&- >&-"], capture_output=True, check=False)
-    assert done.returncode == (0 if words == "--help" else 69)
-    assert b"is a bug" not in done.stderr
+    command = " ".join((*PARAMSERVER, args))
+    result = subprocess.run(["/bin/sh", "-c", f"{command} <&- >&-"], capture_output=True, check=False)
+    assert result.returncode == (0 if args == "--help" else 69)
+    assert b"is a bug" not in result.stderr
     silent = subprocess.run(["/bin/sh", "-c", f"{command} <&- >&- 2>&-"], check=False)
-    assert silent.returncode == done.returncode
+    assert silent.returncode == result.returncode
 
 
 def test_non_loopback_error_mentions_allow_remote_once(tmp_path: Path) -> None:
-    done = run("server", "--node", "1", "--members", "1=192.0.2.1:7001", "--data-dir", str(tmp_path / "data"))
-    assert done.returncode == 2
-    assert done.stderr.count("--allow-remote") == 1
+    result = run("server", "--node", "1", "--members", "1=192.0.2.1:7001", "--data-dir", str(tmp_path / "data"))
+    assert result.returncode == 2
+    assert result.stderr.count("--allow-remote") == 1
 
 
 def test_no_colours_without_a_terminal() -> None:
@@ -235,10 +233,10 @@ def test_no_colours_without_a_terminal() -> None:
 def test_help_is_printed_on_a_terminal() -> None:
     ours, theirs = pty.openpty()
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             [*PARAMSERVER, "--help"], stdout=theirs, stderr=theirs, stdin=subprocess.DEVNULL, check=False
         )
-        assert done.returncode == 0
+        assert result.returncode == 0
         assert b"commands:" in os.read(ours, 4096)
     finally:
         os.close(ours)

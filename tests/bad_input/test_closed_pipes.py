@@ -26,12 +26,12 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[paramserver.Cli
             yield connected
 
 
-def run_with_closed_pipe(client: paramserver.Client, *words: str) -> int:
+def run_with_closed_pipe(client: paramserver.Client, *args: str) -> int:
     """Run a command whose output pipe has no reader, and return its exit code."""
     read, write = os.pipe()
     os.close(read)
     with open(write, "w", buffering=1) as pipe, contextlib.redirect_stdout(pipe), contextlib.redirect_stderr(pipe):
-        return entry.run([*words, "--servers", client.nodes[1]])
+        return entry.run([*args, "--servers", client.nodes[1]])
 
 
 def test_backup_and_restore_complete_with_closed_pipe(client: paramserver.Client, tmp_path: Path) -> None:

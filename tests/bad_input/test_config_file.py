@@ -30,12 +30,12 @@ allow-remote = true
 
 def check(path: Path, *flags: str, **variables: str) -> subprocess.CompletedProcess[str]:
     """Run `server --check-config` in this process."""
-    words = ["server", "--check-config", "--config", str(path), *flags]
+    args = ["server", "--check-config", "--config", str(path), *flags]
     out, err = io.StringIO(), io.StringIO()
     collector = mock.patch("paramserver.common.allocator.collect_seldom")  # Keep pytest's GC settings.
     with collector, mock.patch.dict(os.environ, variables), redirect_stdout(out), redirect_stderr(err):
-        code = main(words)
-    return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
+        code = main(args)
+    return subprocess.CompletedProcess(args, code, out.getvalue(), err.getvalue())
 
 
 @pytest.mark.parametrize(
@@ -51,8 +51,8 @@ def check(path: Path, *flags: str, **variables: str) -> subprocess.CompletedProc
 def test_config_file_is_accepted_in_common_encodings(tmp_path: Path, data: bytes) -> None:
     path = tmp_path / "node.toml"
     path.write_bytes(data)
-    done = check(path)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "the configuration of node 1 is valid\n", "")
+    result = check(path)
+    assert (result.returncode, result.stdout, result.stderr) == (0, "the configuration of node 1 is valid\n", "")
 
 
 def test_flags_override_environment_which_overrides_file(tmp_path: Path) -> None:
@@ -73,10 +73,10 @@ def test_all_config_problems_are_reported_together(tmp_path: Path) -> None:
     path.write_text(
         'node = "first"\ndata_dir = "x"\ndata-dir = "x"\nhart-beat-ms = 3\nallow-remote = "maybe"\nlease-ms = 5'
     )
-    done = check(path, "--tokn", "x", PARAMSERVER_GROUPS="many")
-    stderr = done.stderr
-    assert done.returncode == 2
-    for words in (
+    result = check(path, "--tokn", "x", PARAMSERVER_GROUPS="many")
+    stderr = result.stderr
+    assert result.returncode == 2
+    for message in (
         f"node 'first' in {path}: expected an integer from 1 to 65535",
         f"key data-dir appears twice in {path}, with - and with _",
         f"unknown key hart-beat-ms in {path}; did you mean heartbeat-ms?",
@@ -86,12 +86,12 @@ def test_all_config_problems_are_reported_together(tmp_path: Path) -> None:
         "unknown flag --tokn; did you mean --token?",
         "--lease-ms is 5",
     ):
-        assert words in stderr, stderr
+        assert message in stderr, stderr
     assert not Path("x").exists()
 
 
 @pytest.mark.parametrize(
-    ("data", "words"),
+    ("data", "message"),
     [
         (b"node = ", "Invalid value (at end of document)"),
         (b"node 1\n", "line 1"),
@@ -99,7 +99,7 @@ def test_all_config_problems_are_reported_together(tmp_path: Path) -> None:
         (None, "No such file"),
     ],
 )
-def test_unreadable_config_file_gives_single_error(tmp_path: Path, data: bytes | None, words: str) -> None:
+def test_unreadable_config_file_gives_single_error(tmp_path: Path, data: bytes | None, message: str) -> None:
     """A missing or malformed file produces exactly one problem, which names the path and the cause."""
     path = tmp_path / "node.toml"
     if data is not None:
@@ -108,7 +108,7 @@ def test_unreadable_config_file_gives_single_error(tmp_path: Path, data: bytes |
         settings.from_file(str(path), server.FLAGS)
     (problem,) = raised.value.problems
     assert str(path) in problem
-    assert words in problem
+    assert message in problem
 
 
 def test_server_flags_are_accepted_as_config_keys(tmp_path: Path) -> None:

@@ -173,33 +173,33 @@ def test_random_messages_do_not_crash_core(seed: int) -> None:
     """A replica receives 3,000 messages with random fields, and its term and commit index never decrease. It may
     raise only if a leader contradicts a committed entry.
     """
-    draw = random.Random(seed)
+    rng = random.Random(seed)
 
     def number() -> int:
-        return draw.choice([0, 1, 2, 3, 4, 7, 2**31, 2**63 - 1, 2**63, HUGE, draw.randrange(0, 12)])
+        return rng.choice([0, 1, 2, 3, 4, 7, 2**31, 2**63 - 1, 2**63, HUGE, rng.randrange(0, 12)])
 
     def some_entries() -> tuple[Entry, ...]:
         return tuple(
-            Entry(number(), number(), draw.choice(list(EntryKind)), draw.choice(payloads), 0)
-            for _ in range(draw.randrange(0, 3))
+            Entry(number(), number(), rng.choice(list(EntryKind)), rng.choice(payloads), 0)
+            for _ in range(rng.randrange(0, 3))
         )
 
     payloads = [b"x", encode_configuration(FOUR), encode_configuration(replace(FOUR, voters=(2, 3), learners=()))]
-    host = draw.choice([follower, leader])(1, 1, 2)
+    host = rng.choice([follower, leader])(1, 1, 2)
     for _ in range(3000):
-        kind = draw.choice([kind for kind in BODIES if kind is not Removed])
+        kind = rng.choice([kind for kind in BODIES if kind is not Removed])
         fields: dict[str, Any] = {}
         for name in BODIES[kind]:
             if name in ("pre", "granted", "rejected", "refused"):
-                fields[name] = draw.random() < 0.5
+                fields[name] = rng.random() < 0.5
             elif name == "entries":
                 fields[name] = some_entries()
             elif name == "meta":
                 fields[name] = SnapshotMeta(number(), number(), Configuration((1, 2, 3)), "noise")
             else:
                 fields[name] = number()
-        header = {"sender": number(), "to": draw.choice([host.replica, number()]), "incarnation": 1}
-        term = draw.choice([host.term, number(), host.term + 1])
+        header = {"sender": number(), "to": rng.choice([host.replica, number()]), "incarnation": 1}
+        term = rng.choice([host.term, number(), host.term + 1])
         before = host.core.status()
         try:
             host.step(kind(**header, term=term, **fields))
@@ -210,5 +210,5 @@ def test_random_messages_do_not_crash_core(seed: int) -> None:
         after = host.core.status()
         assert after.term >= before.term
         assert after.commit_index >= before.commit_index
-        host.tick(draw.choice([0, 10]))
+        host.tick(rng.choice([0, 10]))
         host.persist()

@@ -27,7 +27,7 @@ from tests.unit.consensus.storage.logs import append, entries
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> str:
+def data_dir(tmp_path: Path) -> str:
     """The data directory of a cleanly stopped node, with two groups, a snapshot and a deleted replica's tombstone."""
     path, disk = str(tmp_path / "data"), OsFileSystem()
     DirectoryLock(path).release()
@@ -53,189 +53,191 @@ def flip(path: str, offset: int) -> None:
         file.write(bytes([byte ^ 4]))
 
 
-def record_of(folder: str, kind: Kind, group: int) -> tuple[str, int]:
+def record_of(data_dir: str, kind: Kind, group: int) -> tuple[str, int]:
     """Return the segment path and payload offset of the group's last record of this kind."""
     disk = OsFileSystem()
     found = ("", 0)
-    for number in segment_numbers(disk, f"{folder}/wal"):
-        path = segment_path(f"{folder}/wal", number)
+    for number in segment_numbers(disk, f"{data_dir}/wal"):
+        path = segment_path(f"{data_dir}/wal", number)
         for header in find_headers(Path(path).read_bytes(), 0, number):
             if header.kind is kind and header.group == group:
                 found = (path, header.payload_offset)
     return found
 
 
-def test_intact_directory_passes_verification(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_intact_directory_passes_verification(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
     """`wal verify` and `snapshot verify` exit with 0 and describe the stored groups, as text and as JSON."""
-    code, out, err = call(capsys, "wal", "verify", folder)
+    code, out, err = call(capsys, "wal", "verify", data_dir)
     assert (code, err) == (0, "")
     assert out.splitlines()[-1] == "fine"
     assert "group 3: replica 65541 was deleted" in out
-    code, found = called(capsys, "wal", "verify", folder)
+    code, found = called(capsys, "wal", "verify", data_dir)
     assert (code, found["ok"], found["in_use"], found["damage"], found["node"]) == (0, True, False, [], 1)
     one, two = found["groups"]
     assert (one["first_index"], one["last_index"], one["snapshot_id"], one["vote"]) == (21, 30, "s20-t1-n1", 2)
     assert (two["replica"], two["last_index"]) == (65_540, 5)
-    code, out, _ = call(capsys, "snapshot", "verify", folder)
+    code, out, _ = call(capsys, "snapshot", "verify", data_dir)
     assert code == 0
     assert "current" in out
-    code, found = called(capsys, "snapshot", "verify", folder)
+    code, found = called(capsys, "snapshot", "verify", data_dir)
     assert [(each["state"], each["size_bytes"]) for each in found["snapshots"]] == [("current", 3_000_000)]
 
 
-def test_dump_shows_every_record(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_dump_shows_every_record(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
     """`wal dump` prints every kind of record. With `--group`, it prints only that group's records."""
-    code, out, _ = call(capsys, "wal", "dump", folder)
+    code, out, _ = call(capsys, "wal", "dump", data_dir)
     assert code == 0
     for word in ("head", "hard_state", "vote 2 commit 20", "snapshot", "s20-t1-n1", "create", "tombstone", "entry"):
         assert word in out
-    code, out, _ = call(capsys, "wal", "dump", folder, "--group", "2", "--json")
+    code, out, _ = call(capsys, "wal", "dump", data_dir, "--group", "2", "--json")
     lines = [json.loads(line) for line in out.splitlines()]
     assert [line["index"] for line in lines if line["kind"] == "entry"] == [1, 2, 3, 4, 5]
     assert {line["group"] for line in lines} == {2}
 
 
-def test_dump_of_unknown_group_fails_and_lists_known_groups(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
-    code, out, err = call(capsys, "wal", "dump", folder, "--group", "9")
+def test_dump_of_unknown_group_fails_and_lists_known_groups(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
+    code, out, err = call(capsys, "wal", "dump", data_dir, "--group", "9")
     assert (code, out) == (1, "")
-    assert f"--group 9: {folder}/wal has no records of this group" in err
+    assert f"--group 9: {data_dir}/wal has no records of this group" in err
     assert "groups with records: 1, 2, 3;" in err
 
 
-def test_corrupt_log_entry_is_reported_with_location(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_corrupt_log_entry_is_reported_with_location(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
     """One bit of an entry is flipped. `wal verify` reports its index, and `wal dump` reports its file and offset."""
-    path, offset = record_of(folder, Kind.ENTRY, 2)
+    path, offset = record_of(data_dir, Kind.ENTRY, 2)
     flip(path, offset)
-    code, out, _ = call(capsys, "wal", "verify", folder)
+    code, out, _ = call(capsys, "wal", "verify", data_dir)
     assert code == 1
     assert out.splitlines()[-1] == "damaged"
     assert "group 2: 1 log entries from index 5 on are damaged" in out
-    code, out, _ = call(capsys, "wal", "dump", folder)
+    code, out, _ = call(capsys, "wal", "dump", data_dir)
     assert code == 1
     assert any(line.startswith(f"! {path} offset ") for line in out.splitlines())
 
 
-def test_corrupt_hard_state_report_suggests_node_replace(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
-    path, offset = record_of(folder, Kind.HARD_STATE, 1)
+def test_corrupt_hard_state_report_suggests_node_replace(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
+    path, offset = record_of(data_dir, Kind.HARD_STATE, 1)
     flip(path, offset)
-    code, found = called(capsys, "wal", "verify", folder)
+    code, found = called(capsys, "wal", "verify", data_dir)
     assert code == 1
     assert any("paramserver node replace" in line for line in found["damage"])
     assert found["groups"][0]["hard_state_lost"]
 
 
-def test_corruption_handled_by_earlier_start_is_only_a_note(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_corruption_handled_by_earlier_start_is_only_a_note(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
     """A start marks a replica with a corrupt entry as forgetful. `wal verify` then prints a note and exits with 0."""
-    flip(*record_of(folder, Kind.ENTRY, 2))
-    identity = load_or_create(OsFileSystem(), folder, CLUSTER, 1)
-    Wal.open(OsFileSystem(), f"{folder}/wal", identity.identity(), OPTIONS)[0].close()
-    code, out, _ = call(capsys, "wal", "verify", folder)
+    flip(*record_of(data_dir, Kind.ENTRY, 2))
+    identity = load_or_create(OsFileSystem(), data_dir, CLUSTER, 1)
+    Wal.open(OsFileSystem(), f"{data_dir}/wal", identity.identity(), OPTIONS)[0].close()
+    code, out, _ = call(capsys, "wal", "verify", data_dir)
     assert code == 0
     assert "note: group 2: marked by an earlier start" in out
     assert "forgetful" in out
 
 
-def test_truncated_or_missing_segment_fails_verification(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_truncated_or_missing_segment_fails_verification(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
     """An older segment is truncated and then deleted. `wal verify` exits with 1 both times."""
-    identity = load_or_create(OsFileSystem(), folder, CLUSTER, 1)
-    wal, _ = Wal.open(OsFileSystem(), f"{folder}/wal", identity.identity(), OPTIONS)
+    identity = load_or_create(OsFileSystem(), data_dir, CLUSTER, 1)
+    wal, _ = Wal.open(OsFileSystem(), f"{data_dir}/wal", identity.identity(), OPTIONS)
     wal.write([GroupAppend(group=1, entries=entries(31, 90, size=3_000))])
     wal.sync()
     wal.close()
-    path, _ = record_of(folder, Kind.ENTRY, 2)
+    path, _ = record_of(data_dir, Kind.ENTRY, 2)
     os.truncate(path, 8_000)
-    code, out, _ = call(capsys, "wal", "verify", folder)
+    code, out, _ = call(capsys, "wal", "verify", data_dir)
     assert code == 1
     os.unlink(path)
-    code, out, _ = call(capsys, "wal", "verify", folder)
+    code, out, _ = call(capsys, "wal", "verify", data_dir)
     assert code == 1
     assert "damaged or missing" in out
 
 
-def test_torn_tail_passes_verification(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_torn_tail_passes_verification(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
     """The last batch of an open log is corrupt. `wal verify` reports a torn tail and exits with 0."""
-    identity = load_or_create(OsFileSystem(), folder, CLUSTER, 1)
-    wal, _ = Wal.open(OsFileSystem(), f"{folder}/wal", identity.identity(), OPTIONS)
+    identity = load_or_create(OsFileSystem(), data_dir, CLUSTER, 1)
+    wal, _ = Wal.open(OsFileSystem(), f"{data_dir}/wal", identity.identity(), OPTIONS)
     wal.write([append(1, 31, 40)])
     wal.sync()
-    flip(*record_of(folder, Kind.ENTRY, 1))
-    code, out, _ = call(capsys, "wal", "verify", folder)
+    flip(*record_of(data_dir, Kind.ENTRY, 1))
+    code, out, _ = call(capsys, "wal", "verify", data_dir)
     assert code == 0
     assert "a torn tail of" in out
     wal.close()
 
 
 def test_unsupported_format_version_is_rejected(
-    folder: str, capsys: pytest.CaptureFixture[str], monkeypatch: Any
+    data_dir: str, capsys: pytest.CaptureFixture[str], monkeypatch: Any
 ) -> None:
     """The build is patched to expect format version 9. Opening the log and both verify commands reject version 2."""
     monkeypatch.setattr("paramserver.consensus.storage.wal.tables.HEAD_VERSION", 9)
-    identity = load_or_create(OsFileSystem(), folder, CLUSTER, 1)
+    identity = load_or_create(OsFileSystem(), data_dir, CLUSTER, 1)
     options = replace(OPTIONS, open_copy_bytes_max=1)
     with pytest.raises(Exception, match="head of version 2"):
-        Wal.open(OsFileSystem(), f"{folder}/wal", identity.identity(), options)
-    code, _, err = call(capsys, "wal", "verify", folder)
+        Wal.open(OsFileSystem(), f"{data_dir}/wal", identity.identity(), options)
+    code, _, err = call(capsys, "wal", "verify", data_dir)
     assert code == 1
     assert "head of version 2" in err
     monkeypatch.undo()
     monkeypatch.setattr("paramserver.consensus.storage.snapshots.FORMAT_VERSION", 9)
-    code, out, _ = call(capsys, "snapshot", "verify", folder)
+    code, out, _ = call(capsys, "snapshot", "verify", data_dir)
     assert code == 1
     assert "version 2; this build supports 9" in out
 
 
-def test_foreign_files_are_reported_and_left_alone(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_foreign_files_are_reported_and_left_alone(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
     """Unrelated files are placed in the log and snapshot directories. Verification lists them and still passes."""
-    Path(folder, "wal", "notes.txt").write_text("x")
-    Path(folder, "snapshots", "group-1", "x.bak").write_text("x")
-    Path(folder, "snapshots", "lost+found").mkdir()
-    code, out, _ = call(capsys, "wal", "verify", folder)
+    Path(data_dir, "wal", "notes.txt").write_text("x")
+    Path(data_dir, "snapshots", "group-1", "x.bak").write_text("x")
+    Path(data_dir, "snapshots", "lost+found").mkdir()
+    code, out, _ = call(capsys, "wal", "verify", data_dir)
     assert code == 0
     assert "notes.txt: a foreign file" in out
-    code, out, _ = call(capsys, "snapshot", "verify", folder)
+    code, out, _ = call(capsys, "snapshot", "verify", data_dir)
     assert code == 0
     assert out.count("a foreign file") == 2
 
 
-@pytest.mark.parametrize("harm", ["flip", "cut", "missing", "manifest"])
-def test_corrupt_or_missing_snapshot_is_reported(folder: str, harm: str, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("corruption", ["flip", "cut", "missing", "manifest"])
+def test_corrupt_or_missing_snapshot_is_reported(
+    data_dir: str, corruption: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     """`snapshot verify` exits with 1 and reports the path. For a flipped data bit, it also reports the chunk."""
-    path = f"{folder}/snapshots/group-1/s20-t1-n1.snapshot"
-    if harm == "flip":
+    path = f"{data_dir}/snapshots/group-1/s20-t1-n1.snapshot"
+    if corruption == "flip":
         flip(path, 2_500_000)
-    elif harm == "cut":
+    elif corruption == "cut":
         os.truncate(path, 1_000_000)
-    elif harm == "manifest":
+    elif corruption == "manifest":
         flip(path, os.path.getsize(path) - 20)
     else:
         os.unlink(path)
-    code, found = called(capsys, "snapshot", "verify", folder)
+    code, found = called(capsys, "snapshot", "verify", data_dir)
     assert code == 1
     (one,) = found["snapshots"]
-    assert one["state"] == ("missing" if harm == "missing" else "damaged")
+    assert one["state"] == ("missing" if corruption == "missing" else "damaged")
     assert one["path"] == path
-    assert harm != "flip" or "chunk 2 (content offset 2097152)" in one["problem"]
+    assert corruption != "flip" or "chunk 2 (content offset 2097152)" in one["problem"]
 
 
-def test_corrupt_identity_file_is_reported(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
-    flip(f"{folder}/identity", 30)
-    code, out, _ = call(capsys, "wal", "verify", folder)
+def test_corrupt_identity_file_is_reported(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
+    flip(f"{data_dir}/identity", 30)
+    code, out, _ = call(capsys, "wal", "verify", data_dir)
     assert code == 1
-    assert f"{folder}/identity is damaged" in out
+    assert f"{data_dir}/identity is damaged" in out
 
 
-def test_verify_succeeds_and_reports_directory_in_use(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
-    lock = DirectoryLock(folder)
-    code, out, _ = call(capsys, "wal", "verify", folder)
+def test_verify_succeeds_and_reports_directory_in_use(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
+    lock = DirectoryLock(data_dir)
+    code, out, _ = call(capsys, "wal", "verify", data_dir)
     assert code == 0
     assert "a server is using this directory" in out
-    code, found = called(capsys, "snapshot", "verify", folder)
+    code, found = called(capsys, "snapshot", "verify", data_dir)
     assert (code, found["in_use"]) == (0, True)
     lock.release()
 
 
 def test_dump_retries_when_running_server_recycles_segments(
-    folder: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    data_dir: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Segments disappear during a dump. It succeeds after two failed reads, but exits with 1 if they keep failing."""
     real, gone = inspection.dump_log, [2]
@@ -247,12 +249,12 @@ def test_dump_retries_when_running_server_recycles_segments(
         return real(disk, directory)
 
     monkeypatch.setattr(inspection, "dump_log", dump)
-    lock = DirectoryLock(folder)
-    code, out, _ = call(capsys, "wal", "dump", folder)
+    lock = DirectoryLock(data_dir)
+    code, out, _ = call(capsys, "wal", "dump", data_dir)
     assert code == 0
     assert "hard_state" in out
     gone[0] = 99
-    code, _, err = call(capsys, "wal", "dump", folder)
+    code, _, err = call(capsys, "wal", "dump", data_dir)
     assert code == 1
     assert "the running server is changing the log: try again" in err
     lock.release()
@@ -270,13 +272,13 @@ def test_path_that_is_not_a_data_directory_is_rejected(
     assert "not a data directory" in err
 
 
-def test_log_without_valid_segment_header_is_reported(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
-    for path in Path(folder, "wal").iterdir():
+def test_log_without_valid_segment_header_is_reported(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
+    for path in Path(data_dir, "wal").iterdir():
         data = bytearray(path.read_bytes())
         for header in list(find_headers(bytes(data), 0, int(path.stem, 16))):
             if header.kind is Kind.HEAD:
                 data[header.payload_offset] ^= 1
         path.write_bytes(data)
-    code, _, err = call(capsys, "wal", "verify", folder)
+    code, _, err = call(capsys, "wal", "verify", data_dir)
     assert code == 1
     assert "no segment has a valid header" in err

@@ -166,42 +166,42 @@ def test_node_heartbeat_nested_in_row_is_dropped() -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_random_node_heartbeats_do_not_crash_node(seed: int) -> None:
     """A node receives 300 heartbeats and responses with random fields. All nodes then still apply a new command."""
-    draw = random.Random(seed)
+    rng = random.Random(seed)
 
     def number() -> int:
-        return draw.choice([0, 1, 2, 3, 4, 2**31, HUGE - 1, HUGE, 2**64 - 1, draw.randrange(8)])
+        return rng.choice([0, 1, 2, 3, 4, 2**31, HUGE - 1, HUGE, 2**64 - 1, rng.randrange(8)])
 
     def noise() -> NodeHeartbeat | NodeHeartbeatAnswer:
-        fields = {"sender": number(), "to": number(), "term": draw.choice([0, 1, 1, 1, 2]), "incarnation": 1}
-        group = draw.choice([0, 1, 1, 2, 3])
-        if draw.random() < 0.5:
-            rows = tuple(Envelope(group, beat(**fields, round=number())) for _ in range(draw.randrange(4)))
+        fields = {"sender": number(), "to": number(), "term": rng.choice([0, 1, 1, 1, 2]), "incarnation": 1}
+        group = rng.choice([0, 1, 1, 2, 3])
+        if rng.random() < 0.5:
+            rows = tuple(Envelope(group, beat(**fields, round=number())) for _ in range(rng.randrange(4)))
             listed = tuple(
-                AsleepRow(draw.randrange(4), number(), number(), number(), number()) for _ in range(draw.randrange(4))
+                AsleepRow(rng.randrange(4), number(), number(), number(), number()) for _ in range(rng.randrange(4))
             )
             return NodeHeartbeat(
-                incarnation=draw.choice([1, 1, number()]),
+                incarnation=rng.choice([1, 1, number()]),
                 rows=rows,
                 asleep=number(),
                 asleep_hash=number(),
-                listed=draw.random() < 0.5,
+                listed=rng.random() < 0.5,
                 asleep_rows=listed,
             )
-        answers = tuple(
+        responses = tuple(
             Envelope(group, heartbeat_response(**fields, match_index=number()), b"note")
-            for _ in range(draw.randrange(4))
+            for _ in range(rng.randrange(4))
         )
         return NodeHeartbeatAnswer(
-            incarnation=draw.choice([1, 1, number()]),
-            rows=answers,
-            differs=draw.random() < 0.5,
-            differing=tuple(draw.randrange(5) for _ in range(draw.randrange(4))),
+            incarnation=rng.choice([1, 1, number()]),
+            rows=responses,
+            differs=rng.random() < 0.5,
+            differing=tuple(rng.randrange(5) for _ in range(rng.randrange(4))),
         )
 
     cluster, node = quiescent_cluster()
     for _ in range(300):
-        node.runtime.received(draw.choice([1, 3, 9]), [Envelope(number() % 2**32, noise())])
-        if draw.random() < 0.3:
+        node.runtime.received(rng.choice([1, 3, 9]), [Envelope(number() % 2**32, noise())])
+        if rng.random() < 0.3:
             cluster.tick()
     cluster.run(3000)
     cluster.commit(b"still here")

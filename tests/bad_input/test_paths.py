@@ -44,13 +44,13 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize(("words", "told"), CASES.values(), ids=CASES.keys())
+@pytest.mark.parametrize(("args", "message"), CASES.values(), ids=CASES.keys())
 def test_unusable_path_is_a_usage_error(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
-    words: tuple[str, ...],
-    told: str,
+    args: tuple[str, ...],
+    message: str,
 ) -> None:
     """A command gets an unusable path, such as a file instead of a directory. It prints the cause and creates
     nothing.
@@ -59,15 +59,15 @@ def test_unusable_path_is_a_usage_error(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "FILE").write_text("x")
     (tmp_path / "FOLDER").mkdir()
-    assert entry.run(words) == codes.USAGE
+    assert entry.run(args) == codes.USAGE
     stderr = capsys.readouterr().err
-    assert re.search(told, stderr)
+    assert re.search(message, stderr)
     assert "is a bug" not in stderr
     assert sorted(os.listdir(tmp_path)) == ["FILE", "FOLDER"]
 
 
 @pytest.mark.parametrize(
-    ("error", "code", "told"),
+    ("error", "code", "message"),
     [
         (PermissionError(13, "Permission denied", "/x/plan"), codes.CHECK_FAILED, "/x/plan: Permission denied"),
         (OSError(28, "No space left on device", "/x/a"), codes.CHECK_FAILED, "no space left: /x/a"),
@@ -75,23 +75,23 @@ def test_unusable_path_is_a_usage_error(
     ],
 )
 def test_os_error_for_path_is_not_reported_as_bug(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, error: OSError, code: int, told: str
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, error: OSError, code: int, message: str
 ) -> None:
     """Permission and disk-full errors are printed with their path. A bad file descriptor is reported as a bug."""
 
-    def raise_error(words: list[str]) -> int:
+    def raise_error(args: list[str]) -> int:
         raise error
 
     monkeypatch.setattr(entry, "dispatch", raise_error)
     monkeypatch.setattr(output, "drop", lambda stream: None)
     assert entry.run(["status"]) == code
-    assert told in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 def test_socket_binds_in_directory_with_non_utf8_name(tmp_path: Path) -> None:
-    folder = tmp_path / os.fsdecode(b"Z\xfcrich")
-    folder.mkdir()
-    sockets = SocketFolder(folder)
+    directory = tmp_path / os.fsdecode(b"Z\xfcrich")
+    directory.mkdir()
+    sockets = SocketFolder(directory)
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(sockets.path("a"))
     sockets.close()

@@ -25,7 +25,7 @@ def test_valid_configuration_has_no_problems() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fields", "words"),
+    ("fields", "phrases"),
     [
         ({"node": 4}, ["node 4", "1, 2, 3"]),
         ({"node": 0}, ["node is 0"]),
@@ -56,9 +56,9 @@ def test_valid_configuration_has_no_problems() -> None:
         ({"durability": "none"}, ["durability is 'none'", "expected 'fsync' or 'replicated'"]),
     ],
 )
-def test_invalid_setting_is_reported_with_explanation(fields: dict[str, object], words: list[str]) -> None:
+def test_invalid_setting_is_reported_with_explanation(fields: dict[str, object], phrases: list[str]) -> None:
     found = "\n".join(problems(**fields))
-    assert all(word in found for word in words), found
+    assert all(word in found for word in phrases), found
 
 
 def test_all_problems_are_reported_together() -> None:
@@ -71,13 +71,13 @@ def test_server_rejects_metrics_port_in_use(tmp_path: Path) -> None:
     with ReservedPorts(1) as ports, socket.create_server(("127.0.0.1", 0)) as holder:
         taken = f"127.0.0.1:{holder.getsockname()[1]}"
         command = ["server", "--node", "1", "--members", f"1=127.0.0.1:{ports.numbers[0]}", "--metrics-listen", taken]
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-m", "paramserver", *command, "--data-dir", str(tmp_path), "--segment-bytes", "4194304"],
             capture_output=True,
             text=True,
         )
-    assert done.returncode == 2
-    assert f"cannot bind {taken} for --metrics-listen: Address already in use" in done.stderr
+    assert result.returncode == 2
+    assert f"cannot bind {taken} for --metrics-listen: Address already in use" in result.stderr
 
 
 def test_derived_delays_scale_with_election_timeout() -> None:
@@ -106,10 +106,10 @@ def test_remote_address_is_accepted_with_allow_remote() -> None:
 # --- Problems that are detected during startup
 
 
-def serve(folder: Path, *, node: int, members: str, flags: tuple[str, ...] = ()) -> subprocess.CompletedProcess[str]:
+def serve(directory: Path, *, node: int, members: str, flags: tuple[str, ...] = ()) -> subprocess.CompletedProcess[str]:
     """Run a server that is expected to exit during startup."""
     command = [sys.executable, "-m", "paramserver", "server", "--node", str(node), "--members", members]
-    command += ["--data-dir", str(folder), "--segment-bytes", str(1 << 20), *flags]
+    command += ["--data-dir", str(directory), "--segment-bytes", str(1 << 20), *flags]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
@@ -120,21 +120,21 @@ def address() -> str:
     return f"127.0.0.1:{ports.numbers[0]}"
 
 
-def write_identity(folder: Path, address: str, *, node: int = 1) -> None:
+def write_identity(directory: Path, address: str, *, node: int = 1) -> None:
     """Write an identity file, as if the node had used this directory before."""
     from paramserver.consensus.storage.filesystem import OsFileSystem
     from paramserver.consensus.storage.identity import load_or_create
     from paramserver.server.catalogue.bootstrap import cluster_id
 
-    load_or_create(OsFileSystem(), str(folder), cluster_id({node: address}, ""), node)
+    load_or_create(OsFileSystem(), str(directory), cluster_id({node: address}, ""), node)
 
 
-def assert_startup_fails(result: subprocess.CompletedProcess[str], *words: str) -> None:
-    """Check that the server exited with 2 and that its last line of stderr contains all `words`."""
+def assert_startup_fails(result: subprocess.CompletedProcess[str], *phrases: str) -> None:
+    """Check that the server exited with 2 and that its last line of stderr contains all `phrases`."""
     assert result.returncode == 2, result.stderr
     assert result.stdout == ""
     last = result.stderr.strip().splitlines()[-1]
-    assert all(word in last for word in words), result.stderr
+    assert all(word in last for word in phrases), result.stderr
     assert "Traceback" not in result.stderr
 
 

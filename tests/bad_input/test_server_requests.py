@@ -75,11 +75,11 @@ def model(anna: Client) -> pb.ModelDescription:
 
 
 @pytest.fixture(autouse=True)
-def still_up(cluster: Cluster, channel: grpc.Channel) -> Iterator[None]:
+def check_server_survives(cluster: Cluster, channel: grpc.Channel) -> Iterator[None]:
     yield
     stub: Any = services.AdminStub(channel)
-    answer = stub.Status(pb.StatusRequest(blocks=True), timeout=30)
-    assert not answer.alarms
+    response = stub.Status(pb.StatusRequest(blocks=True), timeout=30)
+    assert not response.alarms
     assert cluster.servers[1].running
     assert "Traceback" not in cluster.servers[1].output()
 

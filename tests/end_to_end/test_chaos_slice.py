@@ -26,15 +26,15 @@ SLOW_LOAD = {"digits_pace_ms": 200, "counting_pace_ms": 300, "reads_pace_ms": 40
 COMMAND = (sys.executable, "-m", "paramserver", "chaos", "run", "--suite", "slice")
 
 
-def processes_using(folder: Path) -> list[str]:
+def processes_using(directory: Path) -> list[str]:
     """Return the command lines of all processes that mention the directory."""
     found = []
-    for place in Path("/proc").glob("[0-9]*"):
+    for path in Path("/proc").glob("[0-9]*"):
         try:
-            line = (place / "cmdline").read_bytes().replace(b"\0", b" ").decode("utf-8", "replace")
+            line = (path / "cmdline").read_bytes().replace(b"\0", b" ").decode("utf-8", "replace")
         except OSError:
             continue
-        if str(folder) in line:
+        if str(directory) in line:
             found.append(line)
     return found
 
@@ -43,12 +43,12 @@ def processes_using(folder: Path) -> list[str]:
 def test_slice_suite_has_no_lost_updates_duplicates_or_hangs(tmp_path: Path) -> None:
     """The `slice` suite injects all its faults and passes. It writes its reports and leaves no process running."""
     out = tmp_path / "out"
-    done = subprocess.run(
+    completed = subprocess.run(
         tied([*COMMAND, "--seed", "1", "--json", "--out", str(out)]),
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert done.returncode == 0, done.stderr[-3000:]
-    last = json.loads(done.stdout.splitlines()[-1])
+    assert completed.returncode == 0, completed.stderr[-3000:]
+    last = json.loads(completed.stdout.splitlines()[-1])
     assert set(last) == {
         "faults", "invalid", "lost", "duplicated", "stale_reads", "not_identical", "hangs", "stall_ms",
     }  # fmt: skip
@@ -60,7 +60,7 @@ def test_slice_suite_has_no_lost_updates_duplicates_or_hangs(tmp_path: Path) -> 
     assert set(last["stall_ms"]["kill_leader"]) == {"p50", "p99", "max", "n"}
     result = from_json(json.loads((out / "chaos.json").read_text()))
     assert result.passed
-    assert all(one.steps.before and one.steps.after and one.commits.after for one in result.faults)
+    assert all(fault.steps.before and fault.steps.after and fault.commits.after for fault in result.faults)
     assert {mark.kind for mark in result.timeline.marks} == set(SLICE)
     assert {worker.load for worker in result.timeline.workers} == {"digits", "counting"}
     assert "| kill_leader | 1 |" in (out / "chaos.md").read_text()
@@ -95,12 +95,12 @@ def test_network_faults_run_on_network_namespaces(tmp_path: Path) -> None:
     plan, out = tmp_path / "plan.json", tmp_path / "out"
     plan.write_text(json.dumps({**PLAN, "digits_pace_ms": 50, "faults": [{"kind": kind} for kind in kinds]}))
     command = [sys.executable, "-m", "paramserver", "chaos", "run", "--plan", str(plan), "--out", str(out)]
-    done = subprocess.run(tied(command), capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
-    assert "Run on network namespaces: " in done.stdout
+    completed = subprocess.run(tied(command), capture_output=True, text=True, check=False)
+    assert completed.returncode == 0, completed.stdout[-3000:] + completed.stderr[-3000:]
+    assert "Run on network namespaces: " in completed.stdout
     result = from_json(json.loads((out / "chaos.json").read_text()))
     assert [(stage.namespaces, stage.proxied) for stage in result.stages] == [(True, False)]
-    assert all(one.leader_changes for one in result.faults if one.kind.startswith("partition"))
+    assert all(fault.leader_changes for fault in result.faults if fault.kind.startswith("partition"))
     assert processes_using(tmp_path) == []
 
 

@@ -37,7 +37,7 @@ class DemoRun:
 
 
 @pytest.fixture(scope="module")
-def ran() -> DemoRun:
+def demo_run() -> DemoRun:
     """The result of one run of `paramserver demo --json`, shared by the tests in this module."""
     return run_demo_command()
 
@@ -50,36 +50,36 @@ def run_demo_command(*more: str) -> DemoRun:
         outcomes.append(run_demo(*arguments))
         return outcomes[-1]
 
-    words = ["demo", "--json", "--steps", str(OPTIONS.steps), "--margin", str(OPTIONS.margin)]
-    words += ["--accuracy-min", str(OPTIONS.accuracy_min), "--timeout", str(OPTIONS.timeout_s), *more]
+    args = ["demo", "--json", "--steps", str(OPTIONS.steps), "--margin", str(OPTIONS.margin)]
+    args += ["--accuracy-min", str(OPTIONS.accuracy_min), "--timeout", str(OPTIONS.timeout_s), *more]
     out, err = io.StringIO(), io.StringIO()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(demo, "run_demo", keep)
         with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
-            code = main(words)
+            code = main(args)
     return DemoRun(code, out.getvalue(), err.getvalue(), outcomes[0] if outcomes else None)
 
 
-def test_the_demo_passes(ran: DemoRun) -> None:
+def test_the_demo_passes(demo_run: DemoRun) -> None:
     """The demo kills a leader and a worker. It reaches the target accuracy with bit-identical weights, and its
     output avoids internal terms.
     """
-    assert ran.code == 0, ran.stderr
-    result = json.loads(ran.stdout.splitlines()[-1])
+    assert demo_run.code == 0, demo_run.stderr
+    result = json.loads(demo_run.stdout.splitlines()[-1])
     assert list(result) == KEYS
     assert result["steps"] == OPTIONS.steps
     assert result["accuracy"] >= OPTIONS.accuracy_min
     assert (result["lost"], result["duplicated"], result["bit_identical"]) == (0, 0, True)
     assert [fault["kind"] for fault in result["faults"]] == ["kill_leader", "kill_worker"]
     assert all(list(fault) == ["kind", "node", "stall_ms"] and fault["stall_ms"] >= 0 for fault in result["faults"])
-    assert "bit-identical: yes" in ran.stderr
-    assert "kill -9 of server" in ran.stderr
+    assert "bit-identical: yes" in demo_run.stderr
+    assert "kill -9 of server" in demo_run.stderr
     for internal in ("group", "block", "node 0", "absent_ranks"):
-        assert internal not in ran.stderr, "the demo's output must avoid internal terms"
+        assert internal not in demo_run.stderr, "the demo's output must avoid internal terms"
 
 
 @pytest.mark.slow
-def test_bf16_demo_is_bit_identical_to_its_fault_free_run(ran: DemoRun) -> None:
+def test_bf16_demo_is_bit_identical_to_its_fault_free_run(demo_run: DemoRun) -> None:
     """With bf16 on the wire and in the log, the weights match the fault-free run but differ from the fp32 demo."""
     lossy = run_demo_command("--codec", "bf16")
     assert lossy.code == 0, lossy.stderr
@@ -87,15 +87,16 @@ def test_bf16_demo_is_bit_identical_to_its_fault_free_run(ran: DemoRun) -> None:
     assert (result["lost"], result["duplicated"], result["bit_identical"]) == (0, 0, True)
     assert result["accuracy"] >= OPTIONS.accuracy_min
     assert lossy.outcome is not None
-    assert ran.outcome is not None
+    assert demo_run.outcome is not None
     ends = [
-        {record.end.digest for record in one.reference.records if record.end} for one in (lossy.outcome, ran.outcome)
+        {record.end.digest for record in one.reference.records if record.end}
+        for one in (lossy.outcome, demo_run.outcome)
     ]
     assert len(ends[0]) == len(ends[1]) == 1
     assert ends[0] != ends[1]
     for key, copies in lossy.outcome.reference.final.blocks.items():
         weights = np.frombuffer(next(iter(copies.values())).weights, np.uint32)
-        other = next(iter(ran.outcome.reference.final.blocks[key].values())).weights
+        other = next(iter(demo_run.outcome.reference.final.blocks[key].values())).weights
         assert weights.tobytes() != other
         assert (weights & 0xFFFF).any(), "servers keep fp32"
 
@@ -104,17 +105,17 @@ def test_bf16_demo_is_bit_identical_to_its_fault_free_run(ran: DemoRun) -> None:
 @pytest.mark.parametrize("mode", ["asp", pytest.param("ssp", marks=pytest.mark.long)])
 def test_the_asynchronous_demo_counts_every_push(mode: str) -> None:
     """The final version equals the number of pushes. The verdict detects a flipped bit and a wrong push count."""
-    ran = run_demo_command("--mode", mode)
-    assert ran.code == 0, ran.stderr
-    assert list(json.loads(ran.stdout.splitlines()[-1])) == KEYS
-    assert ran.outcome is not None
-    faulted, options = ran.outcome.faulted, replace(OPTIONS, mode=mode)
+    demo_run = run_demo_command("--mode", mode)
+    assert demo_run.code == 0, demo_run.stderr
+    assert list(json.loads(demo_run.stdout.splitlines()[-1])) == KEYS
+    assert demo_run.outcome is not None
+    faulted, options = demo_run.outcome.faulted, replace(OPTIONS, mode=mode)
     assert faulted.final.versions == {2 * OPTIONS.steps}
-    assert not demo.conclude(options, faulted, None, ran.outcome.folder, flip_one_bit).verdict.bit_identical
+    assert not demo.conclude(options, faulted, None, demo_run.outcome.folder, flip_one_bit).verdict.bit_identical
     one_rank = replace(faulted, records=faulted.records[:1])
-    assert demo.conclude(options, one_rank, None, ran.outcome.folder).verdict.duplicated
+    assert demo.conclude(options, one_rank, None, demo_run.outcome.folder).verdict.duplicated
     three_ranks = replace(faulted, records=(*faulted.records, faulted.records[0]))
-    assert demo.conclude(options, three_ranks, None, ran.outcome.folder).verdict.lost
+    assert demo.conclude(options, three_ranks, None, demo_run.outcome.folder).verdict.lost
 
 
 def flip_one_bit(result: RunResult) -> RunResult:
@@ -127,10 +128,12 @@ def flip_one_bit(result: RunResult) -> RunResult:
     return replace(result, final=replace(result.final, blocks=blocks))
 
 
-def test_one_flipped_bit_fails_verdict(ran: DemoRun) -> None:
+def test_one_flipped_bit_fails_verdict(demo_run: DemoRun) -> None:
     """One bit is flipped in the recorded result. Both reports show the mismatch, and the exit code is 1."""
-    assert ran.outcome is not None, ran.stderr
-    outcome = demo.conclude(OPTIONS, ran.outcome.faulted, ran.outcome.reference, ran.outcome.folder, flip_one_bit)
+    assert demo_run.outcome is not None, demo_run.stderr
+    outcome = demo.conclude(
+        OPTIONS, demo_run.outcome.faulted, demo_run.outcome.reference, demo_run.outcome.folder, flip_one_bit
+    )
     stream = io.StringIO()
     with contextlib.redirect_stdout(io.StringIO()) as out:
         code = tell(STEPS, outcome, stream, plain=True, as_json=True)
@@ -140,15 +143,15 @@ def test_one_flipped_bit_fails_verdict(ran: DemoRun) -> None:
     assert json.loads(out.getvalue())["bit_identical"] is False
 
 
-def test_demo_command_exits_1_on_flipped_bit(ran: DemoRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demo_command_exits_1_on_flipped_bit(demo_run: DemoRun, monkeypatch: pytest.MonkeyPatch) -> None:
     """The full command runs with training replaced by recorded results, one of which has a flipped bit."""
-    assert ran.outcome is not None, ran.stderr
-    recorded = iter((flip_one_bit(ran.outcome.faulted), ran.outcome.reference))
+    assert demo_run.outcome is not None, demo_run.stderr
+    recorded = iter((flip_one_bit(demo_run.outcome.faulted), demo_run.outcome.reference))
     monkeypatch.setattr(demo, "train", lambda *_: next(recorded))
     out, err = io.StringIO(), io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
-        words = ["demo", "--json", "--steps", str(OPTIONS.steps), "--margin", str(OPTIONS.margin)]
-        code = main([*words, "--accuracy-min", str(OPTIONS.accuracy_min)])
+        args = ["demo", "--json", "--steps", str(OPTIONS.steps), "--margin", str(OPTIONS.margin)]
+        code = main([*args, "--accuracy-min", str(OPTIONS.accuracy_min)])
     assert code == 1
     assert "bit-identical: no" in err.getvalue()
     assert json.loads(out.getvalue().splitlines()[-1])["bit_identical"] is False

@@ -118,8 +118,8 @@ def impatient(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def gauge(cluster: Cluster, name: str) -> float:
-    answer: Any = cluster.status(1)
-    return answer.gauges[name]
+    response: Any = cluster.status(1)
+    return response.gauges[name]
 
 
 def test_unread_pulls_are_ended_without_blocking_others(impatient: Cluster) -> None:

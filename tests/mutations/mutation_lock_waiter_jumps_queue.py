@@ -14,9 +14,9 @@ CAUGHT_BY = ["tests/simulation/test_simulation_locks.py::test_locks_exclude_and_
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     def acquire(locks: records.Locks, command: records.AcquireLock, session: Any) -> Any:
-        locks, answer = original(locks, command, session)
+        locks, response = original(locks, command, session)
         first, *others = locks.queues[command.name]
-        return replace(locks, queues={**locks.queues, command.name: (first, *others[-1:], *others[:-1])}), answer
+        return replace(locks, queues={**locks.queues, command.name: (first, *others[-1:], *others[:-1])}), response
 
     original = records.acquire
     monkeypatch.setattr(records, "acquire", acquire)

@@ -14,6 +14,8 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     handle_suffix = LogRecovery.handle_suffix
 
     def restamp(self: LogRecovery, suffix: Suffix) -> None:
-        handle_suffix(self, replace(suffix, entries=tuple(replace(one, term=suffix.term) for one in suffix.entries)))
+        handle_suffix(
+            self, replace(suffix, entries=tuple(replace(entry, term=suffix.term) for entry in suffix.entries))
+        )
 
     monkeypatch.setattr(LogRecovery, "handle_suffix", restamp)

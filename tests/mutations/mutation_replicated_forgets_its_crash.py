@@ -14,7 +14,7 @@ CAUGHT_BY = [
 ]
 
 
-def nothing_is_forgotten(filesystem: FileSystem, folder: str) -> str:
+def nothing_is_forgotten(filesystem: FileSystem, directory: str) -> str:
     return ""
 
 

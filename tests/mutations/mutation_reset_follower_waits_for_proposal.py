@@ -15,7 +15,7 @@ CAUGHT_BY = [
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     real_answer, real_restarted = Replication.handle_heartbeat_response, Replication.restarted
 
-    def answer(self: Replication, message: HeartbeatResponse) -> None:
+    def on_response(self: Replication, message: HeartbeatResponse) -> None:
         due = self._due
         real_answer(self, message)
         self._due = due
@@ -25,6 +25,6 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
         real_restarted(self, replica)
         self._due = due
 
-    monkeypatch.setattr(Replication, "handle_heartbeat_response", answer)
+    monkeypatch.setattr(Replication, "handle_heartbeat_response", on_response)
     monkeypatch.setattr(Replication, "restarted", restarted)
     monkeypatch.setattr(Replication, "connected", lambda self, replica: None)

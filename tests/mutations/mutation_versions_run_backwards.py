@@ -21,7 +21,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     def any_version(
         model: ModelRecord, weights: Any, delta: Any, later: Any, command: PublishVersion, *others: Any
     ) -> tuple[VersionRecord, ...] | CommandResult:
-        made = publish(replace(model, published=()), weights, delta, later, command, *others)
-        return made if isinstance(made, CommandResult) else (*model.published, *made)[-command.keep :]
+        result = publish(replace(model, published=()), weights, delta, later, command, *others)
+        return result if isinstance(result, CommandResult) else (*model.published, *result)[-command.keep :]
 
     monkeypatch.setattr(versions, "publish", any_version)

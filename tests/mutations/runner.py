@@ -65,22 +65,22 @@ def judge(mutation: Mutation) -> Verdict:
     """Run the mutation's tests. Only a test failure counts as caught; a collection or setup error does not."""
     began = time.monotonic()
     try:
-        done = pytest_run("-x", "--mutation", mutation.name, *mutation.caught_by, seconds=MUTATION_S_MAX)
+        result = pytest_run("-x", "--mutation", mutation.name, *mutation.caught_by, seconds=MUTATION_S_MAX)
     except subprocess.TimeoutExpired as error:
         return Verdict(mutation, "", time.monotonic() - began, f"timed out after {MUTATION_S_MAX} s\n{error.output}")
-    failed = _FAILED.search(done.stdout) if done.returncode == 1 else None
-    return Verdict(mutation, failed.group(1) if failed else "", time.monotonic() - began, done.stdout)
+    failed = _FAILED.search(result.stdout) if result.returncode == 1 else None
+    return Verdict(mutation, failed.group(1) if failed else "", time.monotonic() - began, result.stdout)
 
 
 def named_tests(mutations: Sequence[Mutation]) -> list[str]:
     return sorted({test for mutation in mutations for test in mutation.caught_by})
 
 
-def main(words: Sequence[str] | None = None) -> int:
+def main(args: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.mutations.runner", description="run the mutation tests")
-    parser.add_argument("names", nargs="*", metavar="NAME", help="only these mutations (default: all)")
-    parser.add_argument("--jobs", type=int, default=2, help="how many at a time (default: 2)")
-    options = parser.parse_args(words)
+    parser.add_argument("names", nargs="*", metavar="NAME", help="mutations to run (default: all)")
+    parser.add_argument("--jobs", type=int, default=2, help="number of parallel jobs (default: 2)")
+    options = parser.parse_args(args)
     mutations = [catalogue.find(name) for name in options.names] if options.names else catalogue.load_all()
     began = time.monotonic()
     clean = pytest_run("-n", str(options.jobs), *named_tests(mutations), seconds=CLEAN_S_MAX)

@@ -40,20 +40,20 @@ def first_failing(name: str, seeds: int, kind: str, seconds: float = SECONDS_MAX
         patch.undo()
 
 
-def main(words: Sequence[str] | None = None) -> int:
+def main(args: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.mutations.seeds", description="simulate each mutation")
-    parser.add_argument("names", nargs="*", metavar="NAME", help="only these mutations (default: all)")
-    parser.add_argument("--seeds", type=int, default=60, help="look at this many seeds at most (default: 60)")
-    parser.add_argument("--kind", choices=["", *KINDS], default="", help="one kind for all seeds (default: as drawn)")
-    parser.add_argument("--jobs", type=int, default=1, help="how many at a time (default: 1)")
-    options = parser.parse_args(words)
+    parser.add_argument("names", nargs="*", metavar="NAME", help="mutations to run (default: all)")
+    parser.add_argument("--seeds", type=int, default=60, help="maximum number of seeds to try (default: 60)")
+    parser.add_argument("--kind", choices=["", *KINDS], default="", help="simulation kind (default: chosen by seed)")
+    parser.add_argument("--jobs", type=int, default=1, help="number of parallel jobs (default: 1)")
+    options = parser.parse_args(args)
     names = options.names or [mutation.name for mutation in catalogue.load_all()]
     # Use a new process per mutation, so that one mutation cannot affect the next.
     with multiprocessing.get_context("spawn").Pool(options.jobs, maxtasksperchild=1) as pool:
         running = [pool.apply_async(first_failing, (name, options.seeds, options.kind)) for name in names]
         for name, found in zip(names, running, strict=True):
-            count, words_found = found.get()
-            print(f"{name:<40} {count or '-':>4}  {words_found}", flush=True)
+            count, description = found.get()
+            print(f"{name:<40} {count or '-':>4}  {description}", flush=True)
     return 0
 
 

@@ -81,18 +81,18 @@ def run(broken: Broken, *, mutated: bool = True) -> ChaosResult:
     environment = {"PYTHONPATH": str(ROOT)}
     if mutated:
         environment = {"PYTHONPATH": f"{ROOT}/tests/mutations/startup:{ROOT}", MUTATION: broken.mutation}
-    folder = Path(tempfile.mkdtemp(prefix="paramserver-broken-"))
+    directory = Path(tempfile.mkdtemp(prefix="paramserver-broken-"))
     settle_s, nemesis.SETTLE_S = nemesis.SETTLE_S, SETTLE_S if mutated else nemesis.SETTLE_S
     least, patience.LEAST = patience.LEAST, LEAST if mutated else patience.LEAST
     try:
         command = f"python -m tests.mutations.servers {broken.mutation}"
         options = ChaosOptions(
-            plan=plan, seed=broken.seed, command=command, replay=command, folder=folder, environment=environment
+            plan=plan, seed=broken.seed, command=command, replay=command, folder=directory, environment=environment
         )
         return run_chaos(options, lambda _: None)
     finally:
         nemesis.SETTLE_S, patience.LEAST = settle_s, least
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def found(broken: Broken, result: ChaosResult) -> str:
@@ -103,10 +103,12 @@ def found(broken: Broken, result: ChaosResult) -> str:
     return hit[0] if hit else ""
 
 
-def main(words: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.mutations.servers", description="break real servers")
-    parser.add_argument("names", nargs="*", metavar="NAME", help="only these mutations (default: all)")
-    options = parser.parse_args(words)
+def main(args: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.mutations.servers", description="run mutations on real servers"
+    )
+    parser.add_argument("names", nargs="*", metavar="NAME", help="mutations to run (default: all)")
+    options = parser.parse_args(args)
     unknown = set(options.names) - {one.mutation for one in BROKEN}
     if unknown:
         parser.error(f"no {', '.join(sorted(unknown))}; there are: {', '.join(one.mutation for one in BROKEN)}")

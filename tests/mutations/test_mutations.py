@@ -26,8 +26,8 @@ def test_names_are_unique() -> None:
 def test_named_tests_exist() -> None:
     """Every mutation names at least one test, and pytest can collect all the named tests."""
     assert [mutation.name for mutation in MUTATIONS if not mutation.caught_by] == []
-    done = pytest_run("--collect-only", *named_tests(MUTATIONS), seconds=60)
-    assert done.returncode == 0, done.stdout
+    result = pytest_run("--collect-only", *named_tests(MUTATIONS), seconds=60)
+    assert result.returncode == 0, result.stdout
 
 
 @pytest.mark.slow

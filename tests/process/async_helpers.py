@@ -17,7 +17,7 @@ def counter(client, name, mode, rank=None, ranks=RANKS, **options):
     return client.model(name, ZEROS, mode=mode, ranks=ranks, rank=rank, **options)
 
 
-def one_more(rank):
+def unit_gradient(rank):
     """Return a gradient that adds 1 to this rank's elements."""
     gradient = np.zeros_like(ZEROS["w"])
     gradient[rank::RANKS] = -1
@@ -41,8 +41,8 @@ def count_up(model, steps, after_step=lambda: None):
         assert seen[:, model.rank].min() == step
         assert model.spec.mode.name == "ASP" or seen.min() >= step - model.spec.staleness
         if step % 3:
-            weights = model.push_pull(one_more(model.rank)).result()
+            weights = model.push_pull(unit_gradient(model.rank)).result()
         else:
-            model.push(one_more(model.rank)).result()
+            model.push(unit_gradient(model.rank)).result()
             weights = model.pull()
         after_step()

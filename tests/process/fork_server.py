@@ -76,6 +76,8 @@ if __name__ == "__main__":
     importlib.import_module("paramserver.consensus.core.dataclass").ENFORCE_FROZEN = True
     for name in IMPORTS:
         importlib.import_module(name)
-    assert len(os.listdir("/proc/self/task")) == 1, "an import started a thread, which no fork would have"
+    assert len(os.listdir("/proc/self/task")) == 1, (
+        "an import started a thread, which forked children would not inherit"
+    )
     gc.freeze()  # Otherwise each garbage collection would copy the pages that the forks share.
     run(*serve())

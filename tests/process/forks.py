@@ -31,7 +31,7 @@ READ_LATE = ("PARAMSERVER_", "PYTEST_")
 """Prefixes of environment variables that may differ between forks of one fork server. No import reads them, except
 for `kernels.VARIABLE`.
 """
-USUAL = {**ONE_THREAD, "PYTHONPATH": str(ROOT)}
+DEFAULT_ENVIRONMENT = {**ONE_THREAD, "PYTHONPATH": str(ROOT)}
 """Settings that a forked command may request. Every fork has one BLAS thread and imports from the repository root."""
 HASH_SEEDS = 2
 """The number of fork servers that alternate, so that a cluster's replicas do not all share a hash seed."""
@@ -53,7 +53,7 @@ class Fork:
         self._lock = threading.Lock()
         self._code: int | None = None
         report = reports.recv(32)
-        assert report, "the fork server has ended: see its standard error"
+        assert report, "the fork server has exited; see its standard error"
         self.pid = int(report)
 
     def poll(self) -> int | None:
@@ -87,8 +87,8 @@ class ForkServer:
     def running(self) -> bool:
         return self._process.poll() is None
 
-    def fork(self, words: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Fork:
-        request = json.dumps({"words": words, "environment": environment}).encode()
+    def fork(self, args: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Fork:
+        request = json.dumps({"words": args, "environment": environment}).encode()
         reports, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             socket.send_fds(self._requests, [request], [log.fileno(), theirs.fileno()])
@@ -108,9 +108,11 @@ class Forks:
     def spawn(self, command: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Process:
         """Start a command, as a fork if possible. This replaces `paramserver.processes.child.spawn`."""
         ours = tuple(command[:2]) == (sys.executable, "-m") and command[2].startswith(MODULES)
-        usual = environment.items() <= USUAL.items()
-        lasting = threading.current_thread() is threading.main_thread()  # A fork server dies with its parent thread.
-        if not (ours and usual and lasting) or Path.cwd() != ROOT:
+        is_default = environment.items() <= DEFAULT_ENVIRONMENT.items()
+        on_main_thread = (
+            threading.current_thread() is threading.main_thread()
+        )  # A fork server dies with its parent thread.
+        if not (ours and is_default and on_main_thread) or Path.cwd() != ROOT:
             return spawn(command, log, with_whole_lines(environment))
         # BLAS threads would not survive the fork.
         early = {name: value for name, value in os.environ.items() if not name.startswith(READ_LATE)} | ONE_THREAD

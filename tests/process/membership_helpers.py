@@ -9,20 +9,20 @@ from paramserver.lab.cluster import Cluster
 from tests.process.training import PATIENT_S
 
 
-def do(cluster: Cluster, *words: str) -> str:
+def run_command(cluster: Cluster, *args: str) -> str:
     """Run a command in this process, check that it succeeds, and return its output."""
     stdout = io.StringIO()
     with contextlib.redirect_stdout(stdout):
-        code = entry.run([*words, f"--timeout={PATIENT_S}", "--servers", cluster.running_endpoints])
-    assert code == 0, (words, stdout.getvalue())
+        code = entry.run([*args, f"--timeout={PATIENT_S}", "--servers", cluster.running_endpoints])
+    assert code == 0, (args, stdout.getvalue())
     return stdout.getvalue()
 
 
-def homes(cluster: Cluster) -> dict[int, set[int]]:
+def nodes_by_group(cluster: Cluster) -> dict[int, set[int]]:
     """Return the nodes that host each group, as reported by its leader, because followers may lag."""
 
     def listed() -> dict[int, set[int]] | None:
-        groups = json.loads(do(cluster, "group", "list", "--json").splitlines()[-1])["groups"]
+        groups = json.loads(run_command(cluster, "group", "list", "--json").splitlines()[-1])["groups"]
         found = {group["group"]: {member["node"] for member in group["members"]} for group in groups}
         return found if all(group["leader_node"] for group in groups) else None
 

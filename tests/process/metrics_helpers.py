@@ -13,8 +13,8 @@ def get(cluster: Cluster, node: int, path: str, method: str = "GET", **headers: 
     connection = http.client.HTTPConnection(cluster.metrics_addresses[node], timeout=20)
     try:
         connection.request(method, path, headers=headers)
-        answer = connection.getresponse()
-        return answer.status, answer.read().decode()
+        response = connection.getresponse()
+        return response.status, response.read().decode()
     finally:
         connection.close()
 

@@ -55,10 +55,10 @@ def preferred_leaders(cluster: Cluster) -> dict[int, int]:
     """Return each group's preferred leader, which may differ from the winner of the first election."""
     caught_up(cluster)
     node = status.reached(cluster.statuses(timeout_s=TIMEOUT_S))[0]
-    return {one.group: one.members[0].node for one in node.groups}
+    return {group.group: group.members[0].node for group in node.groups}
 
 
-def sends_on(error: Any) -> bool:
+def is_redirect(error: Any) -> bool:
     """Return whether the protocol requires the client to retry at the current leader."""
     return error.code() is grpc.StatusCode.UNAVAILABLE or "leadership is being" in (error.details() or "")
 
@@ -157,7 +157,7 @@ class Client:
                     stub: Any = services.CatalogueStub(self.channel(address))
                     return getattr(stub, method)(request, timeout=TIMEOUT_S)
                 except grpc.RpcError as error:
-                    if not sends_on(error) or patience.over:
+                    if not is_redirect(error) or patience.over:
                         raise
             time.sleep(0.02)
 
@@ -207,7 +207,7 @@ class Client:
             try:
                 return send(again)
             except grpc.RpcError as error:
-                if not sends_on(error) or patience.over:
+                if not is_redirect(error) or patience.over:
                     raise
             again = True
             time.sleep(0.05)
@@ -216,7 +216,7 @@ class Client:
         self, opened: pb.ModelDescription, at_group: int, *, method: str = "PushPull", node: int = 0, **fields: Any
     ) -> Stream:
         """Open a stream to `node`, or by default to the group's leader. `fields` override the hello."""
-        usual = {
+        defaults = {
             "cluster": self.cluster_id,
             "group": at_group,
             "model": opened.model,
@@ -224,7 +224,7 @@ class Client:
             "placement_epoch": opened.placement_epoch,
             "protocol": 1,
         }
-        hello = pb.PushHello(**{**usual, **fields})
+        hello = pb.PushHello(**{**defaults, **fields})
         node = node or self._cluster.leader_of(at_group)
         stub: Any = services.DataStub(self.channel(self._cluster.addresses[node]))
         return Stream(getattr(stub, method), hello)

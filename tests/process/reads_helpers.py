@@ -49,7 +49,7 @@ class Reader:
     def __init__(self, cluster: Cluster, client: Client, model: pb.ModelDescription, group: int) -> None:
         self._cluster, self._client, self._model, self._group = cluster, client, model, group
 
-    def pull(self, node: int, *, timeout_s: float = TIMEOUT_S, **how: Any) -> pb.BlockHeader:
+    def pull(self, node: int, *, timeout_s: float = TIMEOUT_S, **options: Any) -> pb.BlockHeader:
         stub: Any = services.DataStub(self._client.channel(self._cluster.addresses[node]))
         request = pb.PullRequest(
             cluster=self._client.cluster_id,
@@ -58,14 +58,14 @@ class Reader:
             generation=self._model.generation,
             placement_epoch=self._model.placement_epoch,
             min_version=0,
-            **how,
+            **options,
         )
         (frame,) = stub.Pull(request, timeout=timeout_s)
         return frame.header
 
-    def refusal(self, node: int, **how: Any) -> tuple[grpc.StatusCode, str, pb.ErrorDetail]:
+    def refusal(self, node: int, **options: Any) -> tuple[grpc.StatusCode, str, pb.ErrorDetail]:
         with pytest.raises(grpc.RpcError) as caught:
-            self.pull(node, **how)
+            self.pull(node, **options)
         error: Any = caught.value
         return error.code(), error.details(), detail(error)
 

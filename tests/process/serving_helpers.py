@@ -28,29 +28,29 @@ def product(weights, inputs):
 """
 
 
-def serve(cluster: Cluster, folder: Path, port: int, *words: str) -> Child:
-    (folder / "served.py").write_text(MODULE)
-    command = [sys.executable, "-m", "paramserver", "serve", *words, "--listen", f"127.0.0.1:{port}"]
+def serve(cluster: Cluster, directory: Path, port: int, *args: str) -> Child:
+    (directory / "served.py").write_text(MODULE)
+    command = [sys.executable, "-m", "paramserver", "serve", *args, "--listen", f"127.0.0.1:{port}"]
     command += ["--servers", cluster.endpoints]
-    return cluster.start_child(f"serve at {port}", command, {"PYTHONPATH": str(folder)})
+    return cluster.start_child(f"serve at {port}", command, {"PYTHONPATH": str(directory)})
 
 
 def await_ready(*children: Child) -> None:
     def ready() -> bool:
-        assert all(one.running for one in children), [one.last_words() for one in children]
-        return all("ready name=" in one.output() for one in children)
+        assert all(child.running for child in children), [child.last_words() for child in children]
+        return all("ready name=" in child.output() for child in children)
 
     wait_for(ready, "every process to be ready", 60)
 
 
-def posted(port: int, body: str, connection: http.client.HTTPConnection | None = None) -> tuple[int, Any]:
+def post_predict(port: int, body: str, connection: http.client.HTTPConnection | None = None) -> tuple[int, Any]:
     """POST to /predict. Return the status and either the parsed JSON or the error text."""
     to = connection or http.client.HTTPConnection("127.0.0.1", port, timeout=60)
     try:
         to.request("POST", "/predict", body)
-        answer = to.getresponse()
-        text = answer.read()
-        return answer.status, json.loads(text) if answer.status == 200 else text.decode()
+        response = to.getresponse()
+        text = response.read()
+        return response.status, json.loads(text) if response.status == 200 else text.decode()
     finally:
         if connection is None:
             to.close()

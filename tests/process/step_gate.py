@@ -26,44 +26,44 @@ POLL_S = 0.01
 class StepGate:
     """The test's side of the gate. `allowed` is the number of steps that may run, initially zero."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = Path(tempfile.mkdtemp(prefix="gate-", dir=folder))
+    def __init__(self, directory: Path) -> None:
+        self._directory = Path(tempfile.mkdtemp(prefix="gate-", dir=directory))
         self.allowed = 0
         self.allow(0)
 
     def command(self, command: Sequence[str]) -> list[str]:
         """Wrap a Python command line so that it runs behind this gate."""
-        return [command[0], "-m", __name__, str(self._folder), *command[1:]]
+        return [command[0], "-m", __name__, str(self._directory), *command[1:]]
 
     def allow(self, steps: int) -> None:
         self.allowed = max(self.allowed, steps)
-        (self._folder / "next").write_text(str(self.allowed))
-        (self._folder / "next").replace(self._folder / "allowed")
+        (self._directory / "next").write_text(str(self.allowed))
+        (self._directory / "next").replace(self._directory / "allowed")
 
     def arrived(self) -> int:
         """Return how many processes have reached their first push, and therefore hold a rank."""
-        return len(list(self._folder.glob("arrived-*")))
+        return len(list(self._directory.glob("arrived-*")))
 
 
-def hold(folder: Path, kind: type, method: str, step_of: Callable[..., int]) -> None:
+def hold(directory: Path, kind: type, method: str, step_of: Callable[..., int]) -> None:
     """Patch a method so that it waits until the gate allows its step."""
     real = getattr(kind, method)
 
     def held(*arguments: Any, **named: Any) -> Any:
-        (folder / f"arrived-{os.getpid()}").touch()
-        while step_of(*arguments, **named) >= int((folder / "allowed").read_text()):
+        (directory / f"arrived-{os.getpid()}").touch()
+        while step_of(*arguments, **named) >= int((directory / "allowed").read_text()):
             time.sleep(POLL_S)
         return real(*arguments, **named)
 
     setattr(kind, method, held)
 
 
-def main(folder: Path, words: list[str]) -> None:
-    hold(folder, Link, "push_pull", lambda *_, step, **__: step)
-    hold(folder, paramserver.Model, "push_pull", lambda model, *_, **__: model.step)
-    hold(folder, paramserver.Model, "contribute", lambda model, *_, **__: model.round)
-    sys.argv = words[1:] if words[0] == "-m" else words
-    (runpy.run_module if words[0] == "-m" else runpy.run_path)(sys.argv[0], run_name="__main__")
+def main(directory: Path, args: list[str]) -> None:
+    hold(directory, Link, "push_pull", lambda *_, step, **__: step)
+    hold(directory, paramserver.Model, "push_pull", lambda model, *_, **__: model.step)
+    hold(directory, paramserver.Model, "contribute", lambda model, *_, **__: model.round)
+    sys.argv = args[1:] if args[0] == "-m" else args
+    (runpy.run_module if args[0] == "-m" else runpy.run_path)(sys.argv[0], run_name="__main__")
 
 
 if __name__ == "__main__":

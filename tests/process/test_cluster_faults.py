@@ -67,7 +67,7 @@ def test_training_survives_server_kill_and_restart(cluster: Cluster, training: T
     training.until(STEPS // 4)
     node = VICTIMS[victim](cluster, training.model)
     training.lose(node)
-    with training.going():
+    with training.advancing():
         cluster.start_server(node)
     training.finish()
 

@@ -26,14 +26,14 @@ ZEROS = {"w": np.zeros(1000, np.float32)}
 class Moving:
     """A copy of a stopped cluster, whose servers are started one by one, each with a member list of its own."""
 
-    def __init__(self, cluster: Cluster, folder: Path) -> None:
+    def __init__(self, cluster: Cluster, directory: Path) -> None:
         self.cluster = cluster
         self.at = dict(cluster.addresses)
         self.running: dict[int, Child] = {}
         self._starts = 0
-        self._folder = folder
+        self._directory = directory
         for node in self.at:
-            shutil.copytree(cluster.data_folder(node), folder / str(node))
+            shutil.copytree(cluster.data_folder(node), directory / str(node))
 
     def start(self, nodes: Mapping[int, Mapping[int, str]]) -> None:
         """Start or restart each given node with its own member list."""
@@ -43,7 +43,7 @@ class Moving:
             self._starts += 1
             listed = ",".join(f"{one}={address}" for one, address in members.items())
             command = [sys.executable, "-m", "paramserver", "server", "--node", str(node), "--members", listed]
-            command += ["--data-dir", str(self._folder / str(node)), *SMALL.flags]
+            command += ["--data-dir", str(self._directory / str(node)), *SMALL.flags]
             self.running[node] = self.cluster.start_child(f"start {self._starts}", command)
             self.at[node] = members[node]
 
@@ -54,8 +54,8 @@ class Moving:
         """Check that the cluster has recorded the current addresses and serves the model."""
 
         def on_record() -> bool:
-            answers = ask_all(list(self.at.values()))
-            return set(range(4)) <= leaders(answers).keys() and self.recorded() == self.at
+            responses = ask_all(list(self.at.values()))
+            return set(range(4)) <= leaders(responses).keys() and self.recorded() == self.at
 
         self.cluster.wait_for(on_record, f"{self.at} on record", 60, 0.2)
         with self.client() as client:

@@ -20,7 +20,7 @@ from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.process import raw_client
-from tests.process.async_helpers import BLOCKS, count_up, counter, counts, one_more
+from tests.process.async_helpers import BLOCKS, count_up, counter, counts, unit_gradient
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -60,7 +60,7 @@ def push_to_first_group(cluster, client, name, rank, step):
         def push(_):
             stream = raw.ranked(model, shard.group, rank, claim)
             for block in blocks:
-                stream.push(block, step, raw_client.block_of(one_more(rank)["w"], block))
+                stream.push(block, step, raw_client.block_of(unit_gradient(rank)["w"], block))
             stream.finish()
 
         try:
@@ -105,10 +105,10 @@ def test_a_rank_waits_in_ssp_and_names_the_slow_ranks(client):
     """With staleness 2, rank 0's third step times out and names rank 1. It completes once rank 1 pushes."""
     fast, slow = (counter(client, "bounded", paramserver.ssp(2), rank, ranks=2) for rank in (0, 1))
     for _ in range(2):
-        fast.push_pull(one_more(0)).result()
+        fast.push_pull(unit_gradient(0)).result()
     with pytest.raises(errors.DeadlineExceeded, match="staleness 2 needs 1 step of every rank, and rank 1 had fewer"):
-        fast.push_pull(one_more(0), timeout=0.3).result()
-    slow.push(one_more(1)).result()
+        fast.push_pull(unit_gradient(0), timeout=0.3).result()
+    slow.push(unit_gradient(1)).result()
     assert fast.wait().clocks == (3, 1)
 
 
@@ -116,7 +116,7 @@ def test_partial_push_survives_checkpoint_and_is_completed(cluster, client, tmp_
     """Rank 1 pushes to only one group before a save and load. Its successor repeats the push, which counts once."""
     model = counter(client, "half", paramserver.asp(), 0, optimizer=paramserver.momentum(1.0, 0.0))
     pushed = push_to_first_group(cluster, client, "half", 1, 0)
-    weights = model.push_pull(one_more(0)).result()
+    weights = model.push_pull(unit_gradient(0)).result()
     expected = np.array([[1, block in pushed, 0, 0] for block in range(BLOCKS)])
     assert 0 < len(pushed) < BLOCKS
     assert (counts(weights) == expected).all()
@@ -127,7 +127,7 @@ def test_partial_push_survives_checkpoint_and_is_completed(cluster, client, tmp_
     successor = client.model("half", rank=1)
     assert (counts(successor.pull()) == expected).all()
     assert successor.step == 0
-    assert successor.push(one_more(1)).result().duplicates == len(pushed)
+    assert successor.push(unit_gradient(1)).result().duplicates == len(pushed)
     assert (counts(successor.pull(if_newer_than=1)) == [1, 1, 0, 0]).all()
     assert client.model("half", rank=0).step == 1
 
@@ -139,7 +139,7 @@ def test_checkpoint_during_async_training_is_consistent(client, tmp_path):
 
     def train(model):
         while not saved.is_set():
-            model.push(one_more(model.rank)).result()
+            model.push(unit_gradient(model.rank)).result()
 
     with ThreadPoolExecutor(2) as pool:
         work = [pool.submit(train, model) for model in models]
@@ -161,10 +161,10 @@ def test_rate_changes_and_hyperparameters_apply_per_push(client):
     fast, slow = (counter(client, "rates", paramserver.asp(), rank) for rank in (0, 1))
     count_up(fast, 3)
     fast.set_learning_rate(4.0)
-    assert (counts(slow.push_pull(one_more(1)).result()) == [3, 4, 0, 0]).all()
+    assert (counts(slow.push_pull(unit_gradient(1)).result()) == [3, 4, 0, 0]).all()
     first, second = (counter(client, "plans", paramserver.asp(), rank, param_groups=[]) for rank in (0, 1))
-    first.push(one_more(0), hyperparameters={"lr": 2}).result()
-    assert (counts(second.push_pull(one_more(1), hyperparameters={"lr": 3}).result()) == [2, 3, 0, 0]).all()
+    first.push(unit_gradient(0), hyperparameters={"lr": 2}).result()
+    assert (counts(second.push_pull(unit_gradient(1), hyperparameters={"lr": 3}).result()) == [2, 3, 0, 0]).all()
 
 
 def test_asyncio_workers_take_any_free_rank(cluster):
@@ -173,7 +173,7 @@ def test_asyncio_workers_take_any_free_rank(cluster):
     async def train(client):
         model = await counter(client, "awaited", paramserver.asp(), "any")
         for _ in range(3):
-            await model.push_pull(one_more(model.rank))
+            await model.push_pull(unit_gradient(model.rank))
         return model
 
     async def main():
@@ -197,16 +197,16 @@ def test_async_modes_reject_invalid_and_synchronous_options(client, tmp_path):
     model = counter(client, "rejecting", paramserver.ssp(1), 0)
     with pytest.raises(errors.SpecMismatch, match="staleness 1, but the request has staleness 2"):
         counter(client, "rejecting", paramserver.ssp(2))
-    for call, words in (
+    for call, pattern in (
         (lambda: model.pull(version=0), "version=0.*asynchronous"),
         (lambda: model.save(tmp_path / "no.npz", step=5), "step: .*asynchronous"),
         (lambda: model.set_learning_rate(0.1, from_step=5), "from_step: .*asynchronous"),
         (lambda: model.gather(1, step=0), "gather.*asynchronous"),
-        (lambda: model.push(one_more(0), step=1), "step 1 cannot be pushed"),
+        (lambda: model.push(unit_gradient(0), step=1), "step 1 cannot be pushed"),
     ):
-        with pytest.raises(errors.ParameterServerError, match=words):
+        with pytest.raises(errors.ParameterServerError, match=pattern):
             call()
-    assert model.push_pull(one_more(0)).result().clocks == (1, 0, 0, 0)
+    assert model.push_pull(unit_gradient(0)).result().clocks == (1, 0, 0, 0)
 
 
 def test_server_rejects_push_that_skips_a_step(cluster, client):
@@ -226,5 +226,5 @@ def test_second_claim_of_rank_is_rejected_or_fences_first(cluster, client):
         other.model("twice", rank=0)
     second = client.model("twice", rank=0)  # the same session takes the rank over, as after a restart
     with pytest.raises(errors.RankTaken, match="taken over"):
-        first.push_pull(one_more(0)).result()
-    assert (counts(second.push_pull(one_more(0)).result()) == [3, 0, 0, 0]).all()
+        first.push_pull(unit_gradient(0)).result()
+    assert (counts(second.push_pull(unit_gradient(0)).result()) == [3, 0, 0, 0]).all()

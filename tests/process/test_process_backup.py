@@ -58,10 +58,10 @@ def step(model: paramserver.Model) -> bytes:
     return model.push_pull({"w": weights["w"] * np.float32(0.5) + noise}).result()["w"].tobytes()
 
 
-def command(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:
+def command(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str, str]:
     capsys.readouterr()
     with patch.dict(os.environ):  # A command stores its certificate settings in the environment.
-        code = entry.run(["backup", *words])
+        code = entry.run(["backup", *args])
     return (code, *capsys.readouterr())
 
 
@@ -72,14 +72,14 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
     """A backup is interrupted and resumed during training. The restored cluster has the same published versions and
     tokens, and training continues bit-identically.
     """
-    folder, initial = str(tmp_path / "backup"), {"w": np.ones(ELEMENTS, np.float32)}
+    directory, initial = str(tmp_path / "backup"), {"w": np.ones(ELEMENTS, np.float32)}
     with Cluster(1, folder=tmp_path / "old", options=options) as old:
         old.await_leaders(range(2))
         admin = Admin([old.addresses[1]])
         os.environ[ACCESS_TOKEN] = admin.create_token("admin")[0]
         reader, tokens = admin.create_token("reader", "m*", 3600)
         with patch.dict(os.environ, {ACCESS_TOKEN: reader}):
-            code, _, stderr = command(capsys, "create", folder, "--servers", old.endpoints)
+            code, _, stderr = command(capsys, "create", directory, "--servers", old.endpoints)
         assert (code, "(reader) may not call" in stderr) == (3, True)
         with paramserver.connect(old.endpoints, timeout=PATIENT_S) as client:
             model = client.model("m", initial, optimizer=OPTIMIZER, ranks=1, rank=0, initial=initial)
@@ -96,28 +96,28 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
             acknowledged, trained, stop = model.step, [step(model)], threading.Event()
 
             def train() -> None:
-                while not stop.is_set() or len(trained) < model_step(folder) + LATER:
+                while not stop.is_set() or len(trained) < model_step(directory) + LATER:
                     trained.append(step(model))
 
             training = threading.Thread(target=train)
             training.start()
             try:
-                interrupt_backup(capsys, folder, old)
-                code, text, stderr = command(capsys, "create", folder, "--servers", old.endpoints)
+                interrupt_backup(capsys, directory, old)
+                code, text, stderr = command(capsys, "create", directory, "--servers", old.endpoints)
             finally:
                 stop.set()
                 training.join()
             assert code == 0, stderr
             assert "resuming the backup started at" in text
             assert "policy: published version" not in text, "the resumed backup saved a version again"
-            assert command(capsys, "restore", folder, "--servers", old.endpoints)[0] == 3
+            assert command(capsys, "restore", directory, "--servers", old.endpoints)[0] == 3
             assert f"(admin) from {HOST} calls /paramserver.v1.Admin/Backup" in old.servers[1].output()
-    saved = model_step(folder)
+    saved = model_step(directory)
     assert acknowledged < saved < len(trained)
 
     with Cluster(1, folder=tmp_path / "new", options=options) as new:
         new.await_leaders(range(2))
-        code, text, stderr = command(capsys, "restore", folder, "--servers", new.endpoints)
+        code, text, stderr = command(capsys, "restore", directory, "--servers", new.endpoints)
         assert code == 0, stderr
         assert f"m: version {saved}, equal digests on nodes 1" in text
         with paramserver.connect(new.endpoints, timeout=PATIENT_S) as client:
@@ -140,7 +140,7 @@ def test_weights_that_are_published_in_parts_are_restored(
     tmp_path: Path, options: ServerOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """During the backup, only one of two parts has version 3. The restored cluster serves the complete version 2."""
-    folder = str(tmp_path / "backup")
+    directory = str(tmp_path / "backup")
     with Cluster(1, folder=tmp_path / "old", options=options) as old:
         old.await_leaders(range(2))
         with (
@@ -160,14 +160,14 @@ def test_weights_that_are_published_in_parts_are_restored(
                 try:
                     old.wait_for(lambda: two.describe(part_name("whole", 0)).published[-1].version == 3, "part 0")
                     whole = paramserver.Subscriber(one, "whole").pull()
-                    code, _, stderr = command(capsys, "create", folder, "--servers", old.endpoints)
+                    code, _, stderr = command(capsys, "create", directory, "--servers", old.endpoints)
                     assert not ahead.done(), "part 0 must still be waiting for part 1"
                 finally:
                     publish(1, 3)
             assert code == 0, stderr
     with Cluster(1, folder=tmp_path / "new", options=options) as new:
         new.await_leaders(range(2))
-        code, _, stderr = command(capsys, "restore", folder, "--servers", new.endpoints)
+        code, _, stderr = command(capsys, "restore", directory, "--servers", new.endpoints)
         assert code == 0, stderr
         with paramserver.connect(new.endpoints, timeout=PATIENT_S) as client:
             weights = paramserver.Subscriber(client, "whole").pull()
@@ -212,8 +212,8 @@ def test_stored_directory_with_cut_can_be_backed_up(tmp_path: Path, capsys: pyte
     assert any(CUT in segment.read_bytes() for segment in (tmp_path / "1" / "wal").iterdir())
     ports = ReservedPorts(1)
     address = f"{ports.host}:{ports.numbers[0]}"
-    words = [sys.executable, "-m", "paramserver", "server", "--node", "1", "--members", f"1={address}"]
-    server = Child("stored", [*words, "--data-dir", str(tmp_path / "1"), *SMALL.flags], tmp_path / "log")
+    args = [sys.executable, "-m", "paramserver", "server", "--node", "1", "--members", f"1={address}"]
+    server = Child("stored", [*args, "--data-dir", str(tmp_path / "1"), *SMALL.flags], tmp_path / "log")
     server.start()
     try:
         server.await_line("ready", 100)
@@ -227,17 +227,17 @@ def test_stored_directory_with_cut_can_be_backed_up(tmp_path: Path, capsys: pyte
         ports.close()
 
 
-def interrupt_backup(capsys: pytest.CaptureFixture[str], folder: str, cluster: Cluster) -> None:
+def interrupt_backup(capsys: pytest.CaptureFixture[str], directory: str, cluster: Cluster) -> None:
     """Start a backup and interrupt it after it has saved the published weights."""
     with patch.object(backup, "_save", side_effect=KeyboardInterrupt):
-        assert command(capsys, "create", folder, "--servers", cluster.endpoints)[0] == 130
-    assert command(capsys, "verify", folder)[0] == 2
+        assert command(capsys, "create", directory, "--servers", cluster.endpoints)[0] == 130
+    assert command(capsys, "verify", directory)[0] == 2
 
 
-def model_step(folder: str) -> int:
+def model_step(directory: str) -> int:
     """The version of the model in the backup."""
     for name in ("manifest.json", "unfinished.json"):
-        if (Path(folder) / name).exists():
-            models = json.loads((Path(folder) / name).read_text())["backup"]["models"]
+        if (Path(directory) / name).exists():
+            models = json.loads((Path(directory) / name).read_text())["backup"]["models"]
             return int(models[0]["step"]) if models else 0
     return 0

@@ -36,8 +36,8 @@ def two_models(client: paramserver.Client) -> list[paramserver.Model]:
     ]
 
 
-def create_backup(cluster: Cluster, folder: Path) -> backup_folder.Manifest:
-    with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client, backup_folder.open_new(folder) as to:
+def create_backup(cluster: Cluster, directory: Path) -> backup_folder.Manifest:
+    with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client, backup_folder.open_new(directory) as to:
         return backup.create(
             client, Admin(list(cluster.addresses.values())), to, timeout_s=PATIENT_S, report=ProgressLines(sys.stdout)
         )
@@ -126,7 +126,7 @@ def test_backup_survives_leader_kills(tmp_path: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def resting() -> Iterator[tuple[Cluster, paramserver.Client]]:
+def idle_cluster() -> Iterator[tuple[Cluster, paramserver.Client]]:
     """An idle cluster with two models and two published names."""
     with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
         two_models(client)
@@ -136,9 +136,11 @@ def resting() -> Iterator[tuple[Cluster, paramserver.Client]]:
         yield cluster, client
 
 
-def test_pins_are_renewed_while_a_file_is_written(resting: tuple[Cluster, paramserver.Client], tmp_path: Path) -> None:
+def test_pins_are_renewed_while_a_file_is_written(
+    idle_cluster: tuple[Cluster, paramserver.Client], tmp_path: Path
+) -> None:
     """While the first model's file is written slowly, the second model's pin is renewed so that it cannot expire."""
-    cluster, client = resting
+    cluster, client = idle_cluster
     write = files.write
 
     def slowly(*arguments: Any, **options: Any) -> Any:
@@ -154,24 +156,28 @@ def test_pins_are_renewed_while_a_file_is_written(resting: tuple[Cluster, params
         assert cut.save(first, tmp_path / "first.npz", PATIENT_S, lambda *_: None).step == 0
 
 
-def test_resumed_backup_has_current_learning_rates(resting: tuple[Cluster, paramserver.Client], tmp_path: Path) -> None:
+def test_resumed_backup_has_current_learning_rates(
+    idle_cluster: tuple[Cluster, paramserver.Client], tmp_path: Path
+) -> None:
     """A rate change is scheduled after a backup is interrupted. The resumed backup includes the change."""
-    cluster, client = resting
+    cluster, client = idle_cluster
     with (
         patch.object(backup_folder.BackupWriter, "finish", side_effect=InterruptedError),
         pytest.raises(InterruptedError),
     ):
         create_backup(cluster, tmp_path)
     client.model("first").set_learning_rate(0.5, 100)
-    rates = {one.name: files.read(tmp_path / one.stored.file).rates for one in create_backup(cluster, tmp_path).models}
+    rates = {
+        model.name: files.read(tmp_path / model.stored.file).rates for model in create_backup(cluster, tmp_path).models
+    }
     assert rates == {"first": ((100, 0.5),), "second": ()}
 
 
 def test_resumed_backup_does_not_save_published_weights_again(
-    resting: tuple[Cluster, paramserver.Client], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    idle_cluster: tuple[Cluster, paramserver.Client], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A backup is interrupted after saving `actor`. The resumed backup has both names and does not repeat `actor`."""
-    cluster, _ = resting
+    cluster, _ = idle_cluster
     with patch.object(Cut, "release", side_effect=[None, InterruptedError]), pytest.raises(InterruptedError):
         create_backup(cluster, tmp_path)
     assert [one.name for one in create_backup(cluster, tmp_path).published] == ["actor", "critic"]

@@ -15,15 +15,15 @@ import paramserver
 from paramserver.admin import certificates
 from paramserver.lab.cluster import Cluster
 from tests.process.small import SMALL
-from tests.process.tls_helpers import CLIENT, HOST, environment, files, flags, shown_by
+from tests.process.tls_helpers import CLIENT, HOST, certificate_serial, environment, files, flags
 from tests.process.training import PATIENT_S
 
 ONE = {"w": np.ones(10, np.float32)}
 
 
-def install_files(made: Path, to: Path) -> None:
+def install_files(generated: Path, to: Path) -> None:
     """Copy the certificate files and replace each atomically, as an operator would."""
-    for path in made.iterdir():
+    for path in generated.iterdir():
         shutil.copy(path, to / f"{path.name}.new")
         (to / f"{path.name}.new").replace(to / path.name)
 
@@ -31,10 +31,10 @@ def install_files(made: Path, to: Path) -> None:
 @pytest.mark.timeout(120)
 def test_ca_is_rotated_without_downtime(tmp_path: Path) -> None:
     """The servers and then the client get the new CA, and the old CA is dropped. Steps succeed in every phase."""
-    made, servers, client_files = (tmp_path / name for name in ("made", "servers", "client"))
-    certificates.create(made, [HOST], days=2)
-    for folder in (servers, client_files):
-        shutil.copytree(made, folder)
+    generated, servers, client_files = (tmp_path / name for name in ("made", "servers", "client"))
+    certificates.create(generated, [HOST], days=2)
+    for directory in (servers, client_files):
+        shutil.copytree(generated, directory)
     options = replace(SMALL, flags=(*SMALL.flags, "--require-tls", *flags(files(servers, HOST))))
     client_environment = patch.dict(os.environ, environment(files(client_files, CLIENT)))
     with client_environment, Cluster(3, folder=tmp_path / "cluster", options=options) as cluster:
@@ -42,11 +42,13 @@ def test_ca_is_rotated_without_downtime(tmp_path: Path) -> None:
 
         def put(on: Path) -> None:
             """Install the new files, and wait until every server presents a new certificate."""
-            before = [shown_by(address, client_files) for address in cluster.addresses.values()]
-            install_files(made, on)
+            before = [certificate_serial(address, client_files) for address in cluster.addresses.values()]
+            install_files(generated, on)
             for address, old in zip(cluster.addresses.values(), before, strict=True):
                 cluster.wait_for(
-                    lambda at=address, then=old: shown_by(at, client_files) != then, "the new certificate", poll_s=0.2
+                    lambda at=address, then=old: certificate_serial(at, client_files) != then,
+                    "the new certificate",
+                    poll_s=0.2,
                 )
 
         with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
@@ -59,12 +61,12 @@ def test_ca_is_rotated_without_downtime(tmp_path: Path) -> None:
                     assert model.push_pull(ONE).result()["w"][0] == -(before + 1)
 
             steps(2)
-            certificates.create(made, [HOST], days=2, new_ca=True)
+            certificates.create(generated, [HOST], days=2, new_ca=True)
             put(servers)
             cluster.restart(1)  # This forces the client to reconnect with its old files.
             steps(2)
-            install_files(made, client_files)
-            certificates.create(made, [HOST], days=2, drop_old_ca=True)
+            install_files(generated, client_files)
+            certificates.create(generated, [HOST], days=2, drop_old_ca=True)
             put(servers)
             cluster.restart(2)
             steps(2)

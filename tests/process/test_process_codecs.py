@@ -153,6 +153,6 @@ def test_error_feedback_codecs_resend_same_bytes_to_new_leader(cluster: Cluster)
                 floats(received(codec, encode(codec, values), ELEMENTS))
                 for codec, values in zip(GradientCodec, wanted, strict=True)
             ]
-            residuals = [all_of_it - some for all_of_it, some in zip(wanted, sent, strict=True)]
+            residuals = [total - some for total, some in zip(wanted, sent, strict=True)]
             expected = expected - RATE * ((sent[0] + sent[1]) / np.float32(2))
             assert [got.flat.tobytes() for got in weights] == [expected.tobytes()] * 2, f"after step {step}"

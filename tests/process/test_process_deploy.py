@@ -53,13 +53,13 @@ def ready_or_exited(child: Child) -> bool:
 class Machines:
     """Runs the deployment's processes, with its hosts, ports and paths mapped to local ones."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self._reserved = ReservedPorts(4)
         self._ports = dict(zip((7101, 7102, 7103, 7191), self._reserved.numbers, strict=True))
         self.children: dict[str, Child] = {}
 
-    def here(self, node: int, text: str) -> str:
+    def localize(self, node: int, text: str) -> str:
         """Rewrite the addresses and paths in `text` for the given node."""
 
         def found(place: re.Match[str]) -> str:
@@ -67,16 +67,18 @@ class Machines:
             return f"127.0.0.{place[2] or node}{port}"
 
         return (
-            PLACE.sub(found, text).replace("/data", f"{self.folder}/{node}").replace("/certs", f"{self.folder}/certs")
+            PLACE.sub(found, text)
+            .replace("/data", f"{self.directory}/{node}")
+            .replace("/certs", f"{self.directory}/certs")
         )
 
     def start(self, node: int, name: str, command: Sequence[str], environment: Mapping[str, str]) -> Child:
-        env = {key: self.here(node, value) for key, value in environment.items()}
+        env = {key: self.localize(node, value) for key, value in environment.items()}
         program = [sys.executable, "-m", "paramserver"] if command[0] == "paramserver" else [str(BIN / command[0])]
         child = self.children[name] = Child(
             name,
-            [*program, *(self.here(node, word) for word in command[1:])],
-            self.folder / f"{name}.log",
+            [*program, *(self.localize(node, word) for word in command[1:])],
+            self.directory / f"{name}.log",
             environment={**SMALL, "PATH": f"{BIN}:{os.environ['PATH']}", **env},
         )
         child.start()
@@ -89,8 +91,8 @@ class Machines:
             assert child.running, child.last_words()
 
     def get(self, node: int, port: int, path: str) -> str:
-        with urllib.request.urlopen(f"http://{self.here(node, f'0.0.0.0:{port}')}{path}", timeout=600) as answer:
-            return str(answer.read().decode())
+        with urllib.request.urlopen(f"http://{self.localize(node, f'0.0.0.0:{port}')}{path}", timeout=600) as response:
+            return str(response.read().decode())
 
     def passes(self, node: int, probe: str) -> bool:
         try:
@@ -135,8 +137,8 @@ def test_compose_services_start_and_train(machines: Machines) -> None:
     # The health check must ignore http_proxy. A request through this proxy would get a 404.
     await_success(machines.start(2, "probe", probe, {"http_proxy": "http://127.0.0.1:7191"}))
     job = services["job"]
-    words = [re.sub(r"\$\{STEPS:-\d+\}", STEPS, word) for word in job["command"]]
-    await_success(machines.start(1, "job", ["paramserver", *words], job["environment"]))
+    args = [re.sub(r"\$\{STEPS:-\d+\}", STEPS, word) for word in job["command"]]
+    await_success(machines.start(1, "job", ["paramserver", *args], job["environment"]))
     scraped = yaml.safe_load((DEPLOY / "prometheus" / "prometheus.yml").read_text())["scrape_configs"]
     (targets,) = [one["targets"] for one in scraped[0]["static_configs"]]
     assert targets == [f"{name}:7191" for name in names]
@@ -190,7 +192,7 @@ def test_kubernetes_manifests_start_train_back_up_and_stop(machines: Machines) -
     (worker,) = kinds["Job"]["spec"]["template"]["spec"]["containers"]
     ranks = range(kinds["Job"]["spec"]["completions"])
     for rank in ranks:
-        environment = {**variables(worker, rank), "XDG_STATE_HOME": str(machines.folder / f"state-{rank}")}
+        environment = {**variables(worker, rank), "XDG_STATE_HOME": str(machines.directory / f"state-{rank}")}
         assert environment["STEPS"].isdigit(), "Kubernetes expands only variables that the container defines"
         machines.start(
             1, f"worker-{rank}", [word.replace("$(STEPS)", STEPS) for word in worker["command"]], environment
@@ -199,16 +201,16 @@ def test_kubernetes_manifests_start_train_back_up_and_stop(machines: Machines) -
         await_success(machines.children[f"worker-{rank}"])
 
     (nightly,) = kinds["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
-    (machines.folder / "backups").mkdir()
-    words = [word.replace("/backups", f"{machines.folder}/backups") for word in nightly["command"]]
-    environment = {key: machines.here(1, value) for key, value in variables(nightly, 1).items()}
+    (machines.directory / "backups").mkdir()
+    args = [word.replace("/backups", f"{machines.directory}/backups") for word in nightly["command"]]
+    environment = {key: machines.localize(1, value) for key, value in variables(nightly, 1).items()}
     path = {"PATH": f"{BIN}:{os.environ['PATH']}"}
-    result = subprocess.run(words, env={**os.environ, **environment, **path}, capture_output=True, text=True)
+    result = subprocess.run(args, env={**os.environ, **environment, **path}, capture_output=True, text=True)
     assert (result.returncode, f"digits: version {STEPS}" in result.stdout) == (0, True), result.stderr
 
     stop = container["lifecycle"]["preStop"]["exec"]["command"]
     last = machines.children["pod-3"]
-    environment = {key: machines.here(3, value) for key, value in env[3].items()}
+    environment = {key: machines.localize(3, value) for key, value in env[3].items()}
     result = subprocess.run(stop, env={**os.environ, **environment, **path}, capture_output=True, text=True)
     assert (result.returncode, result.stderr) == (0, "")
     assert last.terminate() == 0
@@ -244,14 +246,14 @@ def test_systemd_unit_starts_and_notifies(machines: Machines, tmp_path_factory: 
     )
     with manager(place) as notifications:
         for node in NODES:
-            config = machines.folder / f"node-{node}.toml"
+            config = machines.directory / f"node-{node}.toml"
             moved = text.replace(settings["data-dir"], "/data").replace("/etc/paramserver/node", f"/certs/ps-{node}")
-            here = machines.here(node, moved.replace("/etc/paramserver", "/certs"))
+            here = machines.localize(node, moved.replace("/etc/paramserver", "/certs"))
             config.write_text(here.replace("node = 1\n", f"node = {node}\n"))
-            program, *words = shlex.split(service["ExecStart"].replace("/etc/paramserver/node.toml", str(config)))
+            program, *args = shlex.split(service["ExecStart"].replace("/etc/paramserver/node.toml", str(config)))
             assert program == "/opt/paramserver/bin/paramserver"
             env = {"NOTIFY_SOCKET": str(place)} if node == 1 else {}
-            machines.start(node, f"ExecStart-{node}", ["paramserver", *words], env)
+            machines.start(node, f"ExecStart-{node}", ["paramserver", *args], env)
         assert notifications.recv(1000).startswith(b"READY=1\nSTATUS=node 1 serves at 127.0.0.1:")
         machines.await_ready("ExecStart-1")
         assert machines.children["ExecStart-1"].terminate() == 0

@@ -23,7 +23,7 @@ def worker(rank: int, least: int = 2) -> WorkerOptions:
 
 
 def steps_of(cluster: Cluster, rank: int) -> set[int]:
-    return {one.step for one in records.read(cluster.workers[rank].record, rank).steps}
+    return {step.step for step in records.read(cluster.workers[rank].record, rank).steps}
 
 
 def until(cluster: Cluster, steps: int) -> None:

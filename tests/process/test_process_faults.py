@@ -133,8 +133,8 @@ def worker_paused(cluster: Cluster) -> Iterator[None]:
 
 def status_of(cluster: Cluster, node: int) -> NodeSnapshot | None:
     """Return a node's status, or None if the node does not respond."""
-    answer = cluster.status(node)
-    return answer if isinstance(answer, NodeSnapshot) else None
+    response = cluster.status(node)
+    return response if isinstance(response, NodeSnapshot) else None
 
 
 def test_status_and_log_warn_that_fault_injection_is_on(training: Cluster) -> None:
@@ -151,7 +151,7 @@ def elected(cluster: Cluster) -> Counter[int]:
     return Counter(map(int, re.findall(r"this node leads group (\d+) in term", logs)))
 
 
-def most_elections(cluster: Cluster, strike: Callable[[], None], *, enough: int) -> int:
+def most_elections(cluster: Cluster, inject_fault: Callable[[], None], *, enough: int) -> int:
     """Inject a fault and return the highest number of elections in any group.
 
     A busy machine adds unrelated elections, so use the best of three attempts. Stop at a result of at most `enough`.
@@ -160,7 +160,7 @@ def most_elections(cluster: Cluster, strike: Callable[[], None], *, enough: int)
     for _ in range(3):
         cluster.await_leaders(GROUPS)
         before = elected(cluster)
-        strike()
+        inject_fault()
         until_more_steps(cluster)
         cluster.await_leaders(GROUPS)
         least = min(least, max((elected(cluster) - before).values(), default=0))
@@ -226,7 +226,8 @@ def test_leader_with_slow_disk_is_replaced(training: Cluster) -> None:
     with worker_paused(cluster):
         cluster.wait_for(
             lambda: (
-                (seen := status_of(cluster, slow)) is not None and not any(one.storage_stalled for one in seen.groups)
+                (seen := status_of(cluster, slow)) is not None
+                and not any(group.storage_stalled for group in seen.groups)
             ),
             "the disk to recover",
             poll_s=0.1,
@@ -264,11 +265,11 @@ def test_full_disk_rejects_pushes_until_space_returns(training: Cluster) -> None
     until_more_steps(cluster)
 
 
-def fill_disk(cluster: Cluster, node: int, way_out: str) -> None:
-    """Fill the node's disk, and wait for an alarm that suggests the remedy `way_out`."""
+def fill_disk(cluster: Cluster, node: int, remedy: str) -> None:
+    """Fill the node's disk, and wait for an alarm that suggests the remedy `remedy`."""
     cluster.faults(node).disk(full=True)
     cluster.wait_for(
-        lambda: (seen := status_of(cluster, node)) is not None and way_out in " ".join(seen.alarms), f"{way_out!r}"
+        lambda: (seen := status_of(cluster, node)) is not None and remedy in " ".join(seen.alarms), f"{remedy!r}"
     )
 
 

@@ -61,7 +61,7 @@ def assert_features_work(client, model):
 
 
 def assert_old_clients_are_rejected(cluster, older, checkpoint):
-    for name, call, words in (
+    for name, call, message in (
         ("grouped", "model('grouped')", "optimizer: expected one of"),
         ("tables", "model('tables')", "optimizer: expected one of"),
         ("asp", "model('asp')", "mode: expected one of"),
@@ -71,7 +71,7 @@ def assert_old_clients_are_rejected(cluster, older, checkpoint):
         command = [sys.executable, "-c", script, cluster.endpoints, str(checkpoint)]
         old = cluster.start_child(f"old client {name}", command, older)
         assert old.wait(200) == 1
-        assert words in old.last_words() + old.output()
+        assert message in old.last_words() + old.output()
 
 
 @pytest.mark.timeout(400)
@@ -86,8 +86,8 @@ def test_new_features_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp
     with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
 
         def wait_until_healthy(*flags):
-            done = cluster.command("health", "--wait", "100", *flags, timeout_s=200)
-            assert done.returncode == 0, done.stdout + done.stderr
+            result = cluster.command("health", "--wait", "100", *flags, timeout_s=200)
+            assert result.returncode == 0, result.stdout + result.stderr
 
         with paramserver.connect(cluster.endpoints, timeout=200) as client:
             model = plain(client, "old")

@@ -62,10 +62,10 @@ def test_greedy_identity_is_limited_while_another_trains(tmp_path: Path, monkeyp
             lambda: counted(cluster, "refused_busy_identity") == MORE, "the excess calls to fail", 60, poll_s=0.2
         )
         cluster.wait_for(lambda: sum(call.is_active() for call in calls) == SHARE, "the client to see the errors")
-        refusals = [refusal_of(call) for call in calls if not call.is_active()]
+        rejections = [rejection_of(call) for call in calls if not call.is_active()]
         token = greedy.access_token.split("_")[1]
-        assert all(one.message.endswith(f"for token {token} (worker)") for one in refusals)
-        assert all(one.retry_after_ms > 0 for one in refusals)
+        assert all(one.message.endswith(f"for token {token} (worker)") for one in rejections)
+        assert all(one.retry_after_ms > 0 for one in rejections)
 
         host, port = cluster.addresses[1].rsplit(":", 1)
         for _ in range(IDLE):
@@ -88,10 +88,10 @@ def test_greedy_identity_is_limited_while_another_trains(tmp_path: Path, monkeyp
 
 
 def counted(cluster: Cluster, name: str) -> int:
-    answer: Any = cluster.status(1, timeout_s=60)
-    return int(answer.counters.get(name, 0))
+    response: Any = cluster.status(1, timeout_s=60)
+    return int(response.counters.get(name, 0))
 
 
-def refusal_of(call: Any) -> Refusal:
+def rejection_of(call: Any) -> Refusal:
     assert call.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     return Refusal.from_detail(call.code().name, call.details(), dict(call.trailing_metadata())[ERROR_METADATA_KEY])

@@ -36,9 +36,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def gauge(cluster: Cluster, name: str) -> float:
-    answer = status.ask(cluster.addresses[1], timeout_s=PATIENT_S)
-    assert isinstance(answer, status.NodeSnapshot)
-    return {**answer.counters, **answer.gauges}.get(name, 0)
+    response = status.ask(cluster.addresses[1], timeout_s=PATIENT_S)
+    assert isinstance(response, status.NodeSnapshot)
+    return {**response.counters, **response.gauges}.get(name, 0)
 
 
 def trained(
@@ -48,9 +48,9 @@ def trained(
     with paramserver.connect(cluster.endpoints, transport=transport, timeout=PATIENT_S) as client:
         zeros = {"w": np.zeros(ELEMENTS, np.float32)}
         model = client.model(name, {"w": (ELEMENTS,)}, optimizer=paramserver.adam(0.1), ranks=1, rank=0, initial=zeros)
-        draw = np.random.default_rng(1)
+        rng = np.random.default_rng(1)
         for _ in range(steps):
-            weights = model.push_pull({"w": draw.standard_normal(ELEMENTS, dtype=np.float32)}).result()
+            weights = model.push_pull({"w": rng.standard_normal(ELEMENTS, dtype=np.float32)}).result()
         if on_lanes and transport != "grpc":
             assert gauge(cluster, "lanes") >= 1
         return weights["w"].tobytes()
@@ -120,11 +120,11 @@ def test_lane_faults_leave_weights_bit_identical(
             model = client.model(
                 "disturbed", {"w": (ELEMENTS,)}, optimizer=paramserver.adam(0.1), ranks=1, rank=0, initial=zeros
             )
-            draw = np.random.default_rng(1)
+            rng = np.random.default_rng(1)
             for fault in (None, *DISTURBANCES.values()):
                 if fault is not None:
                     fault(links)
-                step = model.push_pull({"w": draw.standard_normal(ELEMENTS, dtype=np.float32)})
+                step = model.push_pull({"w": rng.standard_normal(ELEMENTS, dtype=np.float32)})
                 with contextlib.suppress(paramserver.errors.DeadlineExceeded):
                     step.result(timeout=0.3)
                 links.heal()

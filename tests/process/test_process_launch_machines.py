@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from paramserver.lab.cluster import Cluster, wait_for
-from tests.unit.cli.launchers import Launcher, runs
+from tests.unit.cli.launchers import Launcher, is_running
 
 SETTINGS = {"PARAMSERVER_SEGMENT_BYTES": str(4 << 20), "PARAMSERVER_LEASE_MS": "3000", "OMP_NUM_THREADS": "1"}
 SECRET = "correct horse battery staple"
@@ -65,8 +65,8 @@ class Machines(contextlib.ExitStack):
         self.directory = directory
         (directory / "train.py").write_text(TRAIN)
 
-    def launch(self, *words, **environment):
-        return self.enter_context(Launcher(self.directory, *words, **{**SETTINGS, **environment}))
+    def launch(self, *args, **environment):
+        return self.enter_context(Launcher(self.directory, *args, **{**SETTINGS, **environment}))
 
     def hosts(self, count):
         """Reserve a port on each of `count` loopback addresses, and return them as a `--hosts` value."""
@@ -77,8 +77,8 @@ class Machines(contextlib.ExitStack):
         return ",".join("{}:{}".format(*holder.getsockname()) for holder in holders)
 
     def host(self, hosts, node_rank, *arguments, flags=(), disk=None, secret=SECRET):
-        words = ["--hosts", hosts, "--node-rank", node_rank, "--local-servers", disk or f"disk-{node_rank}", *flags]
-        return self.launch(*words, "--", sys.executable, "train.py", *arguments, PARAMSERVER_SECRET=secret)
+        args = ["--hosts", hosts, "--node-rank", node_rank, "--local-servers", disk or f"disk-{node_rank}", *flags]
+        return self.launch(*args, "--", sys.executable, "train.py", *arguments, PARAMSERVER_SECRET=secret)
 
 
 @pytest.fixture
@@ -126,7 +126,7 @@ def test_host_that_loses_its_disk_is_rebuilt(machines):
         launchers[2].expect(f"step {step}")
         server = launchers[lost].expect(r"server \d at \S+, process (\d+)")
         launchers[lost].process.kill()
-        wait_for(lambda server=server: not runs(server), "the server to die with its launcher", 60)
+        wait_for(lambda server=server: not is_running(server), "the server to die with its launcher", 60)
         shutil.rmtree(directory / f"disk-{lost}")
         (directory / "hold-2").unlink(missing_ok=True)
         launchers[lost] = machines.host(hosts, lost)

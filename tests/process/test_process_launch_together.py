@@ -15,7 +15,7 @@ import paramserver
 from paramserver.lab.cluster import Cluster, wait_for
 from paramserver.processes.ports import ReservedPorts
 from paramserver.worker.cluster.locks import list_locks
-from tests.unit.cli.launchers import NO_SERVERS, ROOT, Launcher, runs
+from tests.unit.cli.launchers import NO_SERVERS, ROOT, Launcher, is_running
 
 WORKER = """
 import json, os, signal, sys, time
@@ -46,9 +46,9 @@ class Machines(contextlib.ExitStack):
         (directory / "site-packages/library.py").write_text("VALUE = None")
 
     def launch(self, *flags):
-        words = ("--restart-together", "--grace", 100, *flags, "--", sys.executable, "train.py")
+        args = ("--restart-together", "--grace", 100, *flags, "--", sys.executable, "train.py")
         environment = {"PYTHONPATH": f"{self.directory}/site-packages:{ROOT}", "PARAMSERVER_SECRET": "x" * 16}
-        return self.enter_context(Launcher(self.directory, *words, PARAMSERVER_SEGMENT_BYTES="4194304", **environment))
+        return self.enter_context(Launcher(self.directory, *args, PARAMSERVER_SEGMENT_BYTES="4194304", **environment))
 
     def finish(self, *ranks):
         for rank in ranks:
@@ -88,7 +88,7 @@ def test_worker_failure_restarts_all_local_workers_on_new_port(machines):
     os.kill(first[1]["pid"], signal.SIGKILL)
     second = [started(launcher, rank, 2) for rank in range(2)]
     launcher.expect(r"rank 1 was killed by SIGKILL after \S+ s: restart 1 of 1, processes \d+, \d+ \(warm\)")
-    assert not runs(first[0]["pid"])
+    assert not is_running(first[0]["pid"])
     assert first[0]["MASTER_PORT"] == first[1]["MASTER_PORT"] != second[0]["MASTER_PORT"] == second[1]["MASTER_PORT"]
     assert [one["TORCHELASTIC_RESTART_COUNT"] for one in first + second] == ["0", "0", "1", "1"]
 
@@ -118,11 +118,15 @@ def test_simultaneous_failures_count_once_and_finished_machine_restarts(machines
         with contextlib.suppress(ProcessLookupError):
             os.kill(first[rank]["pid"], signal.SIGKILL)
     second = [started(launchers[rank // 2], rank, 2) for rank in range(4)]
-    assert not any(runs(one["pid"]) for one in first)
+    assert not any(is_running(one["pid"]) for one in first)
     assert len({(one["MASTER_PORT"], one["TORCHELASTIC_RESTART_COUNT"]) for one in second}) == 1
 
     machines.finish(2, 3)
-    wait_for(lambda: not runs(second[2]["pid"]) and not runs(second[3]["pid"]), "the second machine to finish", 60)
+    wait_for(
+        lambda: not is_running(second[2]["pid"]) and not is_running(second[3]["pid"]),
+        "the second machine to finish",
+        60,
+    )
     os.kill(second[0]["pid"], signal.SIGKILL)
     assert started(launchers[1], 3, 3)["TORCHELASTIC_RESTART_COUNT"] == "2"
     machines.finish(0, 1)
@@ -214,7 +218,7 @@ def test_hosts_survive_the_loss_of_each_launcher(machines):
     for lost in (2, 0):
         pids = [started(launchers[rank], rank, starts[rank])["pid"] for rank in range(3)]
         launchers[lost].process.kill()
-        wait_for(lambda pids=pids: not any(map(runs, pids)), "the workers of all machines to be killed", 60)
+        wait_for(lambda pids=pids: not any(map(is_running, pids)), "the workers of all machines to be killed", 60)
         launchers[lost].wait()
         launchers[lost], starts = host(lost), [1 if rank == lost else starts[rank] + 1 for rank in range(3)]
     last = [started(launchers[rank], rank, starts[rank]) for rank in range(3)]

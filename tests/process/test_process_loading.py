@@ -53,8 +53,8 @@ def test_checkpoint_resumes_bit_identically_under_any_name(tmp_path: Path, capsy
         cluster.await_leaders(range(4))
         servers = ",".join(cluster.addresses.values())
 
-        def run(*words: str) -> tuple[int, str]:
-            code = entry.run(["model", *words, "--servers", servers])
+        def run(*args: str) -> tuple[int, str]:
+            code = entry.run(["model", *args, "--servers", servers])
             return code, "".join(capsys.readouterr())
 
         with paramserver.connect(servers, timeout=PATIENT_S) as client:
@@ -98,9 +98,9 @@ def test_checkpoint_resumes_bit_identically_under_any_name(tmp_path: Path, capsy
             assert client.load(path, name="x").step == SAVED_AT, "an uninitialized model must not block a load"
             client.delete("x")
 
-            damaged = bytearray(path.read_bytes())
-            damaged[len(damaged) // 2] ^= 1
-            (tmp_path / "damaged.npz").write_bytes(damaged)
+            corrupted = bytearray(path.read_bytes())
+            corrupted[len(corrupted) // 2] ^= 1
+            (tmp_path / "damaged.npz").write_bytes(corrupted)
             code, output = run("load", str(tmp_path / "damaged.npz"))
             assert (code, "damaged" in output) == (1, True)
             code, output = run("delete", "m", "--yes")

@@ -78,7 +78,7 @@ class Launch:
         """The process ids of the first start of each server."""
         return [int(self.expect(rf"server {node} at 127.0.0.1:\d+, process (\d+), log ")[1]) for node in (1, 2, 3)]
 
-    def ends(self, code: int) -> str:
+    def expect_exit(self, code: int) -> str:
         """Wait for the launcher to exit with `code`, and return its output."""
         assert self.process.stdout is not None
         self.output += self.process.stdout.read()
@@ -94,9 +94,9 @@ def launch(tmp_path: Path) -> Iterator[Start]:
     """Starts launchers in `tmp_path`, by default on its directory `run`."""
     with ExitStack() as stack:
 
-        def start(*words: str, directory: str = "run") -> Launch:
+        def start(*args: str, directory: str = "run") -> Launch:
             process = subprocess.Popen(
-                tied([*PARAMSERVER, "launch", "--local-servers", directory, *words]),
+                tied([*PARAMSERVER, "launch", "--local-servers", directory, *args]),
                 env={**os.environ, **ENVIRONMENT},
                 cwd=tmp_path,
                 stdout=subprocess.PIPE,
@@ -151,11 +151,11 @@ def test_job_resumes_on_new_ports_after_launcher_is_killed(launch: Start, tmp_pa
 
     with ExitStack() as stack:
         occupy_ports(tmp_path / "run", stack)
-        output = launch("-n", "2", "--max-restarts", "0", "--", *train("5")).ends(0)
+        output = launch("-n", "2", "--max-restarts", "0", "--", *train("5")).expect_exit(0)
     assert "moves to port" in output
     assert output.count("begins at 3") == 2
 
-    launch("--max-restarts", "0", "--", *PARAMSERVER, "model", "save", "m", "saved.npz").ends(0)
+    launch("--max-restarts", "0", "--", *PARAMSERVER, "model", "save", "m", "saved.npz").expect_exit(0)
     with np.load(tmp_path / "saved.npz") as saved:
         assert saved["w"].tolist() == [5.0] * 4
     assert clean_stops(tmp_path / "run") == [2, 2, 2]
@@ -171,7 +171,7 @@ def test_server_restarts_do_not_count_toward_max_restarts(launch: Start) -> None
         os.kill(servers[node - 1], signal.SIGKILL)
         servers.append(int(job.expect(rf"server {node} was killed by SIGKILL: restart 1 of \d+, process (\d+)")[1]))
     os.kill(worker, signal.SIGUSR1)
-    assert "weight 3.0" in job.ends(0)
+    assert "weight 3.0" in job.expect_exit(0)
     assert_reaped(servers)
 
 
@@ -187,7 +187,7 @@ def test_the_job_stops_when_two_servers_have_no_restarts_left(launch: Start) -> 
             pid = int(job.expect(rf"server {node} .* restart {restart} of \d+, process (\d+)")[1])
         os.kill(pid, signal.SIGKILL)
         job.expect(f"server {node} .* stays down")
-    assert "a majority of the servers is down" in job.ends(codes.UNREACHABLE)
+    assert "a majority of the servers is down" in job.expect_exit(codes.UNREACHABLE)
     assert_reaped(servers)
 
 
@@ -198,7 +198,7 @@ def test_a_signal_stops_the_servers_cleanly(launch: Start, tmp_path: Path, numbe
     servers = job.servers()
     job.expect("waits")
     job.process.send_signal(number)
-    job.ends(128 + number)
+    job.expect_exit(128 + number)
     assert_reaped(servers)
     assert clean_stops(tmp_path / "run") == [1, 1, 1]
 
@@ -212,11 +212,11 @@ def test_interrupted_start_is_repeatable_and_failed_job_stops_servers(launch: St
     job = launch("--", *IDLE)
     servers = job.servers()
     job.process.terminate()
-    job.ends(codes.TERMINATED)
+    job.expect_exit(codes.TERMINATED)
     assert_reaped(servers)
     job = launch("--max-restarts", "0", "--session-dir", "mine", "--", "sh", "-c", "echo $PARAMSERVER_SESSION; exit 7")
     servers = job.servers()
-    assert str(tmp_path / "mine") in job.ends(7)
+    assert str(tmp_path / "mine") in job.expect_exit(7)
     assert_reaped(servers)
     assert all(clean_stops(tmp_path / "run"))
 
@@ -225,12 +225,12 @@ def test_a_second_launch_on_the_directory_or_a_copy_is_rejected(launch: Start, t
     """While a job runs, launches on its directory and on a copy of its state file fail without disturbing it."""
     job = launch("--", *IDLE)
     job.expect("waits")
-    assert "another paramserver launch is using it" in launch("--", "true").ends(codes.USAGE)
+    assert "another paramserver launch is using it" in launch("--", "true").expect_exit(codes.USAGE)
     (tmp_path / "copy").mkdir()
     shutil.copy(tmp_path / "run" / STATE_FILE, tmp_path / "copy")
-    assert "is using a copy of it" in launch("--", "true", directory="copy").ends(codes.USAGE)
+    assert "is using a copy of it" in launch("--", "true", directory="copy").expect_exit(codes.USAGE)
     job.process.terminate()
-    assert "restart 1 of" not in job.ends(codes.TERMINATED)
+    assert "restart 1 of" not in job.expect_exit(codes.TERMINATED)
 
 
 @pytest.mark.usefixtures("interrupted")
@@ -239,11 +239,11 @@ def test_a_server_that_cannot_start_is_reported_with_its_cause(launch: Start, tm
     (tmp_path / "run" / "node-3").write_text("a file")
     job = launch("--", "true")
     servers = job.servers()
-    assert re.search(r"server 3 exited with code 2: .*node-3", job.ends(codes.UNREACHABLE))
+    assert re.search(r"server 3 exited with code 2: .*node-3", job.expect_exit(codes.UNREACHABLE))
     assert_reaped(servers)
     with ExitStack() as stack:
         occupy_ports(tmp_path / "run", stack)
-        assert "first start did not complete" in launch("--", "true").ends(codes.USAGE)
+        assert "first start did not complete" in launch("--", "true").expect_exit(codes.USAGE)
 
 
 @pytest.mark.parametrize(
@@ -259,7 +259,7 @@ def test_a_directory_with_other_files_is_left_unchanged(
 ) -> None:
     """The directory holds a foreign file or a corrupt state file. The launcher rejects it and writes nothing."""
     (tmp_path / name).write_text(text)
-    assert message in launch("--", "true", directory=".").ends(codes.USAGE)
+    assert message in launch("--", "true", directory=".").expect_exit(codes.USAGE)
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {name: text}
 
 
@@ -267,5 +267,5 @@ def test_a_directory_with_other_files_is_left_unchanged(
 def test_flags_for_another_cluster_conflict_with_local_servers(
     launch: Start, tmp_path: Path, flag: str, value: str
 ) -> None:
-    assert f"{flag} conflicts with --local-servers" in launch(flag, value, "--", "true").ends(codes.USAGE)
+    assert f"{flag} conflicts with --local-servers" in launch(flag, value, "--", "true").expect_exit(codes.USAGE)
     assert list(tmp_path.iterdir()) == []

@@ -66,9 +66,9 @@ def script(cluster, name, code):
     return cluster.start_child(name, [sys.executable, "-c", start + code, cluster.endpoints])
 
 
-def locked(cluster, name, *words):
+def locked(cluster, name, *args):
     """Start `paramserver lock` in a child process."""
-    return cluster.start_child(name, [sys.executable, "-m", "paramserver", "lock", name, *servers(cluster), *words])
+    return cluster.start_child(name, [sys.executable, "-m", "paramserver", "lock", name, *servers(cluster), *args])
 
 
 def servers(cluster):
@@ -319,6 +319,6 @@ def test_tokens_rise_across_restore_and_outage_stops_command(tmp_path):
         assert running.wait(60) == 69
     with Cluster(1, options=OPTIONS) as new:
         assert first < token_of(new) < after_backup
-        done = new.command("backup", "restore", backup, *servers(new))
-        assert done.returncode == 0, done.stderr
+        result = new.command("backup", "restore", backup, *servers(new))
+        assert result.returncode == 0, result.stderr
         assert token_of(new) > after_backup

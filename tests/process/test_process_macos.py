@@ -36,22 +36,22 @@ sys.exit(main())
 def test_client_commands_work_without_linux_apis(tmp_path: Path) -> None:
     """Every command module imports, and `worker`, `status` and `backup create` succeed."""
     with Cluster(1, options=SMALL) as cluster:
-        for words in (
+        for args in (
             ["worker", "--steps", "3", "--rank", "0", "--ranks", "1", "--session", str(tmp_path / "session")],
             ["status"],
             ["backup", "create", str(tmp_path / "backup")],
         ):
-            command = [sys.executable, "-c", AS_ON_MACOS, *words, "--servers", cluster.endpoints]
-            done = subprocess.run(command, capture_output=True, text=True)
-            assert done.returncode == 0, done.stderr
+            command = [sys.executable, "-c", AS_ON_MACOS, *args, "--servers", cluster.endpoints]
+            result = subprocess.run(command, capture_output=True, text=True)
+            assert result.returncode == 0, result.stderr
 
 
-@pytest.mark.parametrize("words", ["server --node 1", "demo", "launch -n 2 -- true", "chaos run", "wal verify data"])
+@pytest.mark.parametrize("args", ["server --node 1", "demo", "launch -n 2 -- true", "chaos run", "wal verify data"])
 def test_commands_that_need_linux_report_it(
-    words: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    args: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """On macOS, a Linux-only command exits with 2 and explains why. Its `--help` still works."""
     monkeypatch.setattr(sys, "platform", "darwin")
-    assert entry._run(words.split()) == 2
+    assert entry._run(args.split()) == 2
     assert "needs Linux, and this system is darwin" in capsys.readouterr().err
-    assert entry._run([*words.partition(" -")[0].split(), "--help"]) == 0
+    assert entry._run([*args.partition(" -")[0].split(), "--help"]) == 0

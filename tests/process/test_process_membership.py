@@ -12,8 +12,8 @@ import pytest
 from paramserver.admin.requests import Admin
 from paramserver.admin.status import NodeSnapshot
 from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster
-from tests.process.membership_helpers import do, homes
-from tests.process.training import CALM, PATIENT_S, Training
+from tests.process.membership_helpers import nodes_by_group, run_command
+from tests.process.training import PATIENT_S, STABLE_OPTIONS, Training
 
 STEPS = 70
 GROUPS = range(4)
@@ -26,37 +26,37 @@ def started(cluster: Cluster) -> Training:
 
 
 def states(cluster: Cluster) -> dict[int, str]:
-    nodes = json.loads(do(cluster, "node", "list", "--json").splitlines()[-1])["nodes"]
+    nodes = json.loads(run_command(cluster, "node", "list", "--json").splitlines()[-1])["nodes"]
     return {node["node"]: node["state"] for node in nodes}
 
 
 def hosted(cluster: Cluster, node: int) -> set[int]:
     """Return the groups that have a replica on the node, including replicas that are no longer members."""
-    answer = cluster.status(node, timeout_s=PATIENT_S)
-    assert isinstance(answer, NodeSnapshot), answer
-    return {group.group for group in answer.groups}
+    response = cluster.status(node, timeout_s=PATIENT_S)
+    assert isinstance(response, NodeSnapshot), response
+    return {group.group for group in response.groups}
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(200)
 def test_wiped_node_is_replaced_during_training(tmp_path: Path) -> None:
     """A node returns with an empty disk. `node add` fails and suggests `node replace`, which restores its replicas."""
-    with Cluster(folder=tmp_path, options=CALM) as cluster:
+    with Cluster(folder=tmp_path, options=STABLE_OPTIONS) as cluster:
         training = started(cluster)
         dead = cluster.leader_of(1)
         training.lose(dead)
-        place = f"{dead}={cluster.join(dead)}"
+        member = f"{dead}={cluster.join(dead)}"
 
-        rejected = cluster.command("node", "add", place)
+        rejected = cluster.command("node", "add", member)
         assert rejected.returncode == 3
-        assert f"paramserver node replace {dead} {place}" in rejected.stderr, "the error must suggest the repair"
-        dry_run = do(cluster, "node", "replace", str(dead), place, "--dry-run")
+        assert f"paramserver node replace {dead} {member}" in rejected.stderr, "the error must suggest the repair"
+        dry_run = run_command(cluster, "node", "replace", str(dead), member, "--dry-run")
         assert "needs 2; up: " in dry_run
         assert hosted(cluster, dead) == set()
 
-        with training.going():
-            do(cluster, "node", "replace", str(dead), place)
-        assert homes(cluster) == {group: {1, 2, 3} for group in GROUPS}
+        with training.advancing():
+            run_command(cluster, "node", "replace", str(dead), member)
+        assert nodes_by_group(cluster) == {group: {1, 2, 3} for group in GROUPS}
         assert hosted(cluster, dead) == set(GROUPS)
         training.finish()
         cluster.kill(next(node for node in cluster.servers if node != dead))
@@ -67,18 +67,18 @@ def test_wiped_node_is_replaced_during_training(tmp_path: Path) -> None:
 @pytest.mark.timeout(200)
 def test_leader_node_is_drained_and_removed_during_training(tmp_path: Path) -> None:
     """The metadata leader's replicas move to a new node. After its removal, the old node exits with 2 on restart."""
-    with Cluster(folder=tmp_path, options=CALM) as cluster:
+    with Cluster(folder=tmp_path, options=STABLE_OPTIONS) as cluster:
         leaving = cluster.leader_of(CATALOGUE_GROUP)
-        do(cluster, "node", "add", f"4={cluster.join(4)}")
+        run_command(cluster, "node", "add", f"4={cluster.join(4)}")
         training = started(cluster)
-        with training.going():
-            do(cluster, "node", "drain", str(leaving))
-        assert all(leaving not in nodes and 4 in nodes for nodes in homes(cluster).values())
+        with training.advancing():
+            run_command(cluster, "node", "drain", str(leaving))
+        assert all(leaving not in nodes and 4 in nodes for nodes in nodes_by_group(cluster).values())
         cluster.wait_for(lambda: not hosted(cluster, leaving), f"the replicas on node {leaving} to be deleted")
         assert states(cluster)[leaving] == "draining"
         assert Admin([cluster.addresses[leaving]], timeout_s=120).members().node(4), "a drained node must redirect"
 
-        do(cluster, "node", "remove", str(leaving))
+        run_command(cluster, "node", "remove", str(leaving))
         assert states(cluster)[leaving] == "removed"
         cluster.wait_for(lambda: "this node was removed" in cluster.servers[leaving].output(), "the removal notice")
         assert cluster.terminate(leaving) == 0
@@ -93,13 +93,13 @@ def test_leader_node_is_drained_and_removed_during_training(tmp_path: Path) -> N
 @pytest.mark.timeout(200)
 def test_leadership_moves_by_command_and_on_sigterm_during_training(tmp_path: Path) -> None:
     """`group transfer` and `node drain --leaders-only` move leaders. A stopping server transfers each group once."""
-    with Cluster(folder=tmp_path, options=CALM) as cluster:
+    with Cluster(folder=tmp_path, options=STABLE_OPTIONS) as cluster:
         training = started(cluster)
-        with training.going():
+        with training.advancing():
             for target in (2, 3, 1):
-                do(cluster, "group", "transfer", "1", "--to", str(target))
+                run_command(cluster, "group", "transfer", "1", "--to", str(target))
                 assert cluster.leader_of(1) == target
-            do(cluster, "node", "drain", "2", "--leaders-only")
+            run_command(cluster, "node", "drain", "2", "--leaders-only")
             assert 2 not in cluster.await_leaders(GROUPS).values()
 
             stopping = cluster.leader_of(1)
@@ -108,11 +108,13 @@ def test_leadership_moves_by_command_and_on_sigterm_during_training(tmp_path: Pa
             assert cluster.terminate(stopping) == 0
         cluster.await_leaders(GROUPS)
         after = terms(cluster)
-        assert {group: after[group] - before[group] for group in led} == dict.fromkeys(led, 1), "one transfer each"
+        assert {group: after[group] - before[group] for group in led} == dict.fromkeys(led, 1), (
+            "each group must change leader exactly once"
+        )
         assert "still leads group" not in cluster.servers[stopping].output()
         training.finish()
 
 
 def terms(cluster: Cluster) -> dict[int, int]:
-    answers = [answer for answer in cluster.statuses(timeout_s=PATIENT_S) if isinstance(answer, NodeSnapshot)]
-    return {group: max(state.term for node in answers if (state := node.group(group))) for group in GROUPS}
+    responses = [response for response in cluster.statuses(timeout_s=PATIENT_S) if isinstance(response, NodeSnapshot)]
+    return {group: max(state.term for node in responses if (state := node.group(group))) for group in GROUPS}

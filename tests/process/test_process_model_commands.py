@@ -28,8 +28,8 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture
 def command(servers: str, capsys: pytest.CaptureFixture[str]) -> Callable[..., tuple[int, str]]:
-    def run(*words: str) -> tuple[int, str]:
-        code = entry.run(["model", *words, "--servers", servers])
+    def run(*args: str) -> tuple[int, str]:
+        code = entry.run(["model", *args, "--servers", servers])
         return code, "".join(capsys.readouterr())
 
     return run

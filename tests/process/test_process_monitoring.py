@@ -75,7 +75,7 @@ def test_metrics_report_training_and_cluster_state(cluster: Cluster) -> None:
         assert one["paramserver_loop_lag_seconds_bucket", (("le", "+Inf"),)] > 0
     assert total("paramserver_model_transferred_bytes_total", model=MODEL, direction="pushed") > 0
     assert total("paramserver_model_transferred_bytes_total", model=MODEL, direction="returned") > 0
-    assert total("paramserver_rank_last_total", model=MODEL) == STEPS, "one rank is the last of each step"
+    assert total("paramserver_rank_last_total", model=MODEL) == STEPS, "exactly one rank arrives last in each step"
     assert all(total("paramserver_rank_late_seconds_total", rank=str(rank)) >= 0 for rank in range(RANKS))
     assert total("paramserver_commit_duration_seconds_count") >= STEPS
     assert [total("paramserver_group_leading", group=str(group)) for group in range(4)] == [1, 1, 1, 1]
@@ -176,13 +176,13 @@ def test_bad_http_requests_are_rejected(cluster: Cluster) -> None:
 
 def health(cluster: Cluster, *flags: str) -> tuple[int, str]:
     command = [*PARAMSERVER, "health", "--servers", cluster.endpoints, "--timeout", "30", *flags]
-    done = subprocess.run(command, capture_output=True, text=True)
-    return done.returncode, done.stdout
+    result = subprocess.run(command, capture_output=True, text=True)
+    return result.returncode, result.stdout
 
 
 @pytest.mark.slow
 def test_health_and_readiness_follow_the_quorum(cluster: Cluster) -> None:
-    """The servers are killed one by one, and `health` exits with 0, 1 and then 69. Readiness fails with the quorum.
+    """The servers are killed one by one, and `health` exits with 0, 1 and then 69. Readiness requires a quorum.
 
     This test must run last, because it stops the shared cluster.
     """

@@ -55,8 +55,8 @@ def test_misuse_of_parameter_groups_is_rejected(cluster):
         model = grouped(client, "rejecting")
         with pytest.raises(errors.FailedPrecondition, match="hyperparameters are sent with each push"):
             model.set_learning_rate(0.1)
-        for wrong, words in (({"lr": -1}, "finite number >= 0"), ({"beta1": 0}, "no 'beta1'"), ([{}], "2 parameter")):
-            with pytest.raises(errors.InvalidArgument, match=words):
+        for wrong, pattern in (({"lr": -1}, "finite number >= 0"), ({"beta1": 0}, "no 'beta1'"), ([{}], "2 parameter")):
+            with pytest.raises(errors.InvalidArgument, match=pattern):
                 model.push_pull(GRADIENTS, hyperparameters=wrong)
         assert model.push_pull(GRADIENTS).result().version == 1
 

@@ -43,7 +43,7 @@ def await_preferred(cluster: Cluster) -> None:
 
 
 @pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the client from retrying at another replica after a brief stall, which would distort the block counts."""
     monkeypatch.setattr(replicas, "SILENCE_FIRST_S", 60.0)
 
@@ -69,7 +69,7 @@ def pulled_since(cluster: Cluster, before: dict[int, int], least: int) -> dict[i
     return {node: count - before[node] for node, count in pulled(cluster).items()}
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_timeouts")
 def test_blocks_and_leaders_are_balanced_and_shown_in_status(cluster: Cluster) -> None:
     """Six groups hold equal shares of 48 blocks, and each node leads two. The status counts one step's bytes
     exactly.
@@ -99,13 +99,13 @@ def test_blocks_and_leaders_are_balanced_and_shown_in_status(cluster: Cluster) -
         result = cluster.command("status", "--timeout", "30", "--json")
         assert result.returncode == 0
         load = json.loads(result.stdout)["load"]
-        assert [one["blocks"] for one in load["groups"]] == [BLOCKS // GROUPS] * GROUPS
+        assert [group["blocks"] for group in load["groups"]] == [BLOCKS // GROUPS] * GROUPS
         text = cluster.command("status", "--timeout", "30").stdout
         assert "blocks led" in text
         assert "east" in text
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_timeouts")
 def test_nearest_policy_pulls_only_from_own_zone(cluster: Cluster) -> None:
     """A client in zone west pulls a model. The node in zone east serves no block."""
     with (
@@ -123,7 +123,7 @@ def test_nearest_policy_pulls_only_from_own_zone(cluster: Cluster) -> None:
         assert (counts[1], sum(counts.values())) == (0, BLOCKS)
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_timeouts")
 def test_pulls_are_spread_and_survive_server_kill(cluster: Cluster) -> None:
     """All three nodes serve a share of the blocks. Pulls keep succeeding when node 3 is killed."""
     with paramserver.connect(cluster.endpoints) as trainer, paramserver.connect(cluster.endpoints) as client:
@@ -136,8 +136,8 @@ def test_pulls_are_spread_and_survive_server_kill(cluster: Cluster) -> None:
         for _ in range(rounds):
             assert np.array_equal(model.pull(version=0)["w"], values()["w"])
         counts = pulled_since(cluster, before, rounds * BLOCKS)
-        assert sum(counts.values()) == rounds * BLOCKS, "each block came once"
-        assert min(counts.values()) >= rounds * BLOCKS // 6, f"all three served: {counts}"
+        assert sum(counts.values()) == rounds * BLOCKS, "each pull must fetch each block once"
+        assert min(counts.values()) >= rounds * BLOCKS // 6, f"every node must serve a share: {counts}"
 
         done, failures, pulls = threading.Event(), list[BaseException](), list[None]()
 

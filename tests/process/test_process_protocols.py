@@ -32,8 +32,8 @@ def open_model(client: paramserver.Client, name: str, weights: Mapping[str, np.n
     return client.model(name, weights, optimizer=paramserver.sgd(1.0), initial=weights, rank=0, ranks=1)
 
 
-def files(folder: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.name != "lock"}
+def files(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file() and path.name != "lock"}
 
 
 @pytest.fixture(scope="module")
@@ -45,10 +45,10 @@ def cluster() -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """The environment of a server of 8a74d9f."""
-    folder = tmp_path_factory.mktemp("release")
+    directory = tmp_path_factory.mktemp("release")
     with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:
-        stored.extractall(folder, filter="data")
-    return {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
+        stored.extractall(directory, filter="data")
+    return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
 
 
 @pytest.fixture(params=["raft", "release"])
@@ -69,13 +69,13 @@ def test_paxos_fails_over_and_its_directory_requires_paxos(cluster: Cluster, rel
         cluster.kill(leader)
         assert model.push_pull(ONES).result()["w"].tolist() == [-1.0] * 4
     before = files(cluster.data_folder(leader))
-    for environment, words in (
+    for environment, message in (
         ({"PARAMSERVER_PROTOCOL": "raft"}, "runs paxos, not raft; start this node with --protocol paxos"),
         (release, "identity has format 2"),
     ):
-        server = cluster.start_child(f"wrong {len(words)}", cluster.servers[leader].command, environment)
+        server = cluster.start_child(f"wrong {len(message)}", cluster.servers[leader].command, environment)
         assert server.wait(PATIENT_S) != 0
-        assert words in server.last_words()
+        assert message in server.last_words()
     assert files(cluster.data_folder(leader)) == before
     cluster.start_server(leader)
     assert "protocol paxos" in cluster.command("status").stdout.splitlines()
@@ -90,10 +90,10 @@ def test_a_server_without_paxos_is_not_admitted(cluster: Cluster, other: dict[st
         address = f"{ports.host}:{ports.numbers[0]}"
         server = cluster.start_child(tmp_path.name, [*command, "--join", address], other)
         cluster.wait_for(lambda: WAITING in server.output(), "the new server to wait", PATIENT_S)
-        done = cluster.command("node", "add", f"4={address}")
+        result = cluster.command("node", "add", f"4={address}")
         server.kill()
-    assert done.returncode != 0
-    assert "runs raft, but this cluster runs paxos" in done.stderr
+    assert result.returncode != 0
+    assert "runs raft, but this cluster runs paxos" in result.stderr
 
 
 def test_a_mixed_first_start_fails_and_can_be_corrected(other: dict[str, str]) -> None:

@@ -261,9 +261,9 @@ def test_slow_reader_gets_its_version_only_while_holding_it(
     hold = Catalogue.hold
 
     async def holding(catalogue: Catalogue, weights: int) -> Any:
-        answer = await (hold(catalogue, weights) if held else catalogue.describe(model=weights))
+        response = await (hold(catalogue, weights) if held else catalogue.describe(model=weights))
         contact_times_s.append(time.monotonic())
-        return answer
+        return response
 
     monkeypatch.setattr(Catalogue, "hold", holding)
     if not held:
@@ -305,18 +305,18 @@ def publish_while_leaders_die(cluster: Cluster, client: paramserver.Client) -> N
     seen: list[list[int]] = [[], []]
     last, problems = 9, []
 
-    def follow(place: int) -> None:
+    def follow(index: int) -> None:
         try:
             with paramserver.connect(",".join(cluster.addresses.values()), timeout=30) as mine:
                 for weights in paramserver.Subscriber(mine, "faults").follow(timeout=180):
                     check(weights)
-                    seen[place].append(weights.version)
+                    seen[index].append(weights.version)
                     if weights.version == last:
                         return
         except Exception as error:  # shown by the assertion below
             problems.append(repr(error))
 
-    readers = [threading.Thread(target=follow, args=(place,)) for place in range(len(seen))]
+    readers = [threading.Thread(target=follow, args=(index,)) for index in range(len(seen))]
     for reader in readers:
         reader.start()
     with paramserver.Publisher(client, "faults") as publisher:
@@ -346,8 +346,8 @@ def test_files_are_published_and_mirrored_by_commands(
     codes.
     """
 
-    def run(*words: str) -> tuple[int, str]:
-        code = entry.run(["weights", *words, "--servers", ",".join(cluster.addresses.values())])
+    def run(*args: str) -> tuple[int, str]:
+        code = entry.run(["weights", *args, "--servers", ",".join(cluster.addresses.values())])
         return code, "".join(capsys.readouterr())
 
     np.savez(tmp_path / "net.npz", w=np.arange(4, dtype=np.float32), n=np.int64(3))

@@ -22,12 +22,12 @@ from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgu
 from paramserver.lab.cluster import Cluster
 from paramserver.model.versions import PARTS
 from paramserver.worker.push.engine import Engine
-from tests.process.training import CALM
+from tests.process.training import STABLE_OPTIONS
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(folder=tmp_path_factory.mktemp("parts"), options=CALM) as running:
+    with Cluster(folder=tmp_path_factory.mktemp("parts"), options=STABLE_OPTIONS) as running:
         running.await_leaders(range(4))
         yield running
 
@@ -124,10 +124,10 @@ def test_follow_allows_pull_longer_than_client_timeout(cluster: Cluster, monkeyp
     begun: list[object] = []
     pull = Engine.pull
 
-    async def slow(engine: Engine, *wanted: Any, **how: Any) -> Any:
+    async def slow(engine: Engine, *wanted: Any, **options: Any) -> Any:
         begun.append(engine)
         await asyncio.sleep(0.5)
-        return await pull(engine, *wanted, **how)
+        return await pull(engine, *wanted, **options)
 
     async def scenario() -> None:
         async with aio.connect(cluster.endpoints, timeout=30) as client:
@@ -239,7 +239,7 @@ def test_servers_of_8a74d9f_accept_parts_and_leftovers_are_reported(tmp_path: Pa
     """An old server cannot discard a leftover part. A new publisher fails and suggests a rollback, which fixes it."""
     with tarfile.open(Path(__file__).parents[1] / "compat/release-8a74d9f.tar.xz") as stored:
         stored.extractall(tmp_path / "release", filter="data")
-    older = replace(CALM, environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
+    older = replace(STABLE_OPTIONS, environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
     with (
         Cluster(1, folder=tmp_path / "cluster", options=older) as cluster,
         paramserver.connect(cluster.endpoints, timeout=60) as client,

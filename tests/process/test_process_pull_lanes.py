@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture(autouse=True)
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the timeouts so that a brief server stall does not close a lane."""
     monkeypatch.setattr("paramserver.worker.transport.lanes.CONNECT_S", 30.0)
     monkeypatch.setattr("paramserver.worker.pull.puller.SILENCE_S", 30.0)

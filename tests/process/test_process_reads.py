@@ -59,11 +59,11 @@ def test_every_replica_serves_linearizable_reads(cluster: Cluster, anna: Client)
             assert header.age_ms <= (time.monotonic() - asked_s) * 1000 + 1000
     header = reader.pull(2, bounded_ms=HOUR_MS)
     assert header.version <= 3
-    for how, field in (
+    for options, field in (
         ({"bounded_ms": 2**64 - 1}, "bounded_ms"),
         ({"bounded_ms": 5, "linearizable": True}, "bounded_ms"),
     ):
-        code, _, error_detail = reader.refusal(1, **how)
+        code, _, error_detail = reader.refusal(1, **options)
         assert (code, error_detail.field) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
@@ -145,17 +145,17 @@ def test_resumed_leader_serves_no_stale_read(cluster: Cluster, anna: Client) -> 
 
     versions: list[int] = []
 
-    def read(**how: Any) -> None:
+    def read(**options: Any) -> None:
         """Read from the old leader while it is paused or just after it resumes."""
         try:
-            versions.append(reader.pull(old, **how).version)
+            versions.append(reader.pull(old, **options).version)
         except grpc.RpcError as error:
             call: Any = error
             assert call.code() is grpc.StatusCode.UNAVAILABLE
 
-    def many(**how: Any) -> None:
+    def many(**options: Any) -> None:
         for _ in range(20):
-            read(**how)
+            read(**options)
 
     bound_ms = 20
     time.sleep(2 * bound_ms / 1000)  # Version 1 must be too stale for the bounded reads.

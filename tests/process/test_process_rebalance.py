@@ -16,8 +16,8 @@ from paramserver.errors import InvalidArgument
 from paramserver.lab import usage
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
-from tests.process.membership_helpers import do, homes
-from tests.process.training import CALM, PATIENT_S, Training
+from tests.process.membership_helpers import nodes_by_group, run_command
+from tests.process.training import PATIENT_S, STABLE_OPTIONS, Training
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -30,19 +30,21 @@ def members(cluster):
 def test_a_cluster_is_spread_over_its_zones_and_shrinks_during_training(tmp_path):
     """`rebalance` gives every group a replica in each zone, then drains two of five nodes. The result is unchanged."""
     zones = dict(enumerate("aabcc", 1))
-    with Cluster(5, folder=tmp_path, options=replace(CALM, zones=zones, flags=(*CALM.flags, "--groups=3"))) as cluster:
+    with Cluster(
+        5, folder=tmp_path, options=replace(STABLE_OPTIONS, zones=zones, flags=(*STABLE_OPTIONS.flags, "--groups=3"))
+    ) as cluster:
         training = Training(cluster, 60, gated=True)
         training.until(3)
         cluster.wait_for(lambda: "loss of zone a would stop group 1" in cluster.command("health").stdout, "a warning")
-        with training.going():
-            do(cluster, "rebalance")
-        assert all({zones[node] for node in nodes} == set("abc") for nodes in homes(cluster).values())
+        with training.advancing():
+            run_command(cluster, "rebalance")
+        assert all({zones[node] for node in nodes} == set("abc") for nodes in nodes_by_group(cluster).values())
         assert "zone" not in cluster.command("health").stdout
-        with training.going():
-            do(cluster, "rebalance", "--drain", "1,5")
-        assert homes(cluster) == {group: {2, 3, 4} for group in range(4)}
+        with training.advancing():
+            run_command(cluster, "rebalance", "--drain", "1,5")
+        assert nodes_by_group(cluster) == {group: {2, 3, 4} for group in range(4)}
         assert sorted(group.members[0].node for group in members(cluster).groups[1:]) == [2, 3, 4]
-        do(cluster, "node", "remove", "1", "5")
+        run_command(cluster, "node", "remove", "1", "5")
         training.finish()
 
 
@@ -50,7 +52,9 @@ def test_a_drain_is_rejected_if_the_remaining_servers_have_too_few_streams(tmp_p
     """After the drain, a server would need six streams with a limit of five. The command fails, and no node changes."""
     ones = {"w": np.ones(4096, np.float32)}
     with (
-        Cluster(4, folder=tmp_path, options=replace(CALM, flags=(*CALM.flags, "--streams-max=5"))) as cluster,
+        Cluster(
+            4, folder=tmp_path, options=replace(STABLE_OPTIONS, flags=(*STABLE_OPTIONS.flags, "--streams-max=5"))
+        ) as cluster,
         paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client,
     ):
         with client.model("m", ones, optimizer=paramserver.sgd(1.0), ranks=3, rank=0, initial=ones, block_bytes=4096):
@@ -72,7 +76,7 @@ def test_memory_is_estimated_checked_and_returned(tmp_path):
     ones = {"w": np.ones(12_000_000, np.float32)}
     estimate = sizing.estimate(sizing.Workload(parameters=len(ones["w"])), servers=3, groups=3)
     with (
-        Cluster(folder=tmp_path, options=CALM) as cluster,
+        Cluster(folder=tmp_path, options=STABLE_OPTIONS) as cluster,
         paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client,
     ):
         pid = cluster.servers[3].pid
@@ -88,8 +92,8 @@ def test_memory_is_estimated_checked_and_returned(tmp_path):
         with pytest.raises(InvalidArgument, match="does not fit in memory"):
             client.model("huge", {"w": (2**36,)}, optimizer=paramserver.adamw(1e-3), initial=pytest.fail)
         full = usage.resident_bytes(pid)
-        do(cluster, "node", "add", f"4={cluster.join(4)}")
-        do(cluster, "node", "drain", "3")
+        run_command(cluster, "node", "add", f"4={cluster.join(4)}")
+        run_command(cluster, "node", "drain", "3")
         cluster.wait_for(lambda: usage.resident_bytes(pid) < (empty + full) / 2, "memory to be returned", PATIENT_S)
 
 
@@ -103,12 +107,14 @@ def start(cluster, node, *flags, environment=None):
 @pytest.mark.usefixtures("no_forks")
 def test_grow_to_applies_only_to_a_new_cluster(tmp_path):
     """`--grow-to` sets the group count at the first start. Later it changes neither that count nor the cluster ID."""
-    with Cluster(1, folder=tmp_path / "new", options=replace(CALM, flags=(*CALM.flags, "--grow-to=5"))) as cluster:
+    with Cluster(
+        1, folder=tmp_path / "new", options=replace(STABLE_OPTIONS, flags=(*STABLE_OPTIONS.flags, "--grow-to=5"))
+    ) as cluster:
         cluster.terminate(1)
         start(cluster, 1, "--grow-to=7")
         cluster.await_ready([1])
         assert len(cluster.status(1, timeout_s=PATIENT_S).groups) == 1 + 5
-    with Cluster(2, folder=tmp_path / "old", options=CALM) as cluster:
+    with Cluster(2, folder=tmp_path / "old", options=STABLE_OPTIONS) as cluster:
         identity = cluster.status(1, timeout_s=PATIENT_S).cluster
         cluster.terminate_all()
         shutil.rmtree(cluster.data_folder(2))
@@ -126,12 +132,14 @@ def test_rebalance_is_rejected_with_older_server(tmp_path):
     with tarfile.open(Path(__file__).parents[1] / "compat/release-652e0370.tar.xz") as stored:
         stored.extractall(tmp_path / "release", filter="data")
     older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
-    with Cluster(2, folder=tmp_path / "cluster", options=replace(CALM, environment=older)) as cluster:
+    with Cluster(2, folder=tmp_path / "cluster", options=replace(STABLE_OPTIONS, environment=older)) as cluster:
         cluster.terminate(2)
         start(cluster, 2)
         cluster.await_ready([2])
         for leader in ("1", "2"):
             transfer = partial(cluster.command, "group", "transfer", "0", "--to", leader)
             cluster.wait_for(lambda transfer=transfer: not transfer().returncode, "a transfer", PATIENT_S)
-            done = cluster.command("rebalance")
-            assert (done.returncode, "is an older version, which cannot rebalance" in done.stderr) == (3, True), done
+            result = cluster.command("rebalance")
+            assert (result.returncode, "is an older version, which cannot rebalance" in result.stderr) == (3, True), (
+                result
+            )

@@ -34,8 +34,8 @@ def contribution(weights, member):
     """Return a contribution. It has a NaN for member 0 in round 1, member 1 in round 2 (a buffer) and all in round
     3.
     """
-    draw = np.random.default_rng([weights.version, member])
-    values = {name: draw.standard_normal(weights[name].shape, np.float32) for name in ("w", "mean")}
+    rng = np.random.default_rng([weights.version, member])
+    values = {name: rng.standard_normal(weights[name].shape, np.float32) for name in ("w", "mean")}
     values["w"][5] *= np.nan if (weights.version, member) == (1, 0) or weights.version == 3 else 1
     values["mean"][1500] *= np.nan if (weights.version, member) == (2, 1) else 1
     return values | {"count": np.array(10 * weights.version + member)}

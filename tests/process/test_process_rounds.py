@@ -75,7 +75,7 @@ def test_rounds_continue_after_member_and_leader_die(tmp_path: Path) -> None:
             command = [sys.executable, "-c", MEMBER, cluster.endpoints, str(number), str(stop), json.dumps(SHAPES)]
             return cluster.start_child(f"member {number}", command)
 
-        def await_round_of_all(after: int = 0) -> None:
+        def await_full_round(after: int = 0) -> None:
             weights = [10 * number for number in members]
 
             def ended() -> bool:
@@ -89,12 +89,12 @@ def test_rounds_continue_after_member_and_leader_die(tmp_path: Path) -> None:
             cluster.wait_for(ended, f"a round of members {list(members)}", 60.0, poll_s=0.1)
 
         members = {number: start(number) for number in (1, 2, 3)}
-        await_round_of_all()
+        await_full_round()
         members.pop(3).kill()
-        await_round_of_all(after=max(max(seen_by(one)) for one in members.values()) + 2)
+        await_full_round(after=max(max(seen_by(one)) for one in members.values()) + 2)
         cluster.kill(cluster.leader_of(0))
         members[4] = start(4)
-        await_round_of_all()
+        await_full_round()
         stop.touch()
         digests: dict[int, str] = {}
         for member in members.values():
@@ -264,7 +264,7 @@ def test_rounds_resume_from_stored_directory(tmp_path: Path) -> None:
             done = first.contribute(base, weight=3)
             second.contribute(base).result()
             assert done.result().round == 3
-            weights = [[one.weight for one in round_.members] for round_ in client.rounds("rounds")]
+            weights = [[member.weight for member in round_.members] for round_ in client.rounds("rounds")]
             assert weights == [[30, 10], [30, 10], [3, 1]]
             elastic = client.model("elastic", rank=3)
             assert elastic.push_pull({"w": np.ones(4)}).result()["w"].tolist() == [-2.0] * 4

@@ -21,7 +21,7 @@ from paramserver.lab.cluster import Cluster, wait_for
 from paramserver.processes.ports import ReservedPorts
 from paramserver.worker.bundled.data import digits
 from paramserver.worker.bundled.training.mlp import Mlp
-from tests.process.serving_helpers import MODULE, await_ready, posted, serve
+from tests.process.serving_helpers import MODULE, await_ready, post_predict, serve
 from tests.process.small import SMALL
 
 
@@ -54,34 +54,34 @@ def test_no_request_is_dropped_or_served_from_mixed_weights(
         publisher.publish(state(0), version=0)
         served = [serve(cluster, tmp_path, port, "policy", "--module", "served:Values") for port in ports.numbers]
         await_ready(*served)
-        seen: dict[int, list[int]] = {place: [0] for place in range(4)}
+        seen: dict[int, list[int]] = {index: [0] for index in range(4)}
         problems: list[str] = []
 
-        def ask(place: int) -> None:
+        def ask(index: int) -> None:
             """Send requests until the last version. Clients 0 and 1 keep their connections, and the others
             reconnect.
             """
-            port = ports.numbers[place % 2]
-            kept = http.client.HTTPConnection("127.0.0.1", port, timeout=60) if place < 2 else None
-            versions = seen[place]
+            port = ports.numbers[index % 2]
+            kept = http.client.HTTPConnection("127.0.0.1", port, timeout=60) if index < 2 else None
+            versions = seen[index]
             try:
                 while versions[-1] != last:
-                    status, answer = posted(port, "0", kept)
+                    status, response = post_predict(port, "0", kept)
                     if (
                         status != 200
-                        or answer["predictions"] != [answer["version"]]
-                        or answer["version"] < versions[-1]
+                        or response["predictions"] != [response["version"]]
+                        or response["version"] < versions[-1]
                     ):
-                        problems.append(f"{status}: {answer} after {versions[-1]}")
+                        problems.append(f"{status}: {response} after {versions[-1]}")
                         return
-                    versions.append(answer["version"])
+                    versions.append(response["version"])
             except (OSError, http.client.HTTPException) as error:
                 problems.append(repr(error))
             finally:
                 if kept is not None:
                     kept.close()
 
-        clients = [threading.Thread(target=ask, args=(place,)) for place in range(4)]
+        clients = [threading.Thread(target=ask, args=(index,)) for index in range(4)]
         for one in clients:
             one.start()
         for version in range(1, last + 1):
@@ -105,7 +105,7 @@ def test_no_request_is_dropped_or_served_from_mixed_weights(
         # The process announces its shutdown in a response. If this test stalls, the process may have exited already.
         with contextlib.suppress(http.client.RemoteDisconnected, ConnectionError):
             while connection.sock is not None:
-                assert posted(ports.numbers[0], "0", connection)[0] == 200
+                assert post_predict(ports.numbers[0], "0", connection)[0] == 200
         ending.join()
         assert exits == [codes.OK]
 
@@ -122,7 +122,10 @@ def test_serve_reports_bad_requests_and_survives_outage(
         (port,) = ports.numbers
         served = serve(cluster, tmp_path, port, "linear", "--module", "served:product", "--request-bytes-max", "100")
         await_ready(served)
-        assert posted(port, "[[1, 1], [2, 0]]") == (200, {"version": 7, "epoch": 1, "predictions": [[3.0], [2.0]]})
+        assert post_predict(port, "[[1, 1], [2, 0]]") == (
+            200,
+            {"version": 7, "epoch": 1, "predictions": [[3.0], [2.0]]},
+        )
         for body, status, cause in (
             ("[1, 2", 400, "expected JSON"),
             ("[NaN, 1]", 400, "NaN"),
@@ -132,14 +135,14 @@ def test_serve_reports_bad_requests_and_survives_outage(
             ('["a", "b"]', 400, "TypeError"),
             ("[1e400, 1]", 500, "cannot be encoded as JSON"),
         ):
-            found, text = posted(port, body)
+            found, text = post_predict(port, body)
             assert (found, cause in text) == (status, True), text
         cluster.kill(1)
-        assert posted(port, "[1, 1]")[1]["predictions"] == [3.0]
+        assert post_predict(port, "[1, 1]")[1]["predictions"] == [3.0]
         cluster.restart(1)
         cluster.await_leaders(range(2))
         publisher.publish({"w": np.array([[2.0], [2.0]], np.float32)}, version=8, timeout=60)
-        wait_for(lambda: posted(port, "[1, 1]")[1]["version"] == 8, "the next version to be served", 30)
+        wait_for(lambda: post_predict(port, "[1, 1]")[1]["version"] == 8, "the next version to be served", 30)
 
         def scraped() -> dict[str, str] | None:
             """Return the metrics, or None while the lag is unknown because the servers respond slowly."""
@@ -168,12 +171,12 @@ def test_serve_predicts_with_bundled_network(cluster: Cluster, client: paramserv
         (port,) = ports.numbers
         await_ready(serve(cluster, tmp_path, port, "net", "--data", "digits"))
         expected = network.logits(weights, data.held_out_images()[:20]).argmax(axis=1)
-        found = posted(port, json.dumps(data.held_out.pixels[:20].tolist()))[1]["predictions"]
+        found = post_predict(port, json.dumps(data.held_out.pixels[:20].tolist()))[1]["predictions"]
         assert [one["class"] for one in found] == expected.tolist()
-        status, cause = posted(port, "[[[1, 2], [3, 4]]]")
+        status, cause = post_predict(port, "[[[1, 2], [3, 4]]]")
         assert (status, "8 rows of 8 pixels from 0 to 16; got 1 x 2 x 2" in cause) == (400, True)
         publisher.publish({"w": np.zeros(3, np.float32)}, version=2)
-        assert posted(port, "[]")[0] == 400
+        assert post_predict(port, "[]")[0] == 400
     with ReservedPorts(1) as ports:
         other = serve(cluster, tmp_path, ports.numbers[0], "net", "--data", "digits")
         assert other.wait(60) == codes.CHECK_FAILED
@@ -186,8 +189,8 @@ def test_guide_example_prints_documented_output(cluster: Cluster, tmp_path: Path
     page = Path(__file__).parents[2] / "docs" / "guide" / "serving.md"
     module, commands, expected = re.findall(r"```[a-z]*\n(.*?)```", page.read_text(), re.DOTALL)[:3]
     (tmp_path / "my_model.py").write_text(module)
-    for name, words in (("paramserver", "-m paramserver"), ("python", "")):
-        (tmp_path / name).write_text(f'#!/bin/sh\nexec "{sys.executable}" {words} "$@"\n')
+    for name, args in (("paramserver", "-m paramserver"), ("python", "")):
+        (tmp_path / name).write_text(f'#!/bin/sh\nexec "{sys.executable}" {args} "$@"\n')
         (tmp_path / name).chmod(0o755)
     with ReservedPorts(1) as ports:
         address = f"127.0.0.1:{ports.numbers[0]}"
@@ -206,8 +209,8 @@ def test_export_is_served_without_cluster(
     """Published and trained models are exported. `serve --weights` predicts from the pruned int8 file alone."""
     path, initial = tmp_path / "small.safetensors", {"w": np.array([[128.0], [2.0], [-126.0], [0.5]], np.float32)}
 
-    def export(name: str, *words: str) -> tuple[int, str]:
-        code = entry.run(["model", "export", name, str(path), *words, "--servers", cluster.endpoints])
+    def export(name: str, *args: str) -> tuple[int, str]:
+        code = entry.run(["model", "export", name, str(path), *args, "--servers", cluster.endpoints])
         return code, "".join(capsys.readouterr())
 
     for fraction in ("1", "-0.1", "nan", "50%"):
@@ -230,7 +233,7 @@ def test_export_is_served_without_cluster(
         command = [sys.executable, "-m", "paramserver", "serve", "small", "--weights", str(path)]
         command += ["--module", "served:product", "--listen", f"127.0.0.1:{port}"]
         await_ready(cluster.start_child("serve an export", command, {"PYTHONPATH": str(tmp_path)}))
-        assert posted(port, "[[2, 1, 1, 1]]") == (200, {"version": 1, "epoch": 1, "predictions": [[127.0]]})
+        assert post_predict(port, "[[2, 1, 1, 1]]") == (200, {"version": 1, "epoch": 1, "predictions": [[127.0]]})
 
 
 def test_export_leaves_integer_buffers_unchanged(
@@ -242,8 +245,8 @@ def test_export_leaves_integer_buffers_unchanged(
     options = {"optimizer": paramserver.sgd(1.0), "initial": initial, "param_groups": [], "buffers": ["ids"]}
     client.model("buffered", initial, mode=paramserver.asp(), **options).close()
     path, servers = tmp_path / "buffered.safetensors", ["--servers", cluster.endpoints]
-    for words in (["--dtype", "bf16"], ["--dtype", "int8"], ["--prune", "0.5"]):
-        assert entry.run(["model", "export", "buffered", str(path), *words, *servers]) == 0
+    for args in (["--dtype", "bf16"], ["--dtype", "int8"], ["--prune", "0.5"]):
+        assert entry.run(["model", "export", "buffered", str(path), *args, *servers]) == 0
         loaded = paramserver.load_weights(path)
         assert [np.array_equal(loaded[name], initial[name]) for name in ("w", "ids")] == [False, True]
     assert np.count_nonzero(loaded["w"]) == 300
@@ -264,8 +267,8 @@ def test_an_export_keeps_all_names_of_a_tied_tensor(
     ]
     spec = paramserver.Spec(tensors, optimizer=paramserver.sgd(1.0), param_groups=[])
     client.model("tied", spec, initial={"wte": values, "w": values}).close()
-    path, words = tmp_path / "tied.safetensors", ["--dtype", "int8", "--keep", "wte", "--servers", cluster.endpoints]
-    assert entry.run(["model", "export", "tied", str(path), *words]) == 0
+    path, args = tmp_path / "tied.safetensors", ["--dtype", "int8", "--keep", "wte", "--servers", cluster.endpoints]
+    assert entry.run(["model", "export", "tied", str(path), *args]) == 0
     assert "head is tied to wte" in capsys.readouterr().out
     assert {name for name, array in paramserver.load_weights(path).items() if (array == values).all()} == {
         "wte",

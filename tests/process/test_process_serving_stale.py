@@ -18,7 +18,7 @@ from paramserver.cli import codes
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.net.tls import ACCESS_TOKEN
 from paramserver.processes.ports import ReservedPorts
-from tests.process.serving_helpers import await_ready, posted, serve
+from tests.process.serving_helpers import await_ready, post_predict, serve
 from tests.process.small import SMALL
 from tests.process.tls_helpers import CLIENT, HOST, environment, files, flags
 
@@ -26,8 +26,8 @@ from tests.process.tls_helpers import CLIENT, HOST, environment, files, flags
 def get(port: int, path: str) -> tuple[int, str]:
     with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=60)) as connection:
         connection.request("GET", path)
-        answer = connection.getresponse()
-        return answer.status, answer.read().decode()
+        response = connection.getresponse()
+        return response.status, response.read().decode()
 
 
 def publish(cluster: Cluster, version: int) -> None:
@@ -58,8 +58,8 @@ def test_serve_follows_a_restored_cluster_and_reports_a_revoked_token(
         publish(cluster, 5)
         monkeypatch.setenv(ACCESS_TOKEN, reader)
         served = serve(cluster, tmp_path, port, "policy", "--module", "served:Values")
-        words = ["weights", "mirror", "policy", str(tmp_path / "mirror"), "--servers", cluster.endpoints]
-        mirror = cluster.start_child("mirror", [sys.executable, "-m", "paramserver", *words])
+        args = ["weights", "mirror", "policy", str(tmp_path / "mirror"), "--servers", cluster.endpoints]
+        mirror = cluster.start_child("mirror", [sys.executable, "-m", "paramserver", *args])
         monkeypatch.setenv(ACCESS_TOKEN, admin)
         await_ready(served)
         wait_for(lambda: "version 5 of policy" in mirror.output(), "the mirror to write a version", 60)
@@ -69,7 +69,7 @@ def test_serve_follows_a_restored_cluster_and_reports_a_revoked_token(
         cluster.start_server(1)
         cluster.command("backup", "restore", str(tmp_path / "backup")).check_returncode()
         publish(cluster, 2)
-        wait_for(lambda: posted(port, "0")[1]["version"] == 2, "a version of the restored cluster", 120)
+        wait_for(lambda: post_predict(port, "0")[1]["version"] == 2, "a version of the restored cluster", 120)
         wait_for(lambda: get(port, "/readyz")[0] == 200, "readiness", 60)
         assert mirror.wait(60) == codes.REFUSED, "the mirror must exit so that its supervisor restarts it"
 
@@ -78,5 +78,5 @@ def test_serve_follows_a_restored_cluster_and_reports_a_revoked_token(
         assert "revoked" in get(port, "/readyz")[1]
         series = dict(line.rsplit(" ", 1) for line in get(port, "/metrics")[1].splitlines())
         assert float(series['paramserver_serving_staleness_seconds{model="policy"}']) > 5
-        assert posted(port, "0")[1]["version"] == 2
+        assert post_predict(port, "0")[1]["version"] == 2
         assert served.terminate(60) == codes.OK

@@ -22,15 +22,15 @@ FAR = 100
 """The client's endpoint number in `Links`."""
 
 
-class Detour(GrpcNetwork):
+class ProxiedNetwork(GrpcNetwork):
     """A network that routes the client's connections through the delaying proxies."""
 
-    def __init__(self, way: Mapping[str, str]) -> None:
+    def __init__(self, routes: Mapping[str, str]) -> None:
         super().__init__()
-        self._way = way
+        self._proxy_addresses = routes
 
     def _channel(self, address: str) -> grpc.aio.Channel:
-        return super()._channel(self._way[address])
+        return super()._channel(self._proxy_addresses[address])
 
 
 @pytest.mark.slow
@@ -44,8 +44,8 @@ def test_high_latency_client_trains_pulls_and_saves(tmp_path: Path) -> None:
         links.start()
         links.of(FAR).delay(600)
         try:
-            way = links.dial(FAR)
-            with paramserver.connect(cluster.endpoints, timeout=60, network=lambda: Detour(way)) as client:
+            routes = links.dial(FAR)
+            with paramserver.connect(cluster.endpoints, timeout=60, network=lambda: ProxiedNetwork(routes)) as client:
                 model = client.model("far", ZEROS, optimizer=paramserver.sgd(0.1), rank=0, initial=ZEROS)
                 for _ in range(3):
                     model.push_pull(ZEROS).result()
@@ -76,8 +76,8 @@ def test_high_latency_servers_fail_over_within_two_terms(tmp_path: Path) -> None
 
 
 def _term(cluster: Cluster, node: int) -> int:
-    answer = cluster.status(node, timeout_s=60)
-    assert not isinstance(answer, UnreachableNode)
-    group = answer.group(1)
+    response = cluster.status(node, timeout_s=60)
+    assert not isinstance(response, UnreachableNode)
+    group = response.group(1)
     assert group is not None
     return group.term

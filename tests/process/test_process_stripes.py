@@ -28,8 +28,8 @@ def cluster():
 
 
 def opened(client, name, **options):
-    given = {"optimizer": paramserver.adamw(0.1), "block_bytes": 4096, "max_grad_norm": 1.0, "rank": 0, **options}
-    return client.model(name, INITIAL, initial=INITIAL, **given)
+    settings = {"optimizer": paramserver.adamw(0.1), "block_bytes": 4096, "max_grad_norm": 1.0, "rank": 0, **options}
+    return client.model(name, INITIAL, initial=INITIAL, **settings)
 
 
 def gradient(step, rank=0):
@@ -154,8 +154,8 @@ def test_stripes_begin_when_all_servers_of_652e0370_are_upgraded(tmp_path):
                 "client.load(sys.argv[2], name='back');"
                 "client.model('new', paramserver.Spec.of(client.describe('new').spec))"
             )
-            words = [sys.executable, "-c", script, cluster.endpoints, str(tmp_path / "striped.npz")]
-            old = cluster.start_child("old client", words, older)
+            args = [sys.executable, "-c", script, cluster.endpoints, str(tmp_path / "striped.npz")]
+            old = cluster.start_child("old client", args, older)
             assert old.wait(60) == 1
             assert "upgrade the client" in old.last_words() + old.output()
             assert (strides(client, "back"), train(opened(client, "back"), 5)) == ({0}, expected)

@@ -44,8 +44,8 @@ def clients(clusters):
 
 
 def create(client, name, dense=DENSE, tables=TABLES, **options):
-    given = {"optimizer": paramserver.adam(0.1), "initial": dense, "block_bytes": 4096} if dense else {}
-    return client.model(name, dense or None, rank=0, tables=tables, **given, **options)
+    settings = {"optimizer": paramserver.adam(0.1), "initial": dense, "block_bytes": 4096} if dense else {}
+    return client.model(name, dense or None, rank=0, tables=tables, **settings, **options)
 
 
 def rows_of(model):

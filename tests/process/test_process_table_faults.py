@@ -39,9 +39,9 @@ def test_tables_are_bit_identical_across_faults_and_group_counts(tmp_path):
         gate = StepGate(tmp_path)
 
         def start(rank):
-            words = [cluster.endpoints, str(rank), str(tmp_path / f"session-{rank}")]
+            args = [cluster.endpoints, str(rank), str(tmp_path / f"session-{rank}")]
             return cluster.start_child(
-                f"rank {rank}", gate.command([sys.executable, "-m", table_training.__name__, *words])
+                f"rank {rank}", gate.command([sys.executable, "-m", table_training.__name__, *args])
             )
 
         workers = [start(0), start(1)]
@@ -67,9 +67,9 @@ def test_tables_are_bit_identical_across_faults_and_group_counts(tmp_path):
             while_training(7, 12)
             workers[1].kill()
             workers[1] = start(1)
-            place = f"{leader}={cluster.join(leader)}"  # The node returns with an empty disk.
+            member = f"{leader}={cluster.join(leader)}"  # The node returns with an empty disk.
             while_training(13, 18)
-            replaced = cluster.command("node", "replace", str(leader), place, timeout_s=200)
+            replaced = cluster.command("node", "replace", str(leader), member, timeout_s=200)
             assert replaced.returncode == 0, replaced.stdout + replaced.stderr
             other = next(node for node in cluster.servers if node != leader)
             cluster.kill(other)  # from here on, no step commits without the wiped node

@@ -93,14 +93,14 @@ def test_a_table_grows_while_it_trains_and_when_it_is_loaded(cluster, client, tm
 def test_invalid_max_rows_and_growth_during_save_are_rejected(cluster, client, tmp_path):
     """`grow` rejects smaller, malformed and oversized limits. A save fails if the table grew after it began."""
     client.model("limits", tables={"ids": paramserver.table(4096, paramserver.sgd(1.0), max_rows=100)}).close()
-    for max_rows, words in (
+    for max_rows, pattern in (
         ({"ids": 99}, "current limit, 100"),
         ({"ids": "many"}, "expected an integer"),
         ({"other": 200}, "no table 'other'"),
         (200, "expected a mapping"),
         ({"ids": 2**30}, "does not fit in memory"),
     ):
-        with pytest.raises(errors.InvalidArgument, match=words):
+        with pytest.raises(errors.InvalidArgument, match=pattern):
             client.grow("limits", max_rows)
     assert "TABLE=ROWS" in cluster.command("model", "grow", "limits", "--max-rows", "200").stderr
     saver, before = client._saver(), client.describe("limits")

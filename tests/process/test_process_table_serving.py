@@ -18,7 +18,7 @@ from paramserver.cli import codes
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.processes.ports import ReservedPorts
 from tests.process.metrics_helpers import get, samples
-from tests.process.serving_helpers import await_ready, posted
+from tests.process.serving_helpers import await_ready, post_predict
 from tests.process.small import SMALL
 from tests.process.tables_helpers import ONES, ones, opened, table
 from tests.process.timeouts import CALM
@@ -147,11 +147,11 @@ def test_serve_follows_the_tables(cluster, client, tmp_path, port, flags):
     command += ["--refresh-interval", "0", "--listen", f"127.0.0.1:{port}", "--servers", cluster.endpoints]
     child = cluster.start_child(name, command, {"PYTHONPATH": str(tmp_path)})
     await_ready(child)
-    assert posted(port, "[1, 2]")[1]["predictions"] == [100, 100]
+    assert post_predict(port, "[1, 2]")[1]["predictions"] == [100, 100]
     model.push_pull(ONES, rows=ones([1])).result()
-    wait_for(lambda: posted(port, "[1]")[1]["version"] == 1, "the next version", 60)
-    assert posted(port, "[1, 2]")[1]["predictions"] == [-1, 0]
-    assert posted(port, '["a"]')[0] == 400
+    wait_for(lambda: post_predict(port, "[1]")[1]["version"] == 1, "the next version", 60)
+    assert post_predict(port, "[1, 2]")[1]["predictions"] == [-1, 0]
+    assert post_predict(port, '["a"]')[0] == 400
     assert child.terminate(60) == 0
 
 
@@ -173,7 +173,7 @@ def test_serve_is_not_ready_when_its_rows_are_gone(cluster, client, tmp_path, po
             return connection.getresponse().status
 
     wait_for(lambda: readiness() == 503, "a process that is not ready", 60)
-    status, response = posted(port, "[1]")
+    status, response = post_predict(port, "[1]")
     assert (status, "was deleted or replaced" in str(response)) == (503, True)
     assert child.terminate(60) == 0
 
@@ -204,9 +204,9 @@ def timed_out(subscriber):
 
 def test_commands_that_write_only_dense_weights_reject_tables(cluster, client, tmp_path):
     opened(client, "partly")
-    for words in (("model", "export", "partly", "one.safetensors"), ("weights", "mirror", "partly", "mirror")):
-        done = cluster.command(*words[:3], str(tmp_path / words[3]))
-        assert (done.returncode, "has embedding tables" in done.stderr) == (codes.REFUSED, True)
+    for args in (("model", "export", "partly", "one.safetensors"), ("weights", "mirror", "partly", "mirror")):
+        result = cluster.command(*args[:3], str(tmp_path / args[3]))
+        assert (result.returncode, "has embedding tables" in result.stderr) == (codes.REFUSED, True)
     assert not list(tmp_path.rglob("*.safetensors"))
 
 
@@ -223,7 +223,7 @@ def test_status_metrics_and_dashboard_count_each_row_once(cluster, client):
         found = samples(cluster, 1).items()
         return sum(value for (one, labels), value in found if one == name and ("model", "counted") in labels)
 
-    def on_the_page():
+    def dashboard_entry():
         model = next(
             (one for one in json.loads(get(cluster, 1, "/state")[1])["models"] if one["name"] == "counted"), {}
         )
@@ -231,7 +231,7 @@ def test_status_metrics_and_dashboard_count_each_row_once(cluster, client):
 
     wait_for(lambda: by_metrics("paramserver_table_dropped_gradients_total") == 46, "the last step in the metrics", 60)
     wait_for(lambda: by_metrics("paramserver_table_rows") == 35, "the rows in the metrics", 60)
-    wait_for(lambda: on_the_page() == {"ids": (30, 60), "few": (5, 0)}, "the rows on the page", 60)
+    wait_for(lambda: dashboard_entry() == {"ids": (30, 60), "few": (5, 0)}, "the rows on the page", 60)
     shown = json.loads(cluster.command("model", "show", "counted", "--json").stdout)["tables"]
     fields = ("rows", "admitted", "evicted", "filtered", "rejected", "full", "other_parts")
     assert {one["name"]: [one["usage"][field] for field in fields] for one in shown} == {

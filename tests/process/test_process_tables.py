@@ -109,7 +109,7 @@ def test_large_step_with_all_keys_in_one_group_is_applied(client):
 
 
 @pytest.mark.parametrize(
-    ("rows", "words"),
+    ("rows", "pattern"),
     [
         (None, "no keys and gradients for table 'ids'"),
         ({"id": ([1], [[1.0] * DIM])}, "no table 'id'.*its tables are 'ids'"),
@@ -127,12 +127,12 @@ def test_large_step_with_all_keys_in_one_group_is_applied(client):
         (ones(range(100)), "take 2,400 bytes, and the limit per rank and step is 2,000"),
     ],
 )
-def test_bad_rows_are_rejected_before_anything_is_applied(client, monkeypatch, rows, words):
+def test_bad_rows_are_rejected_before_anything_is_applied(client, monkeypatch, rows, pattern):
     """A push with invalid rows raises InvalidArgument. The next valid push is the only one that takes effect."""
     monkeypatch.setattr(gradient, "STEP_BYTES_MAX", 2000)
     with opened(client, "bad") as model:
         step = model.step
-        with pytest.raises(errors.InvalidArgument, match=words):
+        with pytest.raises(errors.InvalidArgument, match=pattern):
             model.push_pull(ONES, rows=rows)
         assert model.push_pull(ONES, rows=ones([1])).result()["w"][0] == -step
         assert first_column(model, [1, 5]) == [-step - 1, 0]
@@ -140,13 +140,13 @@ def test_bad_rows_are_rejected_before_anything_is_applied(client, monkeypatch, r
 
 def test_bad_models_and_lookups_are_rejected(client):
     """Invalid table definitions create no model. Mismatched specs, unknown tables and invalid lookups raise."""
-    for options, words in (
+    for options, pattern in (
         ({"tables": {"w": table()}}, "a name that no tensor or other table has"),
         ({"tables": {"ids": 32}}, "expected the result of paramserver.table"),
         ({"mode": paramserver.rounds()}, "tables: expected mode"),
         ({"initial_rows": {"other": ([1], [[1.0]])}}, "no table 'other'"),
     ):
-        with pytest.raises(errors.InvalidArgument, match=words):
+        with pytest.raises(errors.InvalidArgument, match=pattern):
             opened(client, "invalid", None, **options)
     with pytest.raises(errors.InvalidArgument, match=r"table 'ids'.*max_rows.*memory"):
         opened(client, "invalid", tables={"ids": table(dim=16_384, max_rows=10**9)})
@@ -244,12 +244,12 @@ def test_initial_rows_are_validated_and_loaded_once(client):
     def chunks():
         return ((keys[at::2], rows[at::2]) for at in (0, 1))
 
-    for given, words in (
+    for given, pattern in (
         (([1, 1], rows[:2]), "key 1 is repeated"),
         (([1], np.nan * rows[:1]), "the row of key 1 is not finite"),
         (([10**6], rows[:1, :2]), "expected shape"),
     ):
-        with pytest.raises(errors.InvalidArgument, match=words):
+        with pytest.raises(errors.InvalidArgument, match=pattern):
             opened(client, "pretrained", tables=tables, initial_rows={"ids": given})
     with opened(client, "pretrained", tables=tables, initial_rows={"ids": chunks}) as model:
         assert np.array_equal(model.tables["ids"].lookup(keys), rows)

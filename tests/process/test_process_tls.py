@@ -29,7 +29,7 @@ from paramserver.server.security.clock import READ_CLOCK
 from paramserver.wire.frames import BlockFrame
 from paramserver.worker.transport.pull_lanes import PullLane
 from tests.process.small import SMALL
-from tests.process.tls_helpers import CLIENT, HOST, await_said, environment, files, flags, shown_by
+from tests.process.tls_helpers import CLIENT, HOST, await_logged, certificate_serial, environment, files, flags
 
 PAGE = Path(__file__).parents[2] / "docs" / "operate" / "security.md"
 ELEMENTS = 1_500_000
@@ -38,7 +38,7 @@ ALERT = b"\x15"
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def tls_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root = tmp_path_factory.mktemp("certificates")
     certificates.create(root / "good", [HOST], days=2)
     certificates.create(root / "foreign", [HOST], days=2)
@@ -50,14 +50,14 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def cluster(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(tls_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three servers that require TLS. This process uses the client certificate by default."""
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in environment(files(folder / "good", CLIENT)).items():
+        for name, value in environment(files(tls_dir / "good", CLIENT)).items():
             patch.setenv(name, value)
         # A brief server stall must not close a lane.
         patch.setattr("paramserver.worker.transport.lanes.CONNECT_S", 30.0)
-        options = ServerOptions(flags=(*SMALL.flags, "--require-tls", *flags(files(folder / "good", HOST))))
+        options = ServerOptions(flags=(*SMALL.flags, "--require-tls", *flags(files(tls_dir / "good", HOST))))
         with Cluster(folder=tmp_path_factory.mktemp("secured"), options=options) as running:
             running.await_leaders(range(4))
             yield running
@@ -67,19 +67,19 @@ def trained(cluster: Cluster, name: str, *, steps: int = 2, **options: object) -
     with paramserver.connect(cluster.endpoints, **options) as client:  # type: ignore[arg-type]
         zeros = {"w": np.zeros(ELEMENTS, np.float32)}
         model = client.model(name, {"w": (ELEMENTS,)}, optimizer=paramserver.adam(0.1), ranks=1, rank=0, initial=zeros)
-        draw = np.random.default_rng(1)
+        rng = np.random.default_rng(1)
         for _ in range(steps):
-            weights = model.push_pull({"w": draw.standard_normal(ELEMENTS, dtype=np.float32)}).result()
+            weights = model.push_pull({"w": rng.standard_normal(ELEMENTS, dtype=np.float32)}).result()
         return weights["w"].tobytes()
 
 
 def gauge(cluster: Cluster, name: str) -> float:
-    answers = status.reached(cluster.statuses(timeout_s=60))
-    return sum({**each.counters, **each.gauges}.get(name, 0) for each in answers)
+    responses = status.reached(cluster.statuses(timeout_s=60))
+    return sum({**each.counters, **each.gauges}.get(name, 0) for each in responses)
 
 
-def test_training_over_tls_lanes_matches_grpc(cluster: Cluster, folder: Path) -> None:
-    assert trained(cluster, "lanes") == trained(cluster, "grpc", transport="grpc", tls=files(folder / "good", CLIENT))
+def test_training_over_tls_lanes_matches_grpc(cluster: Cluster, tls_dir: Path) -> None:
+    assert trained(cluster, "lanes") == trained(cluster, "grpc", transport="grpc", tls=files(tls_dir / "good", CLIENT))
     assert gauge(cluster, "lanes_refused") == 0
     assert gauge(cluster, "peers_dropped_connection_not_secured") == 0
 
@@ -100,12 +100,12 @@ def test_published_weights_are_pulled_over_tls_lanes(cluster: Cluster, monkeypat
     assert used_lanes
 
 
-def test_every_server_port_requires_client_certificate(cluster: Cluster, folder: Path) -> None:
+def test_every_server_port_requires_client_certificate(cluster: Cluster, tls_dir: Path) -> None:
     """The gRPC, peer and lane ports all reject plain text, and TLS without a client certificate."""
     ports = listening(cluster.servers[1].pid)
     assert len(ports) == 3
     anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    anonymous.load_verify_locations(folder / "good" / "ca.crt")
+    anonymous.load_verify_locations(tls_dir / "good" / "ca.crt")
     for port in ports:
         with socket.create_connection((HOST, port), 60) as plain:
             plain.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(100))
@@ -122,9 +122,9 @@ def reply(connection: socket.socket) -> bytes:
         return b""
 
 
-def test_generic_tls_client_is_served_only_with_certificate(cluster: Cluster, folder: Path) -> None:
+def test_generic_tls_client_is_served_only_with_certificate(cluster: Cluster, tls_dir: Path) -> None:
     """Python's `ssl` module sends a handwritten HTTP/2 request. It gets a gRPC response only with a certificate."""
-    shown = files(folder / "good", CLIENT)
+    shown = files(tls_dir / "good", CLIENT)
     host, _, port = cluster.addresses[1].rpartition(":")
 
     def response(context: ssl.SSLContext) -> bytes:
@@ -166,21 +166,23 @@ def listening(pid: int) -> list[int]:
             continue
     found = []
     lines = [line for table in ("tcp", "tcp6") for line in Path(f"/proc/net/{table}").read_text().splitlines()[1:]]
-    for words in map(str.split, lines):
-        if words[3] == "0A" and f"socket:[{words[9]}]" in sockets:
-            found.append(int(words[1].rpartition(":")[2], 16))
+    for columns in map(str.split, lines):
+        if columns[3] == "0A" and f"socket:[{columns[9]}]" in sockets:
+            found.append(int(columns[1].rpartition(":")[2], 16))
     return sorted(set(found))  # The table can repeat a line if it changes during the read.
 
 
-def test_renewed_certificates_are_reloaded_during_training(cluster: Cluster, folder: Path) -> None:
+def test_renewed_certificates_are_reloaded_during_training(cluster: Cluster, tls_dir: Path) -> None:
     """A running server presents its renewed certificate. An existing client then trains through a rolling restart."""
-    before = shown_by(cluster.addresses[1], folder / "good")
+    before = certificate_serial(cluster.addresses[1], tls_dir / "good")
     with paramserver.connect(cluster.endpoints) as client:
         zeros = {"w": np.zeros(10, np.float32)}
         model = client.model("renewed", {"w": (10,)}, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=zeros)
-        certificates.create(folder / "good", [HOST], days=3)
+        certificates.create(tls_dir / "good", [HOST], days=3)
         cluster.wait_for(
-            lambda: shown_by(cluster.addresses[1], folder / "good") != before, "the new certificate", poll_s=0.1
+            lambda: certificate_serial(cluster.addresses[1], tls_dir / "good") != before,
+            "the new certificate",
+            poll_s=0.1,
         )
         for step, node in enumerate(cluster.servers, start=1):
             cluster.restart(node)
@@ -201,9 +203,9 @@ def connection_error(cluster: Cluster, shown: Tls | None) -> str:
     return report.stderr
 
 
-def test_expired_certificate_is_reported_by_client_and_server(cluster: Cluster, folder: Path) -> None:
+def test_expired_certificate_is_reported_by_client_and_server(cluster: Cluster, tls_dir: Path) -> None:
     """The client names the expired file. All three server ports reject the certificate and log the cause."""
-    expired = files(folder / "expired", CLIENT)
+    expired = files(tls_dir / "expired", CLIENT)
     assert f"{expired.cert} has expired" in connection_error(cluster, expired)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(expired.ca)
@@ -213,24 +215,24 @@ def test_expired_certificate_is_reported_by_client_and_server(cluster: Cluster, 
             with context.wrap_socket(connection, server_hostname=HOST) as secured:
                 assert reply(secured) == b""
     report = "a gRPC client presented a certificate that has expired"
-    await_said(cluster, report)
+    await_logged(cluster, report)
     log = cluster.servers[1].output()
     assert "Handshake failed" not in log
     assert log.count(report) == 1, "the cause must be logged only once"
-    await_said(cluster, f"the peer at {HOST} presented a certificate that has expired")
-    await_said(cluster, f"the client at {HOST} presented a certificate that has expired")
+    await_logged(cluster, f"the peer at {HOST} presented a certificate that has expired")
+    await_logged(cluster, f"the client at {HOST} presented a certificate that has expired")
 
 
-def test_untrusted_ca_is_reported_by_client_and_server(cluster: Cluster, folder: Path) -> None:
+def test_untrusted_ca_is_reported_by_client_and_server(cluster: Cluster, tls_dir: Path) -> None:
     """The client trusts a different CA, or has a certificate from one. Each error identifies the untrusted
     certificate.
     """
     assert "presented a certificate that was issued by an untrusted CA" in connection_error(
-        cluster, files(folder / "foreign", CLIENT)
+        cluster, files(tls_dir / "foreign", CLIENT)
     )
     report = "client does not trust the CA of our certificate"
-    await_said(cluster, report)
-    good, foreign = files(folder / "good", CLIENT), files(folder / "foreign", CLIENT)
+    await_logged(cluster, report)
+    good, foreign = files(tls_dir / "good", CLIENT), files(tls_dir / "foreign", CLIENT)
     mixed = Tls(good.ca, foreign.cert, foreign.key)
     assert f"{foreign.cert} was issued by an untrusted CA ({good.ca})" in connection_error(cluster, mixed)
 
@@ -238,23 +240,23 @@ def test_untrusted_ca_is_reported_by_client_and_server(cluster: Cluster, folder:
 def test_plain_client_to_tls_server_is_reported_by_both(cluster: Cluster) -> None:
     assert "uses TLS, but this process has no certificates" in connection_error(cluster, None)
     report = "client uses plain text, but this process uses TLS"
-    await_said(cluster, report)
+    await_logged(cluster, report)
 
 
-def test_client_certificate_cannot_act_as_node(cluster: Cluster, folder: Path, tmp_path: Path) -> None:
+def test_client_certificate_cannot_act_as_node(cluster: Cluster, tls_dir: Path, tmp_path: Path) -> None:
     """A client certificate can neither start a server nor call the methods that are reserved for nodes."""
     command = [sys.executable, "-m", "paramserver", "server", "--node", "1", "--members", f"1={HOST}:1", "--data-dir"]
     report = subprocess.run(
-        [*command, str(tmp_path), *flags(files(folder / "good", CLIENT))], capture_output=True, text=True, check=False
+        [*command, str(tmp_path), *flags(files(tls_dir / "good", CLIENT))], capture_output=True, text=True, check=False
     )
     assert report.returncode == 2
     assert "client.crt lacks the extended key usage serverAuth" in report.stderr
-    with open_channel(cluster.addresses[1], (), certificates_of(files(folder / "good", CLIENT))) as channel:
+    with open_channel(cluster.addresses[1], (), certificates_of(files(tls_dir / "good", CLIENT))) as channel:
         for method in ("/consensus.v1.Peer/Introduce", "/paramserver.v1.Internal/Execute", READ_CLOCK):
             call: Any = channel.unary_unary(method)
             with pytest.raises(grpc.RpcError, match="is for nodes only"):
                 call(b"", timeout=60)
-            await_said(cluster, f"rejected {method} from {HOST}: {method} is for nodes")
+            await_logged(cluster, f"rejected {method} from {HOST}: {method} is for nodes")
 
 
 def test_security_guide_commands_start_tls_cluster(tmp_path: Path) -> None:
@@ -278,13 +280,13 @@ def test_security_guide_commands_start_tls_cluster(tmp_path: Path) -> None:
         ports.close()
 
 
-def test_check_config_validates_certificates_in_config_file(folder: Path, tmp_path: Path) -> None:
+def test_check_config_validates_certificates_in_config_file(tls_dir: Path, tmp_path: Path) -> None:
     """A config file with a matching certificate and key passes. With another key, the check exits with 2."""
-    shown = files(folder / "good", HOST)
+    shown = files(tls_dir / "good", HOST)
     settings = tmp_path / "node.toml"
     lines = ["node = 1", 'data-dir = "n"', "require-tls = true", f'tls-ca = "{shown.ca}"', f'tls-cert = "{shown.cert}"']
     command = [sys.executable, "-m", "paramserver", "server", "--config", str(settings), "--check-config"]
-    for key, code in ((shown.key, 0), (files(folder / "foreign", HOST).key, 2)):
+    for key, code in ((shown.key, 0), (files(tls_dir / "foreign", HOST).key, 2)):
         settings.write_text("\n".join([*lines, f'tls-key = "{key}"', "[members]", '1 = "10.0.0.1:7101"']))
         plain = os.environ | environment(None)
         report = subprocess.run(command, env=plain, cwd=tmp_path, capture_output=True, text=True, check=False)
@@ -292,15 +294,15 @@ def test_check_config_validates_certificates_in_config_file(folder: Path, tmp_pa
     assert "the key does not match" in report.stderr
 
 
-def test_tls_client_to_plain_server_is_reported_by_both(folder: Path, tmp_path: Path) -> None:
+def test_tls_client_to_plain_server_is_reported_by_both(tls_dir: Path, tmp_path: Path) -> None:
     """The client's error and the server's log explain the mismatch. The plain server also cannot create tokens."""
     with pytest.MonkeyPatch.context() as patch:
         for name in ENVIRONMENT:
             patch.delenv(name, raising=False)
         with Cluster(1, folder=tmp_path, options=SMALL) as plain:
             with pytest.raises(paramserver.errors.Unavailable, match="uses plain text, but this process uses TLS"):
-                paramserver.connect(plain.endpoints, tls=files(folder / "good", CLIENT), timeout=20)
-            await_said(plain, "uses TLS, but this server has no certificates")
+                paramserver.connect(plain.endpoints, tls=files(tls_dir / "good", CLIENT), timeout=20)
+            await_logged(plain, "uses TLS, but this server has no certificates")
             report = plain.command("token", "create", "--role", "admin")
             assert (report.returncode, report.stdout) == (3, "")
             assert "without certificates anyone could read the tokens" in report.stderr

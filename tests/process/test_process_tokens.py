@@ -26,8 +26,8 @@ from paramserver.server.security import gate
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.process.raw_client import caught_up
 from tests.process.small import SMALL
-from tests.process.tls_helpers import CLIENT, HOST, await_said, environment, files, flags
-from tests.process.tokens_helpers import ONES, ZEROS, admin, await_known, made, refused
+from tests.process.tls_helpers import CLIENT, HOST, await_logged, environment, files, flags
+from tests.process.tokens_helpers import ONES, ZEROS, admin, await_known, is_denied, made
 from tests.process.tokens_helpers import cluster as cluster
 from tests.process.tokens_helpers import folder as folder
 
@@ -82,11 +82,11 @@ def test_method_permissions_match_documentation(cluster: Cluster, folder: Path) 
     for caller, shown in callers.items():
         with open_channel(cluster.addresses[1], (), certificates_of(shown)) as channel:
             for name, method in served.items():
-                if not refused(channel, *method):
+                if not is_denied(channel, *method):
                     found[name].add(caller)
     assert found == documented()
-    await_said(cluster, "WARNING paramserver.audit: rejected /paramserver.v1.Catalogue/CreateModel")
-    await_said(cluster, f"(admin) from {HOST} calls /paramserver.v1.Admin/Reshape")
+    await_logged(cluster, "WARNING paramserver.audit: rejected /paramserver.v1.Catalogue/CreateModel")
+    await_logged(cluster, f"(admin) from {HOST} calls /paramserver.v1.Admin/Reshape")
     log = cluster.servers[1].output()
     for shown in callers.values():
         assert not shown.access_token or secret_of(shown) not in log
@@ -211,7 +211,7 @@ def test_push_and_pull_enforce_model_pattern(cluster: Cluster, folder: Path) -> 
     """A token for other models calls the data groups directly with a model's ID. No replica serves it."""
     with paramserver.connect(cluster.endpoints) as client:
         client.model("mine", ZEROS, optimizer=paramserver.sgd(1.0), ranks=1, rank=0, initial=ZEROS)
-        number = next(one.model for one in client.models() if one.name == "mine")
+        number = next(model.model for model in client.models() if model.name == "mine")
         cluster_id = bytes.fromhex(client.cluster)
     shown = certificates_of(made(cluster, folder, "worker", models="theirs*"))
     caught_up(cluster)  # a replica that is behind would not know the model
@@ -252,7 +252,7 @@ def test_token_expires_after_its_lifetime(cluster: Cluster, folder: Path) -> Non
     with paramserver.connect(cluster.endpoints, tls=shown) as client:
         assert client.cluster
     with open_channel(cluster.addresses[1], (), certificates_of(shown)) as channel:
-        cluster.wait_for(lambda: refused(channel, "/paramserver.v1.Admin/Status", False, False), "expiry", poll_s=0.5)
+        cluster.wait_for(lambda: is_denied(channel, "/paramserver.v1.Admin/Status", False, False), "expiry", poll_s=0.5)
 
 
 def test_token_survives_restart_and_is_listed_without_secret(cluster: Cluster, folder: Path) -> None:
@@ -260,8 +260,8 @@ def test_token_survives_restart_and_is_listed_without_secret(cluster: Cluster, f
     shown = made(cluster, folder, "reader")
     cluster.restart(3)
     with open_channel(cluster.addresses[3], (), certificates_of(shown)) as channel:
-        assert not refused(channel, "/paramserver.v1.Admin/Status", False, False)
-        assert refused(channel, "/paramserver.v1.Admin/Reshape", False, False)
+        assert not is_denied(channel, "/paramserver.v1.Admin/Status", False, False)
+        assert is_denied(channel, "/paramserver.v1.Admin/Reshape", False, False)
     listing = cluster.command("token", "list")
     assert shown.access_token.split("_")[1] in listing.stdout
     assert secret_of(shown) not in listing.stdout
@@ -286,7 +286,7 @@ def test_stored_directory_with_tokens_requires_tls_and_enforces_them(folder: Pat
         for token, path, expected in STORED:
             shown = certificates_of(replace(files(folder, CLIENT), access_token=token))
             with open_channel(address, (), shown) as channel:
-                assert refused(channel, path, False, False) is expected
+                assert is_denied(channel, path, False, False) is expected
     finally:
         server.kill()
         ports.close()

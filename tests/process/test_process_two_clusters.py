@@ -26,20 +26,20 @@ def clusters() -> Iterator[dict[str, Cluster]]:
         yield {A: first, B: second}
 
 
-def command(*words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*PARAMSERVER, *words], capture_output=True, text=True, check=False)
+def command(*args: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([*PARAMSERVER, *args], capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("words", ["status", "model delete m", "node remove 1", "group show 1"])
-def test_server_list_spanning_two_clusters_is_rejected(clusters: dict[str, Cluster], words: str) -> None:
+@pytest.mark.parametrize("args", ["status", "model delete m", "node remove 1", "group show 1"])
+def test_server_list_spanning_two_clusters_is_rejected(clusters: dict[str, Cluster], args: str) -> None:
     """`--servers` lists one server from each cluster. The command exits with 2 and prints both cluster IDs."""
     first, second = clusters[A].addresses[1], clusters[B].addresses[1]
-    done = command(*words.split(), "--servers", f"{first},{second}", "--timeout", "30")
-    assert done.returncode == 2, done.stderr
-    assert done.stdout == ""
-    printed = dict(part.split(" to ") for part in done.stderr.splitlines()[0].partition("clusters: ")[2].split(", "))
-    answers = status.reached(status.ask_all((first, second), timeout_s=60))
-    assert {node.address: node.cluster[:12] for node in answers} == printed
+    result = command(*args.split(), "--servers", f"{first},{second}", "--timeout", "30")
+    assert result.returncode == 2, result.stderr
+    assert result.stdout == ""
+    printed = dict(part.split(" to ") for part in result.stderr.splitlines()[0].partition("clusters: ")[2].split(", "))
+    responses = status.reached(status.ask_all((first, second), timeout_s=60))
+    assert {node.address: node.cluster[:12] for node in responses} == printed
     assert len(set(printed.values())) == 2
 
 
@@ -58,9 +58,9 @@ def test_slow_server_of_another_cluster_is_detected(clusters: dict[str, Cluster]
 
 def test_a_server_of_another_cluster_is_not_added(clusters: dict[str, Cluster]) -> None:
     foreign = clusters[B].addresses[1]
-    done = command("node", "add", f"9={foreign}", "--servers", clusters[A].endpoints, "--timeout", "20")
-    assert done.returncode == 3
-    assert f"the server at {foreign} belongs to cluster" in done.stderr
+    result = command("node", "add", f"9={foreign}", "--servers", clusters[A].endpoints, "--timeout", "20")
+    assert result.returncode == 3
+    assert f"the server at {foreign} belongs to cluster" in result.stderr
 
 
 def test_joining_server_is_not_mistaken_for_another_cluster(clusters: dict[str, Cluster]) -> None:

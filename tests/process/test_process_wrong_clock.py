@@ -14,7 +14,7 @@ from paramserver.net.tls import ACCESS_TOKEN, certificates_of
 from tests.process.raw_client import STEADY, caught_up
 from tests.process.small import SMALL
 from tests.process.tls_helpers import CLIENT, HOST, environment, files, flags
-from tests.process.tokens_helpers import ONES, ZEROS, admin, made, refused
+from tests.process.tokens_helpers import ONES, ZEROS, admin, is_denied, made
 
 DAY_S = 86_400
 
@@ -27,8 +27,8 @@ def test_leader_with_wrong_clock_does_not_affect_token_expiry(tmp_path: Path, mo
     certificates.create(tmp_path, [HOST], days=30)
     for name, value in (environment(files(tmp_path, CLIENT)) | {ACCESS_TOKEN: ""}).items():
         monkeypatch.setenv(name, value)
-    words = (*SMALL.flags, *STEADY, *flags(files(tmp_path, HOST)))
-    options = ServerOptions(flags=words, environment={ACCESS_TOKEN: ""})
+    args = (*SMALL.flags, *STEADY, *flags(files(tmp_path, HOST)))
+    options = ServerOptions(flags=args, environment={ACCESS_TOKEN: ""})
     with Cluster(folder=tmp_path / "cluster", options=options, faults=True) as cluster:
         caught_up(cluster)
         monkeypatch.setenv(ACCESS_TOKEN, made(cluster, tmp_path, "admin").access_token)
@@ -48,4 +48,4 @@ def test_leader_with_wrong_clock_does_not_affect_token_expiry(tmp_path: Path, mo
         shown = paramserver.Tls(tmp_path / "ca.crt", tmp_path / "client.crt", tmp_path / "client.key", token)
         with open_channel(cluster.addresses[wrong], (), certificates_of(shown)) as channel:
             path = "/paramserver.v1.Admin/Status"
-            cluster.wait_for(lambda: refused(channel, path, False, False), "the token to expire", 60, poll_s=0.2)
+            cluster.wait_for(lambda: is_denied(channel, path, False, False), "the token to expire", 60, poll_s=0.2)

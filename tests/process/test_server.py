@@ -32,13 +32,13 @@ BLOCKS = 6
 RATE = np.float32(0.5)
 SMALL = ServerOptions(flags=("--segment-bytes", str(1 << 20), *LONG_LEASE))
 """Small log segments, which avoid zeroing nine 64 MiB files at each start."""
-CALM = ServerOptions(flags=(*SMALL.flags, *STEADY))
+STABLE_OPTIONS = ServerOptions(flags=(*SMALL.flags, *STEADY))
 """Options that keep leaders in place, because a leader change would end the tests' open streams."""
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(3, folder=tmp_path_factory.mktemp("cluster"), options=CALM) as running:
+    with Cluster(3, folder=tmp_path_factory.mktemp("cluster"), options=STABLE_OPTIONS) as running:
         caught_up(running)
         yield running
 
@@ -240,10 +240,10 @@ def test_wiped_node_cannot_rejoin_under_old_id(tmp_path: Path) -> None:
         assert "ready" not in server.output()
         assert "Traceback" not in server.output(), server.output()
         assert server.terminate() == 0
-        answers = status.named(
+        responses = status.named(
             status.ask_all(list(cluster.addresses.values()), timeout_s=TIMEOUT_S), timeout_s=TIMEOUT_S
         )
-        assert [one.node for one in answers] == [1, 2, 3], "the running nodes must identify the stopped node"
+        assert [one.node for one in responses] == [1, 2, 3], "the running nodes must identify the stopped node"
         # The rejection is persisted, so a restart does not let the node vote again.
         server.start()
         cluster.wait_for(lambda: command in server.output(), "the repair hint after a restart", 30)
@@ -310,7 +310,7 @@ def settled(cluster: Cluster) -> dict[tuple[int, int, int], tuple[int, str]]:
 @pytest.mark.slow
 def test_stopped_and_killed_servers_come_back_with_the_same_state(tmp_path: Path) -> None:
     """All servers restart after SIGTERM and again after SIGKILL. Every block keeps its version and digest."""
-    with Cluster(3, folder=tmp_path, options=CALM) as cluster:
+    with Cluster(3, folder=tmp_path, options=STABLE_OPTIONS) as cluster:
         caught_up(cluster)
         with Client(cluster, "anna") as anna, Client(cluster, "bert") as bert:
             anna.open_session()

@@ -13,8 +13,8 @@ HOST = "127.0.0.1"
 CLIENT = "client"
 
 
-def files(folder: Path, name: str) -> Tls:
-    return Tls(str(folder / "ca.crt"), str(folder / f"{name}.crt"), str(folder / f"{name}.key"))
+def files(tls_dir: Path, name: str) -> Tls:
+    return Tls(str(tls_dir / "ca.crt"), str(tls_dir / f"{name}.crt"), str(tls_dir / f"{name}.key"))
 
 
 def flags(shown: Tls) -> tuple[str, ...]:
@@ -27,11 +27,11 @@ def environment(shown: Tls | None) -> dict[str, str]:
     return dict(zip(ENVIRONMENT, values, strict=True))
 
 
-def shown_by(address: str, folder: Path) -> int:
+def certificate_serial(address: str, tls_dir: Path) -> int:
     """Return the serial number of the certificate that a server presents."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_verify_locations(folder / "ca.crt")
-    context.load_cert_chain(folder / "client.crt", folder / "client.key")
+    context.load_verify_locations(tls_dir / "ca.crt")
+    context.load_cert_chain(tls_dir / "client.crt", tls_dir / "client.key")
     context.set_alpn_protocols(["h2"])
     host, _, port = address.rpartition(":")
     with socket.create_connection((host, int(port)), 60) as connection:
@@ -41,6 +41,6 @@ def shown_by(address: str, folder: Path) -> int:
             return int(str(found["serialNumber"]), 16)
 
 
-def await_said(cluster: Cluster, text: str) -> None:
+def await_logged(cluster: Cluster, text: str) -> None:
     """Wait until node 1 logs the text. A client can see a rejection before the server logs it."""
     cluster.wait_for(lambda: text in cluster.servers[1].output(), f"the server to log {text!r}")

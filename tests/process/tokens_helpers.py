@@ -70,13 +70,13 @@ def await_known(cluster: Cluster, shown: Tls, behind: tuple[int, ...], *, holds:
 
     def knows(node: int) -> bool:
         with open_channel(cluster.addresses[node], (), certificates_of(shown)) as channel:
-            return refused(channel, "/paramserver.v1.Admin/Status", False, False) is not holds
+            return is_denied(channel, "/paramserver.v1.Admin/Status", False, False) is not holds
 
     assert all(knows(node) for node in cluster.addresses if node not in behind)
     cluster.wait_for(lambda: all(map(knows, behind)), f"nodes {behind} to hear of the token", poll_s=1.0)
 
 
-def refused(channel: grpc.Channel, path: str, *streams: bool) -> bool:
+def is_denied(channel: grpc.Channel, path: str, *streams: bool) -> bool:
     """Send an empty request and return whether access is denied. Ignore other errors."""
     call: Any
     try:

@@ -25,7 +25,9 @@ PATIENT_S = 600.0
 """The timeout of calls that should succeed. It is long because, unlike the test's limit, it does not grow with load."""
 AHEAD = 3
 """How many steps gated workers may run past the awaited step, so that a fault hits steps in flight."""
-CALM = ServerOptions(flags=(*SMALL.flags, "--election-timeout-ms=5000", "--heartbeat-ms=250", "--prefer-after-ms=0"))
+STABLE_OPTIONS = ServerOptions(
+    flags=(*SMALL.flags, "--election-timeout-ms=5000", "--heartbeat-ms=250", "--prefer-after-ms=0")
+)
 """Options that keep leaders in place through stalls of seconds. Closed connections still reveal a killed leader."""
 
 faultless_digest = cache(reference.whole_digest)
@@ -41,7 +43,7 @@ def start_gated(cluster: Cluster, gate: StepGate, options: WorkerOptions) -> Non
 class Training:
     """Starts workers that train for `steps` steps.
 
-    If `gated` is true, they advance only as far as `until`, `going` and `release` allow, so they cannot finish early.
+    If `gated` is true, they run only as far as `until`, `advancing` and `release` allow, and cannot finish early.
     """
 
     def __init__(
@@ -85,7 +87,7 @@ class Training:
         self.until(self._gate.allowed + 1)
 
     @contextmanager
-    def going(self) -> Iterator[None]:
+    def advancing(self) -> Iterator[None]:
         """Let gated workers advance during the `with` block, but hold back their last steps.
 
         The pauses between steps grow, so that few steps cover both short and long actions: 25 steps in the first two

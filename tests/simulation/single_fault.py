@@ -65,9 +65,9 @@ class Run:
         handle = node.handles.get(1)
         return handle.status().core if handle is not None else None
 
-    def watch(self, look: Callable[[], None], every_ms: int = PROBE_MS) -> None:
+    def watch(self, observe: Callable[[], None], every_ms: int = PROBE_MS) -> None:
         def again() -> None:
-            look()
+            observe()
             self.cluster.scheduler.after(every_ms * MS, again)
 
         again()

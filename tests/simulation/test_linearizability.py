@@ -7,20 +7,20 @@ import pytest
 from paramserver.consensus.simulation.linearizability import Answer, Counter, Operation, Register, Verdict, check
 
 
-def op(action: str, value: int | None, asked: int, answered: int | None, result: int | None = None) -> Operation:
-    return Operation(action, value, result, asked, answered)
+def op(action: str, value: int | None, invoked: int, answered: int | None, result: int | None = None) -> Operation:
+    return Operation(action, value, result, invoked, answered)
 
 
-def write(value: int, asked: int, answered: int | None) -> Operation:
-    return op("write", value, asked, answered)
+def write(value: int, invoked: int, answered: int | None) -> Operation:
+    return op("write", value, invoked, answered)
 
 
-def read(value: int, asked: int, answered: int) -> Operation:
-    return op("read", None, asked, answered, value)
+def read(value: int, invoked: int, answered: int) -> Operation:
+    return op("read", None, invoked, answered, value)
 
 
-def add(amount: int, asked: int, answered: int | None, total: int | None = None) -> Operation:
-    return op("add", amount, asked, answered, total)
+def add(amount: int, invoked: int, answered: int | None, total: int | None = None) -> Operation:
+    return op("add", amount, invoked, answered, total)
 
 
 GOOD_REGISTERS = {
@@ -92,34 +92,34 @@ def random_history(source: random.Random, operations: int) -> list[Operation]:
     history = []
     effects = sorted(source.randrange(0, operations * 10) for _ in range(operations))
     for effect in effects:
-        asked, answered = effect - source.randrange(1, 25), effect + source.randrange(1, 25)
+        invoked, answered = effect - source.randrange(1, 25), effect + source.randrange(1, 25)
         kind = source.randrange(8)
         if kind < 4:
-            history.append(read(value, asked, answered))
+            history.append(read(value, invoked, answered))
         elif kind == 4:
             # This write has an unknown outcome, so it may or may not take effect.
             if source.random() < 0.5:
                 value = effect
             else:
                 effect += 10**6
-            history.append(write(effect, asked, None))
+            history.append(write(effect, invoked, None))
         else:
             value = effect
-            history.append(write(value, asked, answered))
+            history.append(write(value, invoked, answered))
     return history
 
 
-def brute(history: list[Operation]) -> bool:
+def brute_force(history: list[Operation]) -> bool:
     """Check linearizability by brute force: search for an order that explains every response."""
 
     def explains(value: int, left: tuple[Operation, ...]) -> bool:
         first_end = min((each.answered_us for each in left if each.answered_us is not None), default=1 << 60)
         if first_end == 1 << 60:
             return True
-        for place, each in enumerate(left):
+        for index, each in enumerate(left):
             if each.asked_us > first_end or (each.action == "read" and each.result != value):
                 continue
-            rest = (*left[:place], *left[place + 1 :])
+            rest = (*left[:index], *left[index + 1 :])
             if explains(each.argument if each.action == "write" else value, rest):
                 return True
         return False
@@ -140,21 +140,21 @@ def test_checker_agrees_with_brute_force() -> None:
         source = random.Random(seed)
         history = []
         for _ in range(6):
-            asked = source.randrange(20)
-            answered = asked + source.randrange(0, 12)
+            invoked = source.randrange(20)
+            answered = invoked + source.randrange(0, 12)
             if source.random() < 0.5:
-                history.append(read(source.randrange(3), asked, answered))
+                history.append(read(source.randrange(3), invoked, answered))
             else:
                 known = source.random() < 0.7
-                history.append(write(source.randrange(3), asked, answered if known else None))
-        answer = check(history, Register()).answer
-        assert (answer is Answer.LINEARIZABLE) == brute(history), seed
-        verdicts.add(answer)
+                history.append(write(source.randrange(3), invoked, answered if known else None))
+        response = check(history, Register()).answer
+        assert (response is Answer.LINEARIZABLE) == brute_force(history), seed
+        verdicts.add(response)
     assert verdicts == {Answer.LINEARIZABLE, Answer.NOT}
 
 
 def test_checker_returns_undecided_at_work_limit() -> None:
     """Forty additions with unknown outcomes allow too many sums to search. The checker stops at `work_max`."""
-    history = [add(1 << place, 0, None) for place in range(40)]
+    history = [add(1 << index, 0, None) for index in range(40)]
     history.append(read((1 << 40) - 1, 1, 2))
     assert check(history, Counter(), work_max=20_000) == Verdict(Answer.UNDECIDED, 20_001)

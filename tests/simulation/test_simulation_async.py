@@ -1,4 +1,7 @@
-"""ASP and SSP on simulated clusters under faults. Every run checks Y1 to Y4 with pushes that add known amounts."""
+"""ASP and SSP on simulated clusters under faults.
+
+Every run checks invariants Y1 to Y4 (docs/invariants.md) with pushes that add known amounts.
+"""
 
 from collections import Counter
 

@@ -19,7 +19,7 @@ from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.run import run_case
 from paramserver.consensus.simulation.schedule import MS
 
-FINE = Profile()
+RELIABLE = Profile()
 TIMEOUT_MS = 300
 NODES = (1, 2, 3)
 LINKS = tuple((a, b) for a in NODES for b in NODES if a != b)
@@ -35,27 +35,27 @@ class Watch:
         self._clusters: list[Cluster] = []
         begin, leading, applied = LedgerLoad.begin, CountingListener.leading, CountingListener.applied
 
-        def begun(load: LedgerLoad, cluster: Cluster) -> None:
+        def on_begin(load: LedgerLoad, cluster: Cluster) -> None:
             self._clusters = [cluster]
             begin(load, cluster)
 
-        def led(listener: CountingListener, term: int) -> None:
+        def on_leading(listener: CountingListener, term: int) -> None:
             self.led.append(self.now_ms)
             leading(listener, term)
 
-        def noted(listener: CountingListener, batch: Sequence[Applied]) -> None:
+        def on_applied(listener: CountingListener, batch: Sequence[Applied]) -> None:
             self.applied.append(self.now_ms)
             applied(listener, batch)
 
-        monkeypatch.setattr(LedgerLoad, "begin", begun)
-        monkeypatch.setattr(CountingListener, "leading", led)
-        monkeypatch.setattr(CountingListener, "applied", noted)
+        monkeypatch.setattr(LedgerLoad, "begin", on_begin)
+        monkeypatch.setattr(CountingListener, "leading", on_leading)
+        monkeypatch.setattr(CountingListener, "applied", on_applied)
 
     @property
     def now_ms(self) -> int:
         return self._clusters[0].scheduler.now_us // MS
 
-    def run(self, seed: int, *plan: Fault, profile: Profile = FINE, clients_ms: int = LOAD_MS) -> Report:
+    def run(self, seed: int, *plan: Fault, profile: Profile = RELIABLE, clients_ms: int = LOAD_MS) -> Report:
         self.led.clear()
         self.applied.clear()
         options = SimulationOptions(load_ms=clients_ms, heal_some=False)
@@ -124,13 +124,13 @@ def test_congested_links_cause_limited_leader_changes(watch: Watch, seed: int) -
     order = source.sample(LINKS, len(LINKS))
     storm = [
         Fault(
-            at_ms=1000 + 100 * place,
+            at_ms=1000 + 100 * index,
             kind=FaultKind.CLOG,
             links=(link,),
             amount=2000,
             for_ms=source.randrange(300, 2000),
         )
-        for place, link in enumerate(order)
+        for index, link in enumerate(order)
     ]
     report = watch.run(seed, *storm)
     assert report.faults["clog"] == len(LINKS)
@@ -143,7 +143,7 @@ def test_writes_continue_despite_loss_duplication_and_delay(watch: Watch, seed: 
     """The network loses 30% of messages, duplicates 50% and delays some by up to 5 s. The group makes progress, and
     recovers within ten timeouts after the network heals.
     """
-    awful = Profile(
+    unreliable = Profile(
         ordered=False,
         loss_permille=300,
         duplicate_permille=500,
@@ -151,7 +151,7 @@ def test_writes_continue_despite_loss_duplication_and_delay(watch: Watch, seed: 
         late_permille=30,
         late_us=(200 * MS, 5000 * MS),
     )
-    report = watch.run(seed, profile=awful, clients_ms=8000)
+    report = watch.run(seed, profile=unreliable, clients_ms=8000)
     during = [when for when in watch.applied if 2000 <= when < 8000]
     assert len(during) > 5
     assert report.healed_ms < 10 * TIMEOUT_MS
@@ -179,7 +179,7 @@ def test_full_restart_elects_leader_within_ten_timeouts(watch: Watch) -> None:
     """All nodes restart together. Each of 30 seeds has a leader within ten election timeouts."""
     waits = []
     for seed in range(30):
-        how = Fault(at_ms=1000, kind=FaultKind.RESTART_ALL, nodes=NODES, amount=seed, for_ms=100)
-        watch.run(seed, how, clients_ms=1500)
+        restart = Fault(at_ms=1000, kind=FaultKind.RESTART_ALL, nodes=NODES, amount=seed, for_ms=100)
+        watch.run(seed, restart, clients_ms=1500)
         waits.append(min(when for when in watch.led if when > 1000) - 1000)
     assert max(waits) < 10 * TIMEOUT_MS, waits

@@ -111,61 +111,61 @@ class World:
     def sync(self, replica: int, *entries: Entry) -> None:
         self.disks[replica].synced(GroupAppend(group=1, entries=entries))
 
-    def look(self, replica: int, *entries: Entry, **changes: object) -> None:
+    def set_replica(self, replica: int, *entries: Entry, **changes: object) -> None:
         """Set a replica's log and status, and run the monitor's checks on it."""
         self.monitor.check(1, self.replicas[replica].show(*entries, **changes))
 
 
 def two_leaders(world: World) -> None:
-    world.look(1, role=Role.LEADER)
-    world.look(2, role=Role.LEADER)
+    world.set_replica(1, role=Role.LEADER)
+    world.set_replica(2, role=Role.LEADER)
 
 
 def one_entry_two_contents(world: World) -> None:
-    world.look(1, *log_of(1))
-    world.look(2, replace(log_of(1)[0], crc=99))
+    world.set_replica(1, *log_of(1))
+    world.set_replica(2, replace(log_of(1)[0], crc=99))
 
 
 def a_leader_without_what_is_committed(world: World) -> None:
     for replica in (1, 2):
         world.sync(replica, *log_of(1))
-    world.look(1, *log_of(1), commit_index=1, flushed_index=1)
-    world.look(3, term=2, role=Role.LEADER)
+    world.set_replica(1, *log_of(1), commit_index=1, flushed_index=1)
+    world.set_replica(3, term=2, role=Role.LEADER)
 
 
 def two_commits_at_one_index(world: World) -> None:
-    world.look(1, *log_of(1), commit_index=1)
-    world.look(2, *log_of(2), term=2, commit_index=1)
+    world.set_replica(1, *log_of(1), commit_index=1)
+    world.set_replica(2, *log_of(2), term=2, commit_index=1)
 
 
 def a_term_that_falls(world: World) -> None:
-    world.look(1, term=3)
-    world.look(1, term=2)
+    world.set_replica(1, term=3)
+    world.set_replica(1, term=2)
 
 
 def a_commit_that_falls(world: World) -> None:
-    world.look(1, *log_of(1), commit_index=1)
-    world.look(1, *log_of(1), commit_index=0)
+    world.set_replica(1, *log_of(1), commit_index=1)
+    world.set_replica(1, *log_of(1), commit_index=0)
 
 
 def flushed_index_without_sync(world: World) -> None:
-    world.look(1, *log_of(1), flushed_index=1)
+    world.set_replica(1, *log_of(1), flushed_index=1)
 
 
 def a_match_that_the_peer_does_not_hold(world: World) -> None:
-    world.look(1, *log_of(1), role=Role.LEADER, match={2: 1})
+    world.set_replica(1, *log_of(1), role=Role.LEADER, match={2: 1})
 
 
 def committed_without_a_durable_quorum(world: World) -> None:
     world.sync(1, *log_of(1))
-    world.look(1, *log_of(1), role=Role.LEADER, commit_index=1, flushed_index=1)
+    world.set_replica(1, *log_of(1), role=Role.LEADER, commit_index=1, flushed_index=1)
 
 
 def configurations_with_disjoint_quorums(world: World) -> None:
     other = Configuration((3, 4, 5))
     entry = Entry(1, 1, EntryKind.CONFIGURATION, encode_configuration(other), 1)
-    world.look(1)
-    world.look(1, entry, configuration=other, configuration_index=1)
+    world.set_replica(1)
+    world.set_replica(1, entry, configuration=other, configuration_index=1)
 
 
 def configuration(index: int, term: int) -> Entry:
@@ -174,24 +174,24 @@ def configuration(index: int, term: int) -> Entry:
 
 
 def a_configuration_that_waits_until_it_is_applied(world: World) -> None:
-    world.look(1, configuration(1, 1))
+    world.set_replica(1, configuration(1, 1))
 
 
 def a_configuration_that_outlives_its_entry(world: World) -> None:
-    world.look(1, *log_of(1), configuration_index=2)
+    world.set_replica(1, *log_of(1), configuration_index=2)
 
 
 def a_configuration_before_an_entry_of_the_own_term(world: World) -> None:
     for replica in (1, 2):
         world.sync(replica, *log_of(1))
         world.replicas[replica].show(*log_of(1))
-    world.look(1, *log_of(1), commit_index=1, flushed_index=1)
+    world.set_replica(1, *log_of(1), commit_index=1, flushed_index=1)
     leads = {"term": 2, "role": Role.LEADER, "configuration": replace(THREE, learners=(4,)), "configuration_index": 3}
-    world.look(1, *log_of(1, 2), configuration(3, 2), **leads)
+    world.set_replica(1, *log_of(1, 2), configuration(3, 2), **leads)
 
 
 @pytest.mark.parametrize(
-    ("broken", "said"),
+    ("broken", "message"),
     [
         (two_leaders, "leads term 1, as replica 1 did"),
         (one_entry_two_contents, "not what others hold|does not follow"),
@@ -208,20 +208,20 @@ def a_configuration_before_an_entry_of_the_own_term(world: World) -> None:
         (a_configuration_before_an_entry_of_the_own_term, "has committed 1 of term 1 only"),
     ],
 )
-def test_monitor_detects_each_safety_violation(broken: Callable[[World], None], said: str) -> None:
-    with pytest.raises(Violated, match=said):
+def test_monitor_detects_each_safety_violation(broken: Callable[[World], None], message: str) -> None:
+    with pytest.raises(Violated, match=message):
         broken(World())
 
 
 def test_monitor_accepts_valid_states() -> None:
     """A leader commits an entry that two of three replicas hold durably. The monitor raises nothing."""
     world = World()
-    world.look(1, term=2, role=Role.LEADER)
+    world.set_replica(1, term=2, role=Role.LEADER)
     for replica in (1, 2):
         world.sync(replica, *log_of(2))
         world.replicas[2].show(*log_of(2), term=2)
-    world.look(2, *log_of(2), term=2, flushed_index=1)
-    world.look(1, *log_of(2), flushed_index=1, commit_index=1, match={2: 1})
+    world.set_replica(2, *log_of(2), term=2, flushed_index=1)
+    world.set_replica(1, *log_of(2), flushed_index=1, commit_index=1, match={2: 1})
 
 
 # --- Messages that replicas send
@@ -242,15 +242,15 @@ def test_two_votes_in_one_term_are_detected() -> None:
 def test_state_lost_in_restart_is_detected() -> None:
     """A replica votes and acknowledges entry 2. Recovery with an older term, another vote or a shorter log fails."""
     vote = VoteResponse(sender=1, to=2, term=4, incarnation=1, pre=False, granted=True)
-    answer = AppendResponse(sender=1, to=2, term=4, incarnation=1, rejected=False, match_index=2)
+    response = AppendResponse(sender=1, to=2, term=4, incarnation=1, rejected=False, match_index=2)
     for hard_state, entries, broken in (
         (HardState(3, 0, 0), log_of(1, 4), "came back in term 3"),
         (HardState(4, 3, 0), log_of(1, 4), "came back as 3"),
         (HardState(4, 2, 0), log_of(1), "acknowledged entry 2"),
     ):
         with pytest.raises(Violated, match=broken):
-            claims_of(vote, answer).recovered(1, 1, recovered_group(hard_state, entries))
-    claims_of(vote, answer).recovered(1, 1, recovered_group(HardState(4, 2, 0), log_of(1, 4)))
+            claims_of(vote, response).recovered(1, 1, recovered_group(hard_state, entries))
+    claims_of(vote, response).recovered(1, 1, recovered_group(HardState(4, 2, 0), log_of(1, 4)))
 
 
 def recovered_group(hard_state: HardState, entries: Sequence[Entry]) -> RecoveredGroup:

@@ -102,7 +102,7 @@ def test_fault_07_replica_with_corrupt_log_does_not_lead_or_serve() -> None:
         run = prepare([of_leader(FaultKind.FLIP, 1200, 400, amount=7)], seed=seed)
         forgetful: list[NodeId] = []
 
-        def look(run: Run = run, forgetful: list[NodeId] = forgetful) -> None:
+        def observe(run: Run = run, forgetful: list[NodeId] = forgetful) -> None:
             for node in run.cluster.nodes.values():
                 status = run.status(node)
                 if status is not None and status.forgetful:
@@ -110,7 +110,7 @@ def test_fault_07_replica_with_corrupt_log_does_not_lead_or_serve() -> None:
                     assert status.role is Role.FOLLOWER
                     assert not status.ready_to_serve
 
-        run.watch(look)
+        run.watch(observe)
         run.run((1200, 1600))
         assert run.report.faults == {"bit flip": 1}
         assert not run.cluster.roster.impaired, "the replica must be resynchronized or replaced"
@@ -264,7 +264,7 @@ def test_fault_31_diverged_replica_stops_serving_and_is_rebuilt() -> None:
         machine._chain[-1] = bytes(16)
         node.later(0, "is told that its state is odd", lambda: node.handles[1].distrust("another digest"))
 
-    def look() -> None:
+    def observe() -> None:
         if diverged and 1 in diverged[0].handles and diverged[0].handles[1].status().distrusted:
             status = run.status(diverged[0])
             assert status is None or not status.ready_to_serve
@@ -272,7 +272,7 @@ def test_fault_31_diverged_replica_stops_serving_and_is_rebuilt() -> None:
 
     seen: list[int] = []
     run.at(1000, corrupt_follower)
-    run.watch(look)
+    run.watch(observe)
     run.run((1000, 2000))
     assert seen
     assert not diverged[0].handles[1].status().distrusted

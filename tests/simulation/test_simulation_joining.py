@@ -36,10 +36,10 @@ def watch(monkeypatch):
                 counts["ended" if stream.state is StreamState.ENDED else "rewound" if stream.rewinding else "kept"] += 1
         counts["sums carried over"] += sum(one.carried for one in self._rounds if one is not None)
 
-    async def resolving(self, hello, refusal):
-        if refusal.reason is Reason.VIEW_CHANGED:
-            counts["ended"] += views[hello.model, refusal.view].lease_epochs[hello.rank] == hello.lease_epoch
-        return await resolve(self, hello, refusal)
+    async def resolving(self, hello, rejection):
+        if rejection.reason is Reason.VIEW_CHANGED:
+            counts["ended"] += views[hello.model, rejection.view].lease_epochs[hello.rank] == hello.lease_epoch
+        return await resolve(self, hello, rejection)
 
     monkeypatch.setattr(GradientAggregator, "changed", counting)
     monkeypatch.setattr(Engine, "resolve", resolving)

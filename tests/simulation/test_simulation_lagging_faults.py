@@ -68,8 +68,8 @@ def test_fault_04_cluster_power_cut_replays_log_from_disk(seed: int) -> None:
 
 @pytest.mark.parametrize("power", [0, 1], ids=["kill", "power"])
 def test_fault_24_snapshot_transfer_survives_receiver_crashes(power: int) -> None:
-    strikes = [fault(FaultKind.RECEIVER, 1000 + i, 100, amount=2 * i + power) for i in range(3)]
-    run = lagging(strikes).run((700, 2500))
+    faults = [fault(FaultKind.RECEIVER, 1000 + i, 100, amount=2 * i + power) for i in range(3)]
+    run = lagging(faults).run((700, 2500))
     assert run.report.faults["receiver struck"] >= 2
     assert run.report.counts["snapshots sent"]
 
@@ -97,7 +97,7 @@ def test_fault_25_slow_follower_does_not_block_log_compaction() -> None:
         victim.disk_lag_us = 250 * MS
         run.at(3800, lambda: setattr(victim, "disk_lag_us", 0))
 
-    def look() -> None:
+    def observe() -> None:
         node = run.cluster.leader_of(1)
         status = run.status(run.cluster.nodes[node]) if node is not None else None
         if status is not None:
@@ -105,7 +105,7 @@ def test_fault_25_slow_follower_does_not_block_log_compaction() -> None:
             most[0] = max(most[0], log.bytes_above(status.first_index - 1))
 
     run.at(600, slow)
-    run.watch(look)
+    run.watch(observe)
     run.run((600, 3800))
     assert run.report.counts["snapshots sent"]
     state = options.snapshot_log_multiple * 24 * 1024

@@ -92,7 +92,7 @@ def test_fault_22_membership_change_survives_crash_at_each_stage(stage: str, vic
     struck: list[int] = []
     schedule_replacement(run, lambda: run.followers()[0].node, 4)
 
-    def look() -> None:
+    def observe() -> None:
         node = run.cluster.leader_of(1)
         status = run.status(run.cluster.nodes[node]) if node is not None else None
         if struck or status is None or not STAGES[stage](status):
@@ -105,7 +105,7 @@ def test_fault_22_membership_change_survives_crash_at_each_stage(stage: str, vic
             hit.kill("killed")
         run.cluster.scheduler.after(300 * MS, hit.start)
 
-    run.watch(look, every_ms=1)
+    run.watch(observe, every_ms=1)
     run.run((800, 1800))
     assert struck
     assert run.report.counts["membership changes finished"] == 1

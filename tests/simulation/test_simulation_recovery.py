@@ -27,8 +27,8 @@ def commits(run: Run, from_ms: int, to_ms: int) -> list[int]:
 @pytest.mark.parametrize("protocol", ["raft", "paxos"])
 @pytest.mark.parametrize("ends", [FaultKind.KILL, FaultKind.PAUSE])
 def test_group_recovers_when_longest_log_is_on_distrusted_replica(protocol: str, ends: FaultKind) -> None:
-    """The leader fails while node 3 lags and node 2 is distrusted. Node 3 becomes leader, and node 2 is rebuilt (X4
-    sound-log-is-usable).
+    """The leader fails while node 3 lags and node 2 is distrusted. Node 3 becomes leader, and node 2 is rebuilt
+    (X4 sound-log-is-usable).
     """
     lags = fault(FaultKind.CUT, 600, 200, links=links((1, 3)))
     run = prepare(

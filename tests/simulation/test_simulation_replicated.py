@@ -29,11 +29,11 @@ def forgetful(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     nodes: list[int] = []
     recovered = Cluster.recovered
 
-    def look(self: Cluster, node: SimulatedNode, recovery: Recovery) -> None:
+    def observe(self: Cluster, node: SimulatedNode, recovery: Recovery) -> None:
         recovered(self, node, recovery)
         nodes.extend(node.node for group in recovery.groups.values() if group.forgetful)
 
-    monkeypatch.setattr(Cluster, "recovered", look)
+    monkeypatch.setattr(Cluster, "recovered", observe)
     return nodes
 
 
@@ -57,7 +57,7 @@ def test_replica_is_resynchronized_after_power_cut(forgetful: list[int]) -> None
 
 
 def test_simulation_fails_when_loss_detection_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("paramserver.consensus.storage.clean_shutdown.possible_loss", lambda filesystem, folder: "")
+    monkeypatch.setattr("paramserver.consensus.storage.clean_shutdown.possible_loss", lambda filesystem, directory: "")
     assert any(not run(seed, leader_failures()).ok for seed in range(39, 100))
 
 

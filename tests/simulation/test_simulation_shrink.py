@@ -50,8 +50,8 @@ def test_sim_command_reports_failure_and_exits_1(
     forget_hard_state(monkeypatch)
     seed = failing_seed()
     monkeypatch.setattr("paramserver.consensus.simulation.shrink.RUNS_MAX", 10)
-    words = ["sim", "run", "--seeds", f"{seed}:{seed + 1}", "--kind", "ledger", "--json"]
-    assert main(words) == 1
+    args = ["sim", "run", "--seeds", f"{seed}:{seed + 1}", "--kind", "ledger", "--json"]
+    assert main(args) == 1
     out, err = capsys.readouterr()
     assert json.loads(out)["failed_seeds"] == [seed]
     assert json.loads(out)["violations"] == 1

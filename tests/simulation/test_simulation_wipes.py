@@ -22,24 +22,24 @@ def run(seed: int) -> Report:
 
 def test_a_wiped_node_never_runs_its_old_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disks are wiped just before the leader is killed. A wiped node restarts without any of its old replica IDs."""
-    came_back: list[int] = []
+    restarted: list[int] = []
     running = Cluster.running
 
-    def look(self: Cluster, node: SimulatedNode) -> None:
+    def observe(self: Cluster, node: SimulatedNode) -> None:
         running(self, node)
         if node.wipes:
             old = {spec.replica_on(node.node) for spec in self.groups}
-            came_back.append(node.node)
+            restarted.append(node.node)
             assert not {handle.replica for handle in node.handles.values()} & old
 
-    monkeypatch.setattr(Cluster, "running", look)
+    monkeypatch.setattr(Cluster, "running", observe)
     wiped = 0
     for seed in range(6):
         report = run(seed)
         report.raise_if_failed()
         wiped += report.faults["wiped disk"]
     assert wiped >= 6
-    assert came_back
+    assert restarted
 
 
 def test_simulation_fails_if_wiped_node_reuses_replica_id(monkeypatch: pytest.MonkeyPatch) -> None:

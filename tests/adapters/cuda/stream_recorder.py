@@ -35,11 +35,15 @@ class Recorder:
     def recording(self, monkeypatch):
         with monkeypatch.context() as patch:
             for owner, name in ((torch.cuda.Event, "record"), (torch.cuda.Event, "wait")):
-                patch.setattr(owner, name, self._also(getattr(owner, name), getattr(self, f"_{name}")))
-            patch.setattr(torch.cuda.Event, "synchronize", self._also(torch.cuda.Event.synchronize, self._synchronize))
-            patch.setattr(torch.cuda.Stream, "synchronize", self._also(torch.cuda.Stream.synchronize, self._drain))
-            patch.setattr(torch.cuda, "synchronize", self._also(torch.cuda.synchronize, self._drain_all))
-            patch.setattr(torch.Tensor, "record_stream", self._also(torch.Tensor.record_stream, self._record_stream))
+                patch.setattr(owner, name, self._with_hook(getattr(owner, name), getattr(self, f"_{name}")))
+            patch.setattr(
+                torch.cuda.Event, "synchronize", self._with_hook(torch.cuda.Event.synchronize, self._synchronize)
+            )
+            patch.setattr(torch.cuda.Stream, "synchronize", self._with_hook(torch.cuda.Stream.synchronize, self._drain))
+            patch.setattr(torch.cuda, "synchronize", self._with_hook(torch.cuda.synchronize, self._drain_all))
+            patch.setattr(
+                torch.Tensor, "record_stream", self._with_hook(torch.Tensor.record_stream, self._record_stream)
+            )
             submit = futures.ThreadPoolExecutor.submit
             patch.setattr(futures.ThreadPoolExecutor, "submit", lambda pool, *call: submit(pool, self._job, *call))
             with _Operators(self):
@@ -47,7 +51,7 @@ class Recorder:
         if self._foreign - self._announced:
             self.faults.append("memory that another stream uses could be reused, because record_stream is missing")
 
-    def _also(self, original, hook):
+    def _with_hook(self, original, hook):
         def both(*arguments):
             original(*arguments)
             with self._lock:

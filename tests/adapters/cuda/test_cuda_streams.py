@@ -100,7 +100,7 @@ def test_frozen_layers_are_not_copied(servers, monkeypatch):
         net[-2:].requires_grad_()
         recorder, backward, step = record(servers, monkeypatch, net)
         assert (recorder.faults, backward["waits"]) == ([], 0)
-        assert step["bytes to cuda"] < 4 * LAYER_BYTES, "the trained layers, and what shares a block with them"
+        assert step["bytes to cuda"] < 4 * LAYER_BYTES, "only blocks with trained layers may be copied"
         waits.append(step["waits"])
     assert waits[0] == waits[1]
 

@@ -76,7 +76,7 @@ def run(flower, report, until, **config):
 
 
 def finished(events):
-    return any("final" in one for one in events)
+    return any("final" in event for event in events)
 
 
 @pytest.mark.timeout(4 * TIMEOUT_S)

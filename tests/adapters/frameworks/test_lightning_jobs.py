@@ -43,10 +43,10 @@ def servers():
         yield cluster.endpoints
 
 
-def run(servers, directory, words, kills=""):
+def run(servers, directory, args, kills=""):
     environment = {"PARAMSERVER_SERVERS": servers, "PYTHONPATH": str(ROOT), "KILLS": kills}
     environment |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
-    job = Child("job", [sys.executable, "-m", *map(str, words)], directory / "job.log", environment=environment)
+    job = Child("job", [sys.executable, "-m", *map(str, args)], directory / "job.log", environment=environment)
     job.start()
     try:
         assert job.wait(TIMEOUT_S) == 0, job.output()[-6000:]
@@ -67,9 +67,9 @@ def results(directory):
 def reference(servers, tmp_path_factory):
     """The directory of two runs without faults under torchrun: one with our strategy and one with DDP."""
     directory = tmp_path_factory.mktemp("torchrun")
-    words = ["torch.distributed.run", "--nnodes", 1, "--nproc-per-node", 2, "--local-addr", "127.0.0.1"]
-    words += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0"]
-    output = run(servers, directory, [*words, JOB, directory, "servers", "ddp"])
+    args = ["torch.distributed.run", "--nnodes", 1, "--nproc-per-node", 2, "--local-addr", "127.0.0.1"]
+    args += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0"]
+    output = run(servers, directory, [*args, JOB, directory, "servers", "ddp"])
     assert "identical gradients" not in output
     assert "repeats a call" not in output
     return directory

@@ -50,8 +50,8 @@ def servers():
 
 def tokenizer():
     letters = {letter: index for index, letter in enumerate("?$abcdefghijklmnopqrstuvwxyz ")}
-    made = tokenizers.Tokenizer(tokenizers.models.BPE(letters, [], unk_token="?"))
-    return transformers.PreTrainedTokenizerFast(tokenizer_object=made, pad_token="?", eos_token="$")
+    bpe = tokenizers.Tokenizer(tokenizers.models.BPE(letters, [], unk_token="?"))
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=bpe, pad_token="?", eos_token="$")
 
 
 def llama():
@@ -153,10 +153,10 @@ def test_an_interrupted_run_of_one_rank_matches_the_unchanged_class(servers, tmp
     """A run is interrupted between two log entries. Its log and saved argument type match the original trainer."""
     stock = make(unchanged, tmp_path / "stock")
     stock.train()
-    given = {"name": make.__name__, "servers": servers}
+    settings = {"name": make.__name__, "servers": servers}
     with pytest.raises(Interrupted):
-        make(fault_tolerant, tmp_path / "ours", callbacks=[Interrupt()], **given).train()
-    ours = make(fault_tolerant, tmp_path / "ours", **given)
+        make(fault_tolerant, tmp_path / "ours", callbacks=[Interrupt()], **settings).train()
+    ours = make(fault_tolerant, tmp_path / "ours", **settings)
     ours.train()
     assert isinstance(ours, type(stock))
     assert_close(history(ours), history(stock))

@@ -55,8 +55,8 @@ def test_one_rank_matches_the_stock_trainer(servers: str, tmp_path: Path, max_gr
     """With and without clipping, the training log and the evaluation loss match the stock Trainer."""
     stock = make(tmp_path / "stock", stock=True, dropout=0.1, max_grad_norm=max_grad_norm)
     stock.train()
-    given = {"servers": servers, "name": f"one-{max_grad_norm}"}
-    ours = make(tmp_path / "ours", dropout=0.1, max_grad_norm=max_grad_norm, given=given)
+    settings = {"servers": servers, "name": f"one-{max_grad_norm}"}
+    ours = make(tmp_path / "ours", dropout=0.1, max_grad_norm=max_grad_norm, given=settings)
     ours.train()
     assert_close(history(ours), history(stock))
     assert ours.evaluate()["eval_loss"] == pytest.approx(stock.evaluate()["eval_loss"], rel=1e-4)
@@ -83,8 +83,8 @@ def test_a_job_moves_from_the_stock_trainer_and_back(servers: str, tmp_path: Pat
                 raise InterruptedError
 
     def train(name: str, checkpoint: str | None, fails_at: int = -1) -> Any:
-        given = {"servers": servers, "callbacks": [Fail(fails_at)]} if name == optim else None
-        trainer = make(tmp_path / name, stock=not given, dropout=0.1, given=given, optim=optim, save_steps=1)
+        settings = {"servers": servers, "callbacks": [Fail(fails_at)]} if name == optim else None
+        trainer = make(tmp_path / name, stock=not settings, dropout=0.1, given=settings, optim=optim, save_steps=1)
         trainer.train(checkpoint and str(tmp_path / checkpoint))
         return trainer.model.lm_head.weight
 
@@ -143,8 +143,8 @@ def test_a_fold_or_trial_does_not_inherit_an_earlier_run(servers: str, tmp_path:
     """Reusing a name raises in the same process, or with different data or hyperparameters. A plain restart works."""
 
     def trial(fold: int = 0, seed: int = 0, **options: Any) -> Any:
-        given = {"servers": servers, "train_dataset": rows(20)[fold::2]}
-        trainer = make(tmp_path / f"fold{fold}/folds", given=given, **{"max_steps": 2} | options)
+        settings = {"servers": servers, "train_dataset": rows(20)[fold::2]}
+        trainer = make(tmp_path / f"fold{fold}/folds", given=settings, **{"max_steps": 2} | options)
         trainer.model.lm_head.weight.data += seed
         return trainer.train()
 
@@ -257,10 +257,10 @@ class Kill(transformers.TrainerCallback):
 
 def kill_and_run_the_example(directory: Path) -> None:
     for run, callbacks in (("killed", [Kill(directory)]), ("intact", [])):
-        given = {"data_collator": noisy, "callbacks": [transformers.EarlyStoppingCallback(9), *callbacks]}
-        given["optimizer_options"] = {"local_update": run == "killed"}
+        settings = {"data_collator": noisy, "callbacks": [transformers.EarlyStoppingCallback(9), *callbacks]}
+        settings["optimizer_options"] = {"local_update": run == "killed"}
         options = {"num_train_epochs": 3, "save_strategy": "epoch", "load_best_model_at_end": True}
-        train_and_report(make(directory / run, dropout=0.1, given=given, **options), directory, run)
+        train_and_report(make(directory / run, dropout=0.1, given=settings, **options), directory, run)
     sys.argv[1:] = ["--model", str(directory / "tiny"), "--output", str(directory / "tuned")]
     sys.argv += ["--steps", "3", "--length", "16"]
     runpy.run_path(str(ROOT / "examples/finetune_gpt2.py"), run_name="__main__")

@@ -44,19 +44,19 @@ def test_trainer_with_adafactor_matches_stock_and_resumes_exactly(servers, tmp_p
 
     def trained(name, *callbacks):
         new_process(monkeypatch)
-        given = {"callbacks": list(callbacks)} | ({} if name == "stock" else {"servers": servers})
-        trainer = make(tmp_path / name, stock=name == "stock", dropout=0.1, given=given, optim="adafactor")
+        settings = {"callbacks": list(callbacks)} | ({} if name == "stock" else {"servers": servers})
+        trainer = make(tmp_path / name, stock=name == "stock", dropout=0.1, given=settings, optim="adafactor")
         trainer.train()
         return trainer
 
     with pytest.raises(Interrupted):
         trained("interrupted", Interrupt())
-    stock, calm, resumed, again = map(trained, ("stock", "calm", "interrupted", "calm"))
-    assert_close(history(calm), history(stock))
-    assert history(resumed)[:-1] == history(calm)[:-1]
-    assert_same(resumed.model.state_dict(), calm.model.state_dict())
-    assert again.state.global_step == calm.state.global_step
-    assert_same(again.model.state_dict(), calm.model.state_dict())
+    stock, baseline, resumed, again = map(trained, ("stock", "calm", "interrupted", "calm"))
+    assert_close(history(baseline), history(stock))
+    assert history(resumed)[:-1] == history(baseline)[:-1]
+    assert_same(resumed.model.state_dict(), baseline.model.state_dict())
+    assert again.state.global_step == baseline.state.global_step
+    assert_same(again.model.state_dict(), baseline.model.state_dict())
 
 
 def test_the_servers_keep_the_last_weights_when_the_trainer_loads_the_best(servers, tmp_path):

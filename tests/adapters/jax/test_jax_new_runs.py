@@ -1,4 +1,4 @@
-"""A fold or a trial that reuses a name is rejected, and a restart is not."""
+"""A cross-validation fold or tuning trial cannot reuse an earlier run's name, but a restart can."""
 
 import numpy as np
 import pytest

@@ -95,7 +95,7 @@ def test_server_side_chain_matches_optax_across_a_restart(client, transformation
 
 
 @pytest.mark.parametrize(
-    ("transformation", "words"),
+    ("transformation", "pattern"),
     [
         (optax.lion(0.1), "cannot run scale_by_lion"),
         (optax.nadam(0.1), "scale_by_adam with nesterov=True"),
@@ -111,8 +111,8 @@ def test_server_side_chain_matches_optax_across_a_restart(client, transformation
         (optax.scale_by_adam(), "only descend"),
     ],
 )
-def test_unsupported_transformation_is_rejected_with_its_name(client, transformation, words):
-    with pytest.raises(errors.InvalidArgument, match=words):
+def test_unsupported_transformation_is_rejected_with_its_name(client, transformation, pattern):
+    with pytest.raises(errors.InvalidArgument, match=pattern):
         optimizer(client, next(names), transformation)
 
 
@@ -131,7 +131,7 @@ def test_options_that_conflict_with_the_chain_are_rejected(client):
 
 
 @pytest.mark.parametrize(
-    ("around", "ranks", "words"),
+    ("around", "ranks", "pattern"),
     [
         (lambda opt: optax.chain(CLIP, opt), 2, "clip_by_global_norm comes before.*instead of the mean.*max_grad_norm"),
         (lambda opt: optax.chain(optax.clip(1.0), optax.chain(opt)), 2, "clip comes before"),
@@ -141,8 +141,8 @@ def test_options_that_conflict_with_the_chain_are_rejected(client):
         (lambda opt: optax.chain(optax.scale_by_schedule(SCHEDULE), opt), 1, "a restart does not restore"),
     ],
 )
-def test_outer_chain_that_would_change_the_result_is_rejected(client, around, ranks, words):
-    with pytest.raises(errors.InvalidArgument, match=words):
+def test_outer_chain_that_would_change_the_result_is_rejected(client, around, ranks, pattern):
+    with pytest.raises(errors.InvalidArgument, match=pattern):
         on_servers(client, paramserver.sgd(0.1), ranks, around, stops=(3, STEPS))
 
 

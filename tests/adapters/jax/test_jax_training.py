@@ -145,7 +145,7 @@ def test_optax_style_update_matches_optax(cluster: Cluster) -> None:
 
 def test_training_is_bit_identical_when_a_server_is_killed(cluster: Cluster) -> None:
     """A leader is killed at step 60 and restarted at step 140. The losses and weights equal a fault-free run."""
-    calm = on_servers(cluster, "calm", ADAM[0])
+    baseline = on_servers(cluster, "calm", ADAM[0])
     killed: list[int] = []
 
     def kill(step: int) -> None:
@@ -157,9 +157,9 @@ def test_training_is_bit_identical_when_a_server_is_killed(cluster: Cluster) -> 
 
     losses, params, digest = on_servers(cluster, "disturbed", ADAM[0], at_step=kill)
     assert killed
-    assert losses == calm[0]
-    assert digest == calm[2]
-    for one, other in zip(jax.tree.leaves(params), jax.tree.leaves(calm[1]), strict=True):
+    assert losses == baseline[0]
+    assert digest == baseline[2]
+    for one, other in zip(jax.tree.leaves(params), jax.tree.leaves(baseline[1]), strict=True):
         assert np.array_equal(one, other)
 
 
@@ -167,9 +167,9 @@ def test_training_is_bit_identical_when_a_server_is_killed(cluster: Cluster) -> 
 
 
 def launch_example(servers: str, model: str) -> subprocess.Popen[str]:
-    words = ["launch", "-n", "2", "--servers", servers, "--", sys.executable, str(ROOT / "examples/embed_jax.py")]
+    args = ["launch", "-n", "2", "--servers", servers, "--", sys.executable, str(ROOT / "examples/embed_jax.py")]
     return subprocess.Popen(
-        [sys.executable, "-m", "paramserver", *words, str(EXAMPLE_STEPS), model],
+        [sys.executable, "-m", "paramserver", *args, str(EXAMPLE_STEPS), model],
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -181,7 +181,7 @@ def test_example_survives_a_killed_worker(cluster: Cluster) -> None:
     """Rank 1 is killed at step 50 and restarted. The example converges to the same digest as a fault-free run."""
     with launch_example(cluster.endpoints, "example-calm") as job:
         try:
-            calm, error = job.communicate(timeout=TIMEOUT_S)
+            baseline, error = job.communicate(timeout=TIMEOUT_S)
         finally:
             job.kill()
     assert job.returncode == 0, error
@@ -203,13 +203,14 @@ def test_example_survives_a_killed_worker(cluster: Cluster) -> None:
     assert job.returncode == 0, error
     assert re.search(r"rank 1 was killed by SIGKILL after [\d.]+ s: restart 1 of 3", error), error
     ends = [
-        dict(re.findall(r"^\[(\d)\] (step 200, digest .*, loss 0\.\d+)$", text, re.MULTILINE)) for text in (calm, out)
+        dict(re.findall(r"^\[(\d)\] (step 200, digest .*, loss 0\.\d+)$", text, re.MULTILINE))
+        for text in (baseline, out)
     ]
-    assert set(ends[0]) == {"0", "1"}, calm
+    assert set(ends[0]) == {"0", "1"}, baseline
     assert len(set(ends[0].values())) == 1
     assert ends[1] == ends[0]
     first, last = (
-        float(re.search(words, calm)[1]) for words in (r"step 0, loss ([\d.]+)", r"digest .*, loss ([\d.]+)")
+        float(re.search(pattern, baseline)[1]) for pattern in (r"step 0, loss ([\d.]+)", r"digest .*, loss ([\d.]+)")
     )  # type: ignore[index]
     assert last < first / 4
 

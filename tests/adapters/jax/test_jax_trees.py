@@ -47,8 +47,8 @@ def cluster() -> FakeCluster:
 
 @pytest.fixture
 def client(cluster: FakeCluster) -> Iterator[paramserver.Client]:
-    with client_of(cluster) as made:
-        yield made
+    with client_of(cluster) as connected:
+        yield connected
 
 
 @pytest.fixture
@@ -157,7 +157,7 @@ def test_deleted_leaf_is_rejected_before_anything_is_sent(opt: Optimizer) -> Non
     state = opt.init(params_of())
     donated = params_of()
     donated["scale"].delete()  # as donate_argnums does
-    words = "leaf 'scale': expected an array with values, received one that was deleted; if it was donated"
+    pattern = "leaf 'scale': expected an array with values, received one that was deleted; if it was donated"
     for call in (
         lambda: opt.step(donated, state),
         lambda: opt.accumulate(donated),
@@ -165,7 +165,7 @@ def test_deleted_leaf_is_rejected_before_anything_is_sent(opt: Optimizer) -> Non
         lambda: opt.update(params_of(), state, donated),
         lambda: named(donated),
     ):
-        with pytest.raises(errors.InvalidArgument, match=words):
+        with pytest.raises(errors.InvalidArgument, match=pattern):
             call()
     assert opt.model.step == 0
     opt.step(params_of(), state)
@@ -273,8 +273,8 @@ def test_call_inside_jit_raises_with_advice(opt: Optimizer, call: str) -> None:
     }
     shown = "step" if call == "state" else call
     leaf = "the state" if call == "state" else "leaf 'layers.0.kernel'"
-    words = rf"{shown}\(\) inside jit.*{leaf}: expected an array, received a tracer; jit only the function"
-    with pytest.raises(errors.InvalidArgument, match=words):
+    pattern = rf"{shown}\(\) inside jit.*{leaf}: expected an array, received a tracer; jit only the function"
+    with pytest.raises(errors.InvalidArgument, match=pattern):
         jax.jit(lambda tree, there: calls[call](tree, there) and 0)(params_of(), state)
     assert opt.model.step == 0
     assert equal(opt.step(params_of(2), state)[0], 0)
@@ -294,7 +294,7 @@ def with_leaf(leaf: str, value: Any) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("leaf", "value", "kind", "words"),
+    ("leaf", "value", "kind", "pattern"),
     [
         ("kernel", jnp.ones((3, 4)).at[1, 2].set(jnp.nan), errors.NonFinite, f"step 0: nan in .*{KERNEL} at element 6"),
         ("scale", jnp.float32(jnp.inf), errors.NonFinite, "step 0: inf in tensor 'scale' at element 0"),
@@ -307,13 +307,13 @@ def with_leaf(leaf: str, value: Any) -> Any:
     ],
 )
 def test_invalid_gradient_is_rejected_with_the_leaf_name(
-    opt: Optimizer, leaf: str, value: Any, kind: type[Exception], words: str
+    opt: Optimizer, leaf: str, value: Any, kind: type[Exception], pattern: str
 ) -> None:
     """step() and update() reject non-finite, misshapen, mistyped, missing and extra leaves, and send nothing."""
     state = opt.init(params_of())
     grads = with_leaf(leaf, value)
     for call in (lambda: opt.step(grads, state), lambda: opt.update(grads, state, params_of())):
-        with pytest.raises(kind, match=words):
+        with pytest.raises(kind, match=pattern):
             call()
     with pytest.raises(errors.InvalidArgument, match=r"step\(\): a pytree without leaves"):
         opt.step({}, state)
@@ -333,12 +333,12 @@ def test_reopening_with_different_shapes_reports_both_specs(client: paramserver.
     other = optimizer(client, "demo", paramserver.sgd(RATE))
     with pytest.raises(errors.SpecMismatch) as caught:
         other.init({**params_of(), "scale": jnp.ones(7)})
-    assert [one.shape for one in caught.value.asked.tensors if one.name == "scale"] == [(7,)]
-    assert [one.shape for one in caught.value.found.tensors if one.name == "scale"] == [()]
+    assert [tensor.shape for tensor in caught.value.asked.tensors if tensor.name == "scale"] == [(7,)]
+    assert [tensor.shape for tensor in caught.value.found.tensors if tensor.name == "scale"] == [()]
 
 
 @pytest.mark.parametrize(
-    ("params", "words"),
+    ("params", "pattern"),
     [
         (with_leaf("scale", jnp.bfloat16(1)), r"leaf 'scale': expected float32, received bfloat16; .*astype\(jnp"),
         (with_leaf("kernel", jnp.ones(3, jnp.int32)), r"leaf 'layers\.0\.kernel': expected float32, received int32"),
@@ -349,8 +349,8 @@ def test_reopening_with_different_shapes_reports_both_specs(client: paramserver.
         ({}, r"init\(\): a pytree without leaves"),
     ],
 )  # fmt: skip
-def test_init_rejects_invalid_parameters(opt: Optimizer, params: Any, words: str) -> None:
-    with pytest.raises(errors.InvalidArgument, match=words):
+def test_init_rejects_invalid_parameters(opt: Optimizer, params: Any, pattern: str) -> None:
+    with pytest.raises(errors.InvalidArgument, match=pattern):
         opt.init(params)
     assert opt.init(params_of()) == State(0)
 
@@ -409,7 +409,7 @@ def test_rank_and_world_size_default_to_the_environment(
     second = optimizer(client, "demo", paramserver.sgd(RATE))
     second.init(params_of(5))
     assert (second.model.rank, second.model.spec.ranks) == (1, 2)
-    assert equal(second.pull(), 1), "initial values are those of rank 0"
+    assert equal(second.pull(), 1), "the initial values must come from rank 0"
     monkeypatch.setenv("PARAMSERVER_RANK", "first")
     with pytest.raises(errors.InvalidArgument, match="PARAMSERVER_RANK='first' in the environment; expected a whole"):
         optimizer(client, "demo", paramserver.sgd(RATE))
@@ -438,7 +438,7 @@ def test_unknown_option_is_rejected(client: paramserver.Client) -> None:
 
 
 def test_rebuilt_names_a_missing_or_misshapen_leaf() -> None:
-    words = r"leaf 'scale': expected shape \(\), received nothing.*|leaf 'layers.0.kernel': .*received shape \(1,\)"
+    pattern = r"leaf 'scale': expected shape \(\), received nothing.*|leaf 'layers.0.kernel': .*received shape \(1,\)"
     given = {name: value for name, value in named(params_of()).items() if name != "scale"}
-    with pytest.raises(errors.InvalidArgument, match=words):
+    with pytest.raises(errors.InvalidArgument, match=pattern):
         rebuilt({**given, "layers.0.kernel": np.ones(1)}, like=params_of())

@@ -26,13 +26,13 @@ def net_of(seed: int = 0) -> torch.nn.Sequential:
 
 
 def optimizer_of(client: Client, net: torch.nn.Module, **options: Any) -> DistributedOptimizer:
-    given = {"name": "net", "servers": client, "block_bytes": 4096, **options}
-    return DistributedOptimizer(paramserver.sgd(RATE), net.named_parameters(), **given)
+    settings = {"name": "net", "servers": client, "block_bytes": 4096, **options}
+    return DistributedOptimizer(paramserver.sgd(RATE), net.named_parameters(), **settings)
 
 
 def loss_of(net: torch.nn.Module, seed: int) -> torch.Tensor:
-    draw = torch.Generator().manual_seed(seed)
-    return net(torch.randn(8, 64, generator=draw)).square().mean()
+    rng = torch.Generator().manual_seed(seed)
+    return net(torch.randn(8, 64, generator=rng)).square().mean()
 
 
 def plain(net: torch.nn.Module) -> torch.optim.Optimizer:
@@ -60,7 +60,7 @@ def trained(steps: int, loop: Callable[[torch.nn.Module, torch.optim.Optimizer, 
     return same(mine, theirs)
 
 
-def usual(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
+def standard_step(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
     """Take one standard training step."""
     optimizer.zero_grad()
     loss_of(net, step).backward()

@@ -27,7 +27,7 @@ class Average:
         self.values = torch.zeros(270_000, device=next(net.parameters()).device)
 
     def update(self):
-        flat = torch.cat([one.detach().flatten() for one in self.net.parameters()])
+        flat = torch.cat([parameter.detach().flatten() for parameter in self.net.parameters()])
         self.values.lerp_(flat.repeat(100)[: len(self.values)].float(), 0.1)
 
     def state_dict(self):

@@ -24,8 +24,8 @@ class Job:
         self.servers, self.ranks, self.name = servers, ranks, f"job{next(_names)}"
 
     def wrap(self, optimizer, net, rank=0, **options) -> DistributedOptimizer:
-        given = {"name": self.name, "servers": self.servers, "rank": rank, "ranks": self.ranks, "timeout": 60}
-        return DistributedOptimizer(optimizer, net, **{**given, "block_bytes": 4096, **options})
+        settings = {"name": self.name, "servers": self.servers, "rank": rank, "ranks": self.ranks, "timeout": 60}
+        return DistributedOptimizer(optimizer, net, **{**settings, "block_bytes": 4096, **options})
 
     def run(self, train: Callable[[int], object]) -> list:
         # Threads share autograd's thread of a device, where a rank that waits in backward() would block the others.
@@ -43,9 +43,9 @@ class Net(torch.nn.Module):
         self.norm = torch.nn.BatchNorm1d(40) if norm else torch.nn.LayerNorm(40)
         self.last = torch.nn.Linear(40, 40)
         self.last.weight = self.first.weight
-        draw = torch.Generator().manual_seed(seed)
+        rng = torch.Generator().manual_seed(seed)
         for parameter in self.parameters():
-            parameter.data = torch.randn(parameter.shape, generator=draw) / 4
+            parameter.data = torch.randn(parameter.shape, generator=rng) / 4
         self.to(DEVICE)
 
     def forward(self, x: torch.Tensor, branch: bool = True) -> torch.Tensor:
@@ -54,8 +54,8 @@ class Net(torch.nn.Module):
 
 
 def groups_of(net: torch.nn.Module) -> list[dict]:
-    decay = [one for one in net.parameters() if one.dim() > 1]
-    others = [one for one in net.parameters() if one.dim() <= 1]
+    decay = [parameter for parameter in net.parameters() if parameter.dim() > 1]
+    others = [parameter for parameter in net.parameters() if parameter.dim() <= 1]
     return [{"params": decay, "weight_decay": 0.1}, {"params": others, "weight_decay": 0.0}]
 
 

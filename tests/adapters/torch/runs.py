@@ -55,7 +55,7 @@ def complete(tensor):
 
 
 def digest(tensors):
-    return hashlib.sha256(b"".join(complete(one).numpy().tobytes() for one in tensors)).hexdigest()
+    return hashlib.sha256(b"".join(complete(tensor).numpy().tobytes() for tensor in tensors)).hexdigest()
 
 
 class Training:

@@ -10,7 +10,7 @@ from torch.optim import lr_scheduler as schedulers
 
 STEPS = 10
 Make = Callable[[torch.optim.Optimizer], Any]
-MADE: dict[str, Make] = {
+FACTORIES: dict[str, Make] = {
     "one cycle": lambda of: schedulers.OneCycleLR(of, max_lr=0.5, total_steps=STEPS + 1, cycle_momentum=False),
     "cyclic": lambda of: schedulers.CyclicLR(of, 0.1, 0.5, step_size_up=3, cycle_momentum=False),
     "cosine": lambda of: schedulers.CosineAnnealingLR(of, 8),

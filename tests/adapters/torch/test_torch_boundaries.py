@@ -63,8 +63,8 @@ def run(servers, body, stop=None, *, error=Killed, ranks=1, marks=True):
 def validating(net, optimizer, step, rank, reach):
     step_once(net, optimizer, step, rank)
     trained = copy.deepcopy(net.state_dict())
-    for one in net.parameters():
-        one.data.mul_(0.5)
+    for parameter in net.parameters():
+        parameter.data.mul_(0.5)
     reach("inside")
     net.load_state_dict(trained)
 
@@ -144,7 +144,7 @@ def test_a_restart_sees_the_mean_of_every_backward_pass(one_server, body, stop):
     """
     assert_same(run(one_server, body, stop, ranks=2), run(one_server, body, ranks=2))
     with paramserver.connect(one_server) as client:
-        assert not [one.name for one in client.models() if "-" in one.name.partition(".means-")[2]]
+        assert not [model.name for model in client.models() if "-" in model.name.partition(".means-")[2]]
 
 
 def test_loop_that_cannot_be_replayed_raises(one_server, monkeypatch, caplog):

@@ -38,9 +38,9 @@ class Launch(Job):
     def __init__(self, servers, monkeypatch):
         super().__init__(servers, 2)
         self._monkeypatch = monkeypatch
-        self.again()
+        self.relaunch()
 
-    def again(self):
+    def relaunch(self):
         self._monkeypatch.setenv("PARAMSERVER_LAUNCH", f"{self.name}.{next(_launches)}")
 
     def process(self, script, rank):
@@ -356,10 +356,10 @@ def test_new_launch_or_group_does_not_reuse_stored_results(launch):
         return first, total(value + 1)
 
     for value in (1, 5):
-        launch.again()
+        launch.relaunch()
         assert launch.start(script) == [(2 * value, 2 * value + 2)] * 2
     with paramserver.connect() as client:
-        names = [one.name for one in client.models() if one.name.startswith(f"torch.distributed.{launch.name}.")]
+        names = [model.name for model in client.models() if model.name.startswith(f"torch.distributed.{launch.name}.")]
     assert names == [f"torch.distributed.{os.environ['PARAMSERVER_LAUNCH']}"]
 
 
@@ -379,7 +379,7 @@ def test_call_added_between_launches_gets_its_own_result(launch):
     edited = False
     assert launch.start(script) == [(1, None, 2)] * 2
     edited = True
-    launch.again()
+    launch.relaunch()
     assert launch.start(script) == [(1, 20, 2)] * 2
 
 

@@ -78,11 +78,11 @@ def train_workers(
     def work(rank: int) -> Callable[[], None]:
         def run() -> None:
             inner = inner_of(nets[rank])
-            given = {"codec": "fp32", "min_workers": workers, "grace": 10.0, **options}
+            settings = {"codec": "fp32", "min_workers": workers, "grace": 10.0, **options}
             if rank:
                 ready.wait()  # Let rank 0 initialize the model.
             with DiLoCo(
-                nets[rank], inner, name=name, servers=cluster.endpoints, sync_every=SYNC_EVERY, **given
+                nets[rank], inner, name=name, servers=cluster.endpoints, sync_every=SYNC_EVERY, **settings
             ) as diloco:
                 if not rank:
                     ready.wait()
@@ -200,8 +200,8 @@ def test_late_worker_carries_or_drops_its_steps(cluster: Cluster, late: str, cap
         step_of = {name: value - before[name] for name, value in values(moved).items()}
         expected = {name: newest[name] + (step_of[name] if late == "carry" else 0) for name in newest}
         assert max_difference(values(slow), expected) < 1e-6
-    words = "taken into the next one" if late == "carry" else "forgotten"
-    assert f"late-{late}: 1 local steps came too late for their round, and are {words}" in caplog.text
+    outcome = "taken into the next one" if late == "carry" else "forgotten"
+    assert f"late-{late}: 1 local steps came too late for their round, and are {outcome}" in caplog.text
     assert "smaller sync_every" in caplog.text
 
 
@@ -263,8 +263,8 @@ def test_invalid_option_is_rejected_with_its_name(cluster: Cluster, options: dic
 def test_the_example_learns(cluster: Cluster) -> None:
     """Two launched workers run examples/diloco_torch.py for eight rounds, and the loss falls below 2.5."""
     script = Path(__file__).parents[3] / "examples/diloco_torch.py"
-    words = ["launch", "-n", "2", "--servers", cluster.endpoints, "--", sys.executable, str(script), "8"]
-    ran = subprocess.run([sys.executable, "-m", "paramserver", *words], capture_output=True, text=True, timeout=100)
+    args = ["launch", "-n", "2", "--servers", cluster.endpoints, "--", sys.executable, str(script), "8"]
+    ran = subprocess.run([sys.executable, "-m", "paramserver", *args], capture_output=True, text=True, timeout=100)
     assert ran.returncode == 0, ran.stderr
     losses = [float(loss) for loss in re.findall(r"loss (\S+)", ran.stdout)]
     assert len(losses) >= 8

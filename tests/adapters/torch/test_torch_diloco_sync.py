@@ -117,7 +117,7 @@ def test_half_precision_rounding_does_not_change_the_global_weights(run, client,
 
 def test_compiled_and_plain_modules_share_a_run(run, client):
     joined(torch.compile(Net(), backend="eager"), **run)
-    assert [one.name for one in client.describe(run["name"]).spec.tensors] == list(dict(Net().named_parameters()))
+    assert [tensor.name for tensor in client.describe(run["name"]).spec.tensors] == list(dict(Net().named_parameters()))
 
 
 # --- frozen, foreign and loaded parameters
@@ -148,9 +148,9 @@ def test_stored_layer_can_be_frozen_and_unfrozen(run):
     inner, optimizer = sgd(net), sgd(plain)
     with DiLoCo(net, inner, **options):
         for number in range(3):
-            for one, its in ((net, inner), (plain, optimizer)):
+            for one, its_optimizer in ((net, inner), (plain, optimizer)):
                 one.branch.requires_grad_(number > 0)
-                step(one, its, number)
+                step(one, its_optimizer, number)
     assert_close(joined(Net(seed=2), **options), plain)
 
 

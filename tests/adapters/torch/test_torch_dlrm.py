@@ -42,7 +42,7 @@ def example():
 
 
 def scores(output, system):
-    return [float(one) for one in re.search(rf"{system}: loss ([\d.]+), AUC ([\d.]+)", output).groups()]
+    return [float(group) for group in re.search(rf"{system}: loss ([\d.]+), AUC ([\d.]+)", output).groups()]
 
 
 def test_hexadecimal_and_empty_fields_are_read(example):
@@ -91,6 +91,6 @@ def test_example_serves_during_training_and_survives_kills(tmp_path):
         cluster.kill(cluster.leader_of(1))
         os.kill(int(marker.read_text()), signal.SIGKILL)
         assert job.wait(200) == 0, job.output()
-        calm, killed = re.findall("result: .*", job.output())
-        assert calm == killed
+        baseline, killed = re.findall("result: .*", job.output())
+        assert baseline == killed
         assert predict(LINE)["step"] == 20

@@ -295,7 +295,11 @@ def test_mistakes_in_a_step_are_rejected_and_training_continues(client):
         (InvalidArgument, "received torch.float32", lambda: ours(ALL.float())),
         (FailedPrecondition, "max_grad_norm", clip),
         (NonFinite, "in table 'ids'", overflow),
-        (InvalidArgument, "placeholder", lambda: sum(one.square().sum() for one in ours.parameters()).backward()),
+        (
+            InvalidArgument,
+            "placeholder",
+            lambda: sum(parameter.square().sum() for parameter in ours.parameters()).backward(),
+        ),
         (
             InvalidArgument,
             "autograd.grad",

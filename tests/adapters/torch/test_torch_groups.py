@@ -220,16 +220,16 @@ def misuse(case, **options):
 
 
 @pytest.mark.parametrize(
-    ("case", "words"),
+    ("case", "message"),
     [
         ("settings", "sync_every is 5 in process 0 and 6 in process 1"),
         ("placement", "'head.bias' has the DTensor placement Partial"),
         ("servers", "InvalidArgument: optimizer.learning_rate"),
     ],
 )
-def test_misuse_is_reported_in_every_process(processes, run, case, words):
+def test_misuse_is_reported_in_every_process(processes, run, case, message):
     for error in processes.errors(misuse, case=case, **run)[:2]:
-        assert words in error
+        assert message in error
 
 
 def test_a_process_that_creates_diloco_alone_names_the_others(processes, run):
@@ -303,7 +303,7 @@ def test_a_group_fails_together_and_leaves_the_run(run, tmp_path):
         pair.start(die_in_a_round, **run)
         assert "RuntimeError" in pair.outcome(0)["error"]
         with paramserver.connect(run["servers"]) as client:
-            assert not any(one.held for one in client.describe(run["name"]).ranks)
+            assert not any(rank.held for rank in client.describe(run["name"]).ranks)
 
 
 # --- DistributedOptimizer
@@ -311,7 +311,8 @@ def test_a_group_fails_together_and_leaves_the_run(run, tmp_path):
 
 def recipe(net):
     groups = [
-        {"params": [one for one in net.parameters() if one.dim() == dim], "weight_decay": dim - 1} for dim in (1, 2)
+        {"params": [parameter for parameter in net.parameters() if parameter.dim() == dim], "weight_decay": dim - 1}
+        for dim in (1, 2)
     ]
     return torch.optim.AdamW(groups, lr=0.02)
 
@@ -423,7 +424,7 @@ def train_with_frozen_layer(kind, **options):
     worker, group = own_group(PAIRS)
     net, _ = frozen_net()
     outer = wrapped(net, kind, group)
-    adamw = torch.optim.AdamW([one for one in net.parameters() if one.requires_grad], lr=0.02)
+    adamw = torch.optim.AdamW([parameter for parameter in net.parameters() if parameter.requires_grad], lr=0.02)
     with DistributedOptimizer(adamw, outer, timeout=60, **options) as optimizer:
         for step in optimizer.model.steps(14):
             optimizer.zero_grad()

@@ -37,7 +37,7 @@ def test_deleting_a_model_deletes_its_internal_models(servers):
             for suffix in ("epochs", "lightning"):
                 client.model(f"{job.name}.{suffix}", ZEROS, optimizer=paramserver.sgd(1.0), initial=ZEROS).close()
             client.delete(job.name)
-            assert [one.name for one in client.models() if one.name.startswith(f"{job.name}.")] == []
+            assert [model.name for model in client.models() if model.name.startswith(f"{job.name}.")] == []
 
 
 def test_deleting_a_model_keeps_a_users_model_with_an_internal_name(servers):
@@ -48,7 +48,7 @@ def test_deleting_a_model_keeps_a_users_model_with_an_internal_name(servers):
         with client.model(f"{name}.buffers", ZEROS, optimizer=paramserver.sgd(1.0), initial=ZEROS, rank=0) as trained:
             trained.push_pull(ZEROS).result()
         client.delete(name)
-        assert {f"{name}.epochs", f"{name}.buffers"} <= {one.name for one in client.models()}
+        assert {f"{name}.epochs", f"{name}.buffers"} <= {model.name for model in client.models()}
 
 
 def train_kind(client, kind, number, steps):

@@ -19,8 +19,8 @@ def test_backward_end_waits_for_the_outer_pass_unless_nested(nested, expected):
     """
     inputs, layer, found = torch.ones(2, requires_grad=True), torch.nn.Linear(2, 2), []
     end = internals.BackwardEnd(lambda: found.append(inputs.grad is not None), nested=nested)
-    for one in layer.parameters():
-        one.register_hook(lambda _: end.watch())
+    for parameter in layer.parameters():
+        parameter.register_hook(lambda _: end.watch())
     checkpoint(layer, inputs * 2, use_reentrant=True).sum().backward()
     assert found == expected
 

@@ -59,8 +59,8 @@ def launch(directory, cluster, name, *flags):
         "GLOO_SOCKET_IFNAME": "lo",
         "OMP_NUM_THREADS": "1",
     }
-    words = ("--servers", cluster.endpoints, *flags, "--", sys.executable, "train.py", name)
-    return Launcher(directory, *words, **environment)
+    args = ("--servers", cluster.endpoints, *flags, "--", sys.executable, "train.py", name)
+    return Launcher(directory, *args, **environment)
 
 
 def test_a_warm_restart_gives_the_weights_of_a_run_without_faults(tmp_path, cluster):

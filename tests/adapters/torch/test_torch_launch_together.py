@@ -1,4 +1,4 @@
-"""An unchanged DDP script restarts warm under `launch --restart-together`."""
+"""An unchanged DDP script restarts from a preloaded standby process under `launch --restart-together`."""
 
 from __future__ import annotations
 

@@ -96,7 +96,7 @@ def test_grad_holds_the_mean_after_every_backward_pass(servers, backward):
     def checked(net, optimizer, step, rank):
         expected = mean_of_both_ranks(net, lambda copy, other: backward(copy, step, other))
         backward(net, step, rank)
-        torch.testing.assert_close([one.grad for one in net.parameters()], expected, rtol=0, atol=0)
+        torch.testing.assert_close([parameter.grad for parameter in net.parameters()], expected, rtol=0, atol=0)
         optimizer.step()
 
     def unchecked(net, optimizer, step, rank):

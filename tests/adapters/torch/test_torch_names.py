@@ -13,7 +13,7 @@ def stored_names(job, frozen=False):
     net.branch = checkpoint_wrapper(net.branch).requires_grad_(not frozen)
     with job.wrap(torch.optim.SGD(net.parameters(), 0.1), net, store_frozen=False) as optimizer:
         step_once(net, optimizer, optimizer.model.step)
-        return {one.name for one in optimizer.model.spec.tensors}
+        return {tensor.name for tensor in optimizer.model.spec.tensors}
 
 
 def test_activation_checkpointing_does_not_change_the_names(servers):

@@ -11,14 +11,14 @@ import torch
 import paramserver
 from paramserver import errors
 from paramserver.torch import DistributedOptimizer
-from tests.adapters.torch.kit import loss_of, net_of, optimizer_of, plain, same, trained, usual, values
+from tests.adapters.torch.kit import loss_of, net_of, optimizer_of, plain, same, standard_step, trained, values
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of
 
 
 @pytest.mark.parametrize("overlap", [True, False])
 def test_standard_loop_matches_pytorch(overlap: bool) -> None:
-    assert trained(4, usual, overlap=overlap)
+    assert trained(4, standard_step, overlap=overlap)
 
 
 def test_gradients_wait_for_step_if_the_servers_cannot_hold_sums() -> None:
@@ -26,7 +26,7 @@ def test_gradients_wait_for_step_if_the_servers_cannot_hold_sums() -> None:
     cluster = FakeCluster()
     net = net_of()
     with client_of(cluster) as client, optimizer_of(client, net) as optimizer:
-        usual(net, optimizer, 0)
+        standard_step(net, optimizer, 0)
         loss_of(net, 1).backward()
         assert optimizer._participant.gradients.open is None
         before = values(net)
@@ -57,7 +57,7 @@ def test_ranks_begin_with_the_values_of_rank_0_and_stay_equal() -> None:
         with client_of(cluster) as client, optimizer_of(client, nets[rank], rank=rank, ranks=2) as optimizer:
             reached[rank] = values(nets[rank])
             for step in range(3):
-                usual(nets[rank], optimizer, 10 * step + rank)
+                standard_step(nets[rank], optimizer, 10 * step + rank)
 
     threads = [threading.Thread(target=run, args=(rank,)) for rank in (1, 0)]
     for thread in threads:
@@ -76,15 +76,15 @@ def test_reopened_optimizer_resumes_at_the_stored_step() -> None:
     with client_of(cluster) as client:
         with optimizer_of(client, net) as optimizer:
             for step in range(2):
-                usual(net, optimizer, step)
+                standard_step(net, optimizer, step)
         net = net_of(seed=99)
         with optimizer_of(client, net) as optimizer:
             assert optimizer.model.step == 2
             for step in range(2, 4):
-                usual(net, optimizer, step)
+                standard_step(net, optimizer, step)
     other = plain(uninterrupted)
     for step in range(4):
-        usual(uninterrupted, other, step)
+        standard_step(uninterrupted, other, step)
     assert same(net, uninterrupted)
 
 
@@ -131,7 +131,7 @@ def test_modified_gradient_is_rejected_in_the_first_and_later_steps() -> None:
         ):
             optimizer.step()
         assert len(cluster.frames) == sent
-        usual(net, optimizer, 0)
+        standard_step(net, optimizer, 0)
         optimizer.zero_grad()
         loss_of(net, 1).backward()
         net[2].bias.grad = torch.zeros(48)
@@ -239,10 +239,10 @@ def test_training_continues_after_backward_fails_before_sending(steps: int, opti
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net, **options) as optimizer:
         for step in range(steps):
-            usual(net, optimizer, step)
+            standard_step(net, optimizer, step)
         optimizer.zero_grad()
         fails_half_way(net)
-        usual(net, optimizer, steps)
+        standard_step(net, optimizer, steps)
         assert optimizer.model.step == steps + 1
 
 
@@ -256,8 +256,8 @@ def test_partly_sent_gradient_is_withdrawn_when_backward_fails(servers: str) -> 
                 optimizer.zero_grad()
                 fails_half_way(net)
                 assert optimizer._participant.gradients.open is not None
-            usual(net, optimizer, step)
-            usual(reference, other, step)
+            standard_step(net, optimizer, step)
+            standard_step(reference, other, step)
     assert same(net, reference)
 
 

@@ -10,7 +10,7 @@ import torch
 import paramserver
 from paramserver import errors
 from paramserver.torch import DistributedOptimizer
-from tests.adapters.torch.kit import loss_of, net_of, optimizer_of, plain, same, usual, values
+from tests.adapters.torch.kit import loss_of, net_of, optimizer_of, plain, same, standard_step, values
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of
 
@@ -38,7 +38,7 @@ def test_missing_gradient_raises_unless_unused_is_zeros(overlap: bool) -> None:
     before = values(net)
     with client_of(FakeCluster()) as client, optimizer_of(client, net, overlap=overlap, unused="zeros") as optimizer:
         for step in range(3):
-            usual(net, optimizer, step)
+            standard_step(net, optimizer, step)
     assert torch.equal(net.other.weight, before["other.weight"])
     assert not torch.equal(net.used.weight, before["used.weight"])
 
@@ -48,8 +48,8 @@ def assert_matches_plain_sgd(mine: torch.nn.Module, theirs: torch.nn.Module) -> 
     with client_of(FakeCluster()) as client, optimizer_of(client, mine) as optimizer:
         other = plain(theirs)
         for step in range(3):
-            usual(mine, optimizer, step)
-            usual(theirs, other, step)
+            standard_step(mine, optimizer, step)
+            standard_step(theirs, other, step)
     assert same(mine, theirs)
 
 
@@ -88,7 +88,7 @@ def test_frozen_parameters_are_stored_but_not_updated() -> None:
     before = values(net)
     with client_of(cluster) as client, optimizer_of(client, net) as optimizer:
         for step in range(3):
-            usual(net, optimizer, step)
+            standard_step(net, optimizer, step)
         assert torch.equal(net[0].weight, before["0.weight"])
         assert not torch.equal(net[2].weight, before["2.weight"])
         with torch.no_grad():
@@ -104,13 +104,13 @@ def test_unfreezing_a_parameter_requires_a_new_optimizer(overlap: bool) -> None:
     net[0].requires_grad_(False)
     with client_of(FakeCluster()) as client:
         with optimizer_of(client, net, overlap=overlap) as optimizer:
-            usual(net, optimizer, 0)
+            standard_step(net, optimizer, 0)
             net[0].requires_grad_(True)
             with pytest.raises(errors.FailedPrecondition, match=r"tensor '0.*1 more.*frozen.*create a new one"):
-                usual(net, optimizer, 1)
+                standard_step(net, optimizer, 1)
         before = values(net)
         with optimizer_of(client, net, overlap=overlap) as optimizer:
-            usual(net, optimizer, 1)
+            standard_step(net, optimizer, 1)
             assert not torch.equal(net[0].weight, before["0.weight"])
 
 
@@ -120,8 +120,8 @@ def test_half_precision_parameters_are_copies_of_the_servers_float32() -> None:
     with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
         for step in range(2):
             optimizer.zero_grad()
-            draw = torch.Generator().manual_seed(step)
-            net(torch.randn(8, 64, generator=draw).bfloat16()).float().square().mean().backward()
+            rng = torch.Generator().manual_seed(step)
+            net(torch.randn(8, 64, generator=rng).bfloat16()).float().square().mean().backward()
             optimizer.step()
         kept = torch.from_numpy(optimizer.model.pull()["0.weight"])
         assert torch.equal(net[0].weight, kept.bfloat16())
@@ -129,7 +129,7 @@ def test_half_precision_parameters_are_copies_of_the_servers_float32() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "words"),
+    ("wrong", "pattern"),
     [
         (
             lambda: {"w": torch.zeros(3, dtype=torch.int64)},
@@ -147,9 +147,11 @@ def test_half_precision_parameters_are_copies_of_the_servers_float32() -> None:
         (dict, "named_parameters is empty"),
     ],
 )
-def test_invalid_parameter_is_rejected_with_the_cause(wrong: Callable[[], dict[str, torch.Tensor]], words: str) -> None:
+def test_invalid_parameter_is_rejected_with_the_cause(
+    wrong: Callable[[], dict[str, torch.Tensor]], pattern: str
+) -> None:
     """The constructor rejects unsupported dtypes and layouts, empty or non-leaf tensors, and invalid names."""
-    with client_of(FakeCluster()) as client, pytest.raises(errors.InvalidArgument, match=words):
+    with client_of(FakeCluster()) as client, pytest.raises(errors.InvalidArgument, match=pattern):
         DistributedOptimizer(paramserver.sgd(0.5), wrong().items(), name="net", servers=client)  # type: ignore[arg-type]
 
 

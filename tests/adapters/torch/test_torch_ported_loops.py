@@ -73,7 +73,9 @@ def nanogpt(steps=7, accumulation=2):
         return rows[:, :-1], rows[:, 1:]
 
     model = raw_model = GPT()
-    decay, others = ([one for one in model.parameters() if (one.dim() >= 2) == kind] for kind in (True, False))
+    decay, others = (
+        [parameter for parameter in model.parameters() if (parameter.dim() >= 2) == kind] for kind in (True, False)
+    )
     optimizer = torch.optim.AdamW([{"params": decay, "weight_decay": 0.1}, {"params": others, "weight_decay": 0.0}])
     if PORTED:
         optimizer = paramserver.torch.DistributedOptimizer(optimizer, model, name="gpt", max_grad_norm=0.5)

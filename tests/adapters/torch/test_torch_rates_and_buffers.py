@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from paramserver import errors
-from tests.adapters.torch.kit import loss_of, net_of, optimizer_of, usual
+from tests.adapters.torch.kit import loss_of, net_of, optimizer_of, standard_step
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of
 
@@ -30,7 +30,7 @@ def test_rank_0_sends_each_new_learning_rate_with_its_first_step(monkeypatch: py
         )
         scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=2, gamma=0.1)
         for step in range(5):
-            usual(net, optimizer, step)
+            standard_step(net, optimizer, step)
             scheduler.step()
         assert rate_calls == [(2, pytest.approx(0.05)), (4, pytest.approx(0.005))]
         assert optimizer.param_groups[0]["lr"] == pytest.approx(0.005)
@@ -77,7 +77,7 @@ def test_broadcast_buffers_copies_rank_0s_buffers_once() -> None:
         with client_of(cluster) as client, optimizer_of(client, nets[rank], rank=rank, ranks=2) as optimizer:
             optimizer.broadcast_buffers(nets[rank])
             found[rank] = {name: value.clone() for name, value in nets[rank].named_buffers()}
-            usual(nets[rank], optimizer, rank)
+            standard_step(nets[rank], optimizer, rank)
 
     threads = [threading.Thread(target=run, args=(rank,)) for rank in (1, 0)]
     for thread in threads:
@@ -103,7 +103,7 @@ def test_close_removes_the_hooks_and_keeps_the_callers_client_open() -> None:
     net = net_of()
     with client_of(FakeCluster()) as client:
         with optimizer_of(client, net) as optimizer:
-            usual(net, optimizer, 0)
+            standard_step(net, optimizer, 0)
         loss_of(net, 1).backward()
         with pytest.raises(errors.Closed):
             optimizer.step()
@@ -113,6 +113,6 @@ def test_close_removes_the_hooks_and_keeps_the_callers_client_open() -> None:
 def test_local_weights_are_bit_identical_to_the_servers() -> None:
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
-        usual(net, optimizer, 0)
+        standard_step(net, optimizer, 0)
         for name, array in optimizer.model.pull().items():
             assert np.array_equal(dict(net.named_parameters())[name].detach().numpy(), array)

@@ -15,7 +15,7 @@ from paramserver import errors
 from paramserver.cli import main
 from tests.adapters.devices import DEVICE
 from tests.adapters.torch.ranks import Job, Net, assert_close, assert_equal, groups_of, loss_of, servers_step, step_once
-from tests.adapters.torch.schedulers import MADE
+from tests.adapters.torch.schedulers import FACTORIES
 
 STEPS = 10
 OPTIMIZERS = {
@@ -27,7 +27,7 @@ OPTIMIZERS = {
     "adagrad": partial(torch.optim.Adagrad, lr=0.05, lr_decay=0.1, initial_accumulator_value=0.01),
     "rmsprop": partial(torch.optim.RMSprop, lr=0.002, momentum=0.5, eps=1e-6),
 }
-SCHEDULERS = MADE | {
+SCHEDULERS = FACTORIES | {
     "one cycle with momentum": lambda of: lr_scheduler.OneCycleLR(of, [0.02, 0.05], total_steps=STEPS + 1),
     "cyclic with momentum": lambda of: lr_scheduler.CyclicLR(of, 0.01, 0.05, step_size_up=3),
 }
@@ -204,7 +204,7 @@ def test_saved_weights_load_strictly_and_a_checkpoint_continues_the_run(servers,
     def build():
         net = Net(norm=True)
         net.branch.requires_grad_(False)
-        return net, torch.optim.AdamW([one for one in net.parameters() if one.requires_grad], 0.01)
+        return net, torch.optim.AdamW([parameter for parameter in net.parameters() if parameter.requires_grad], 0.01)
 
     job, (net, stock) = Job(servers), build()
     with job.wrap(stock, torch.compile(net, backend="eager")) as optimizer:
@@ -228,7 +228,7 @@ def test_saved_weights_load_strictly_and_a_checkpoint_continues_the_run(servers,
 
 
 @pytest.mark.parametrize(
-    ("make", "words"),
+    ("make", "pattern"),
     [
         (torch.optim.Adadelta, "Adadelta is not supported.*DiLoCo"),
         (type("Mine", (torch.optim.SGD,), {}), "Mine is not supported.*DiLoCo"),
@@ -239,9 +239,9 @@ def test_saved_weights_load_strictly_and_a_checkpoint_continues_the_run(servers,
         (lambda _: torch.optim.SGD(Net().parameters()), "not in the module"),
     ],
 )
-def test_update_on_servers_rejects_unsupported_optimizers(servers, make, words):
+def test_update_on_servers_rejects_unsupported_optimizers(servers, make, pattern):
     net = Net()
-    with pytest.raises(errors.InvalidArgument, match=words):
+    with pytest.raises(errors.InvalidArgument, match=pattern):
         Job(servers).wrap(make(net.parameters()), net, update_on="servers")
 
 
@@ -259,7 +259,7 @@ def test_a_rate_that_is_not_valid_is_rejected_and_nothing_is_applied(servers, ra
 
 
 @pytest.mark.parametrize(
-    ("differ", "words"),
+    ("differ", "pattern"),
     [
         (
             lambda o: o.param_groups[1].update(lr=0.2),
@@ -272,7 +272,7 @@ def test_a_rate_that_is_not_valid_is_rejected_and_nothing_is_applied(servers, ra
         ),
     ],
 )
-def test_ranks_that_disagree_all_get_an_error_and_nothing_is_applied(servers, differ, words):
+def test_ranks_that_disagree_all_get_an_error_and_nothing_is_applied(servers, differ, pattern):
     """Rank 1 has a different rate, momentum or tracked object. Both ranks raise, and the servers stay at step 0."""
     job = Job(servers, 2)
 
@@ -281,7 +281,7 @@ def test_ranks_that_disagree_all_get_an_error_and_nothing_is_applied(servers, di
         with job.wrap(torch.optim.SGD(groups_of(net), 0.1), net, rank) as optimizer:
             if rank:
                 differ(optimizer)
-            with pytest.raises(errors.FailedPrecondition, match=f"ranks disagree on (the )?{words}"):
+            with pytest.raises(errors.FailedPrecondition, match=f"ranks disagree on (the )?{pattern}"):
                 step_once(net, optimizer, 0, rank)
             return servers_step(optimizer)
 

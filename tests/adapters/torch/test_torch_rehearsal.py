@@ -1,4 +1,4 @@
-"""`paramserver rehearse` passes an example, and finds omissions that are planted in it."""
+"""`paramserver rehearse` accepts a correct example, and detects edits that leave training state untracked."""
 
 import contextlib
 import json

@@ -35,7 +35,11 @@ def restore_and_step(servers, wrap):
         before = job.result()["shared"]
         for _ in run.steps(run.step + 2):
             job.step(next(iter(job.loader)))
-    return before, job.result()["shared"], digest(one for one in job.net.parameters() if one.requires_grad)
+    return (
+        before,
+        job.result()["shared"],
+        digest(parameter for parameter in job.net.parameters() if parameter.requires_grad),
+    )
 
 
 def test_job_resumes_with_a_different_world_size_and_sharding(three, servers, tmp_path):

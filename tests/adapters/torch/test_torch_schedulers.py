@@ -13,8 +13,8 @@ from paramserver import errors
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.torch import DistributedOptimizer
 from paramserver.worker.api.client import Client
-from tests.adapters.torch.kit import loss_of, net_of, plain, usual
-from tests.adapters.torch.schedulers import MADE, STEPS, Make
+from tests.adapters.torch.kit import loss_of, net_of, plain, standard_step
+from tests.adapters.torch.schedulers import FACTORIES, STEPS, Make
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of
 
@@ -28,17 +28,17 @@ def run(optimizer: torch.optim.Optimizer, net: torch.nn.Module, make: Make) -> l
     scheduler, rates = make(optimizer), []
     for step in range(STEPS):
         rates.append(optimizer.param_groups[0]["lr"])
-        usual(net, optimizer, step)
+        standard_step(net, optimizer, step)
         given = (loss_of(net, step).item(),) if isinstance(scheduler, schedulers.ReduceLROnPlateau) else ()
         scheduler.step(*given)
     return rates
 
 
-@pytest.mark.parametrize("name", MADE)
+@pytest.mark.parametrize("name", FACTORIES)
 def test_scheduled_rates_match_pytorch(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The local rates and the rates sent to the servers match plain PyTorch at every step."""
     theirs = net_of()
-    expected = run(plain(theirs), theirs, MADE[name])
+    expected = run(plain(theirs), theirs, FACTORIES[name])
     assert len(set(expected)) > 2 or name == "milestones"
     net, sent_rates = net_of(), {}
     with client_of(FakeCluster()) as client:
@@ -48,7 +48,7 @@ def test_scheduled_rates_match_pytorch(name: str, monkeypatch: pytest.MonkeyPatc
                 "set_learning_rate",
                 lambda value, from_step, timeout: sent_rates.update({from_step: value}),
             )
-            assert run(optimizer, net, MADE[name]) == pytest.approx(expected)
+            assert run(optimizer, net, FACTORIES[name]) == pytest.approx(expected)
     rate, effective_rates = 0.5, []
     for step in range(STEPS):
         rate = sent_rates.get(step, rate)
@@ -73,7 +73,7 @@ def test_momentum_schedule_is_rejected_before_anything_is_sent(make: Any, schedu
             scheduler(optimizer)
             sent = len(cluster.frames)
             with pytest.raises(errors.FailedPrecondition, match=r"(momentum|betas) .*; .*cycle_momentum=False"):
-                usual(net, optimizer, 0)
+                standard_step(net, optimizer, 0)
             assert len(cluster.frames) == sent
 
 
@@ -87,7 +87,7 @@ def test_fixed_hyperparameters_are_visible_but_cannot_change() -> None:
             for name in ("betas", "weight_decay"):  # as an earlier version saved it
                 del state["param_groups"][0][name]
             optimizer.load_state_dict(state)
-            usual(net, optimizer, 0)
+            standard_step(net, optimizer, 0)
             optimizer.param_groups[0]["weight_decay"] = 0.1
             with pytest.raises(errors.FailedPrecondition, match=r"weight_decay 0\.1 in param_groups: expected 0\.0"):
-                usual(net, optimizer, 1)
+                standard_step(net, optimizer, 1)

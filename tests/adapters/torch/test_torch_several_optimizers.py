@@ -22,9 +22,9 @@ class Killed(Exception):
 
 def layers(rank, *sizes):
     net = nn.Sequential(nn.Linear(*sizes[:2]), nn.BatchNorm1d(sizes[1]), nn.Tanh(), nn.Linear(*sizes[1:]))
-    draw = torch.Generator().manual_seed(rank)
+    rng = torch.Generator().manual_seed(rank)
     for parameter in net.parameters():
-        parameter.data = torch.randn(parameter.shape, generator=draw) / 4
+        parameter.data = torch.randn(parameter.shape, generator=rng) / 4
     return net
 
 

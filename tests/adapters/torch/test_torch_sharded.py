@@ -102,7 +102,7 @@ CASES: dict[str, tuple[Callable[[], Any], str]] = {
 @pytest.mark.parametrize("case", CASES)
 def test_every_entry_point_rejects_the_tensor_by_name(case: str) -> None:
     """Publishing, initializing, pushing, pulling and replaying all raise with the tensor's name and the cause."""
-    make, words = CASES[case]
+    make, pattern = CASES[case]
     tensors, shapes = {"w": make()}, {"w": (SIZE,)}
     ones, optimizer = {"w": torch.ones(SIZE)}, paramserver.sgd(0.5)
     rounds = paramserver.Spec(shapes, optimizer=optimizer, mode=paramserver.rounds())
@@ -117,7 +117,7 @@ def test_every_entry_point_rejects_the_tensor_by_name(case: str) -> None:
             lambda: model.begin().put("w", tensors["w"]),
         ]
         for call in calls:
-            with pytest.raises(InvalidArgument, match=f"tensor 'w': .*{words}"):
+            with pytest.raises(InvalidArgument, match=f"tensor 'w': .*{pattern}"):
                 call()
         assert model.step == 0
 

@@ -77,9 +77,9 @@ def test_a_finished_run_is_extended_from_the_servers_or_a_checkpoint(servers, ex
         client.load(tmp_path / "run.npz")
         run.acknowledged.clear()
         assert_same(run.train(STEPS)[1], expected[place])
-        assert sum(one.name.startswith(f"{run.name}.") for one in client.models()) == 1 + (place == "workers")
+        assert sum(model.name.startswith(f"{run.name}.") for model in client.models()) == 1 + (place == "workers")
         client.delete(run.name)
-        assert not [one for one in client.models() if one.name.partition(".")[0] == run.name]
+        assert not [model for model in client.models() if model.name.partition(".")[0] == run.name]
 
 
 def test_checkpoint_between_two_uploads_uses_the_last_complete_step(servers, expected, tmp_path):
@@ -136,8 +136,8 @@ def test_all_servers_and_workers_die_and_a_backup_resumes_elsewhere(servers, exp
         for run in runs.values():
             run.train(4)
         for where, verb in ((cluster, "create"), (other, "restore")):
-            done = where.command("backup", verb, str(tmp_path / "backup"), timeout_s=100)
-            assert done.returncode == 0, done.stdout + done.stderr
+            result = where.command("backup", verb, str(tmp_path / "backup"), timeout_s=100)
+            assert result.returncode == 0, result.stdout + result.stderr
         for place, run in runs.items():
             run.servers = other.endpoints
             assert_same(run.train(STEPS)[0], expected[place])
@@ -206,7 +206,7 @@ def test_shared_state_on_older_servers_raises_an_upgrade_error(tmp_path):
         for place in PLACES:
             with pytest.raises(errors.FailedPrecondition, match=r"needs servers of this release.*upgrade all servers"):
                 Run(cluster.endpoints, ranks=1, **PLACES[place]).train(2)
-        assert [one.name for one in client.models() if "Replace" in one.optimizer] == []
+        assert [model.name for model in client.models() if "Replace" in model.optimizer] == []
 
 
 def test_a_stored_checkpoint_resumes(servers):
@@ -240,8 +240,8 @@ for name in ("calm", "killed"):
 def test_the_example_ends_with_the_same_weights_after_kills(servers, tmp_path):
     """The nanoGPT example is killed three times. Every printed digest equals the fault-free digest."""
     (tmp_path / "killing.py").write_text(KILLING)
-    words = ("--servers", servers, "-n", 2, "--", sys.executable, "killing.py")
-    with Launcher(tmp_path, *words, EXAMPLE=str(Path(ROOT, "examples/nanogpt_muon.py"))) as launcher:
+    args = ("--servers", servers, "-n", 2, "--", sys.executable, "killing.py")
+    with Launcher(tmp_path, *args, EXAMPLE=str(Path(ROOT, "examples/nanogpt_muon.py"))) as launcher:
         assert launcher.wait() == 0
         digests = re.findall(r"digest (\w+)", launcher.output)
         assert (len(list(tmp_path.glob("killed-*"))), len(digests), len(set(digests))) == (3, 7, 1)

@@ -7,7 +7,7 @@ import torch
 
 import paramserver
 from paramserver import errors
-from tests.adapters.torch.kit import RATE, loss_of, net_of, optimizer_of, plain, same, usual, values
+from tests.adapters.torch.kit import RATE, loss_of, net_of, optimizer_of, plain, same, standard_step, values
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of
 
@@ -20,13 +20,13 @@ def test_a_gradient_that_is_not_finite_names_its_tensor(servers: str) -> None:
         with pytest.raises(errors.NonFinite, match=r"nan in tensor '2.bias' at element 0"):
             optimizer.step()
         assert optimizer.model.step == 0
-        usual(net, optimizer, 0)
+        standard_step(net, optimizer, 0)
         optimizer.zero_grad()
         with pytest.raises(errors.NonFinite, match=r"gradient of step 1: nan in tensor '2.*this tensor was not put"):
             (loss_of(net, 1) * torch.nan).backward()
         assert optimizer.model.counts.rejected == 2
         # The first tensor was rejected, so nothing was sent and the step can be recomputed.
-        usual(net, optimizer, 1)
+        standard_step(net, optimizer, 1)
         assert optimizer.model.step == 2
 
 
@@ -36,7 +36,7 @@ def test_skip_policy_skips_the_update_of_every_tensor(overlap: bool) -> None:
     net = net_of()
     options = {"overlap": overlap, "non_finite": paramserver.NonFinite.SKIP}
     with client_of(FakeCluster()) as client, optimizer_of(client, net, **options) as optimizer:
-        usual(net, optimizer, 0)
+        standard_step(net, optimizer, 0)
         before = values(net)
         optimizer.zero_grad()
         loss = loss_of(net, 1)
@@ -44,7 +44,7 @@ def test_skip_policy_skips_the_update_of_every_tensor(overlap: bool) -> None:
         optimizer.step()
         assert optimizer.model.step == 2
         assert all(torch.equal(parameter, before[name]) for name, parameter in net.named_parameters())
-        usual(net, optimizer, 2)
+        standard_step(net, optimizer, 2)
         assert not torch.equal(net[2].weight, before["2.weight"])
 
 
@@ -53,7 +53,7 @@ def test_gradient_above_reject_norm_is_rejected() -> None:
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net, reject_norm=1e-6) as optimizer:
         with pytest.raises(errors.NormTooLarge, match="expected a norm of at most 1e-06"):
-            usual(net, optimizer, 0)
+            standard_step(net, optimizer, 0)
         assert optimizer.model.step == 0
 
 
@@ -61,24 +61,24 @@ def test_gradient_above_reject_norm_is_rejected() -> None:
 def test_training_continues_after_a_rejected_norm(overlap: bool) -> None:
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net, reject_norm=10.0, overlap=overlap) as optimizer:
-        usual(net, optimizer, 0)
+        standard_step(net, optimizer, 0)
         optimizer.zero_grad()
         (loss_of(net, 1) * 1e6).backward()
         with pytest.raises(errors.NormTooLarge):
             optimizer.step()
-        usual(net, optimizer, 1)
+        standard_step(net, optimizer, 1)
         assert optimizer.model.step == 2
 
 
 def test_nan_learning_rate_is_rejected_and_the_step_can_be_retried() -> None:
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
-        usual(net, optimizer, 0)
+        standard_step(net, optimizer, 0)
         optimizer.param_groups[0]["lr"] = float("nan")
         with pytest.raises(errors.InvalidArgument, match="received nan"):
-            usual(net, optimizer, 1)
+            standard_step(net, optimizer, 1)
         optimizer.param_groups[0]["lr"] = RATE
-        usual(net, optimizer, 1)
+        standard_step(net, optimizer, 1)
         assert optimizer.model.step == 2
 
 
@@ -88,19 +88,19 @@ def test_new_gradients_are_rejected_while_a_step_is_in_flight(steps: int) -> Non
     cluster, net = FakeCluster(), net_of()
     with client_of(cluster) as client, optimizer_of(client, net) as optimizer:
         for step in range(steps):
-            usual(net, optimizer, step)
+            standard_step(net, optimizer, step)
         optimizer.zero_grad()
         cluster.hold = True
         loss_of(net, steps).backward()
         with pytest.raises(errors.DeadlineExceeded):
             optimizer.step(timeout=0.1)
         with pytest.raises(errors.FailedPrecondition, match=r"tensor '2.*in flight; call step\(\) again"):
-            usual(net, optimizer, steps + 1)
+            standard_step(net, optimizer, steps + 1)
         with cluster.lock:
             cluster.hold = False
             cluster.set_view(cluster.models[1])
         optimizer.step()
-        usual(net, optimizer, steps + 1)
+        standard_step(net, optimizer, steps + 1)
         assert optimizer.model.step == steps + 2
 
 
@@ -121,5 +121,5 @@ def test_timed_out_step_completes_on_the_next_call() -> None:
                 cluster.hold = False
                 cluster.set_view(cluster.models[1])
             optimizer.step()
-            usual(theirs, other, step)
+            standard_step(theirs, other, step)
     assert same(mine, theirs)

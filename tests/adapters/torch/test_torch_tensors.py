@@ -29,7 +29,7 @@ def test_any_float_dtype_works_as_initial_value_gradient_and_output(kind: torch.
 
 
 @pytest.mark.parametrize(
-    ("tensor", "words"),
+    ("tensor", "pattern"),
     [
         (VALUES.clone().requires_grad_(), r"requires? grad.*detach\(\)"),
         (VALUES.to_sparse(), r"layout.*to_dense\(\)"),
@@ -40,14 +40,14 @@ def test_any_float_dtype_works_as_initial_value_gradient_and_output(kind: torch.
     ],
     ids=["gradient", "sparse", "negated", "meta", "float8", "integers"],
 )
-def test_unsupported_tensor_is_rejected_with_its_name_and_cause(tensor: torch.Tensor, words: str) -> None:
+def test_unsupported_tensor_is_rejected_with_its_name_and_cause(tensor: torch.Tensor, pattern: str) -> None:
     """Each unsupported tensor raises as an initial value, as a gradient and as an output."""
     with client_of(FakeCluster()) as client:
         with pytest.raises(InvalidArgument) as caught:
             client.model("m", {"w": (64,)}, optimizer=paramserver.sgd(RATE), rank=0, initial={"w": tensor})
-        assert re.search(f"initial: tensor 'w': .*{words}", str(caught.value)), caught.value
+        assert re.search(f"initial: tensor 'w': .*{pattern}", str(caught.value)), caught.value
         model = client.model("n", {"w": (64,)}, optimizer=paramserver.sgd(RATE), rank=0, initial={"w": VALUES})
-        with pytest.raises(InvalidArgument, match=f"tensor 'w': .*{words}"):
+        with pytest.raises(InvalidArgument, match=f"tensor 'w': .*{pattern}"):
             model.push_pull({"w": tensor})
         with pytest.raises(InvalidArgument, match="out: tensor 'w': "):
             model.pull(out={"w": tensor})

@@ -276,22 +276,22 @@ def test_tracking_different_objects_after_a_restart_raises(servers):
 
 
 @pytest.mark.parametrize(
-    ("value", "words"),
+    ("value", "pattern"),
     [(object(), r"\['value'\] is a object, which cannot be stored"), (bytes(1 << 20), "the limit is 1048576")],
     ids=["not plain data", "too large"],
 )
-def test_unstorable_state_raises_and_nothing_is_applied(servers, value, words):
+def test_unstorable_state_raises_and_nothing_is_applied(servers, value, pattern):
     """An arbitrary object or an oversized value raises in track(), or in the step after it is assigned."""
     net, optimizer, _ = build(Job(servers))
     bad, later = Total(), Total()
     bad.value = value
     with optimizer:
-        with pytest.raises(errors.InvalidArgument, match=words):
+        with pytest.raises(errors.InvalidArgument, match=pattern):
             optimizer.track(total=bad)
         optimizer.track(total=later)
         step_once(net, optimizer, 0)
         later.value = value
-        with pytest.raises(errors.InvalidArgument, match=words):
+        with pytest.raises(errors.InvalidArgument, match=pattern):
             step_once(net, optimizer, 1)
         assert servers_step(optimizer) == 1
 

@@ -51,10 +51,10 @@ def net_of(seed: int = 3) -> torch.nn.Sequential:
 
 
 def loss_of(net: torch.nn.Module, step: int, rank: int) -> torch.Tensor:
-    draw = torch.Generator().manual_seed(100 * step + rank)
-    labels = torch.randint(10, (BATCH,), generator=draw)
+    rng = torch.Generator().manual_seed(100 * step + rank)
+    labels = torch.randint(10, (BATCH,), generator=rng)
     shapes = torch.randn(10, 1, 8, 8, generator=torch.Generator().manual_seed(1))
-    images = shapes[labels] + torch.randn(BATCH, 1, 8, 8, generator=draw)
+    images = shapes[labels] + torch.randn(BATCH, 1, 8, 8, generator=rng)
     return torch.nn.functional.cross_entropy(net(images), labels)
 
 
@@ -228,9 +228,9 @@ def test_compiled_network_trains_with_forked_loader_workers(cluster: Cluster) ->
 
 
 def launch_example(servers: str, name: str) -> subprocess.Popen[str]:
-    words = ["launch", "-n", "2", "--servers", servers, "--", sys.executable, str(ROOT / "examples/embed_torch.py")]
+    args = ["launch", "-n", "2", "--servers", servers, "--", sys.executable, str(ROOT / "examples/embed_torch.py")]
     return subprocess.Popen(
-        [sys.executable, "-m", "paramserver", *words, str(LAUNCHED_STEPS), name],
+        [sys.executable, "-m", "paramserver", *args, str(LAUNCHED_STEPS), name],
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

@@ -33,9 +33,9 @@ class Tuned(torch.nn.Module):
         self.below, self.adapter = torch.nn.Linear(128, 32), torch.nn.Linear(32, 32, bias=False)
         self.norm = torch.nn.BatchNorm1d(32, affine=False) if norm else torch.nn.Identity()
         self.above = torch.nn.Linear(32, 128, bias=False)
-        draw = torch.Generator().manual_seed(seed)
+        rng = torch.Generator().manual_seed(seed)
         for parameter in self.parameters():
-            parameter.data = torch.randn(parameter.shape, generator=draw) / 8
+            parameter.data = torch.randn(parameter.shape, generator=rng) / 8
         self.below.requires_grad_(False)
         self.above.requires_grad_(False)
         self.to(DEVICE)
@@ -67,7 +67,7 @@ def adamw(net, everything=False):
 def traffic(monkeypatch):
     """Counts the payload bytes that steps send and receive, and those of pulls. A retry is not counted again."""
     counts, seen, lock = Counter(), {}, threading.Lock()
-    frame, answer, pulled = GroupStep._frame, GroupStep.handle_answer, puller.copy_block
+    frame, response, pulled = GroupStep._frame, GroupStep.handle_answer, puller.copy_block
 
     def count(what, owner, given):
         key = what, id(owner), given.block, getattr(given, "version", 0)
@@ -81,7 +81,7 @@ def traffic(monkeypatch):
         return count("sent", self, frame(self, block))
 
     def count_answer(self, given):
-        return answer(self, count("received", self, given))
+        return response(self, count("received", self, given))
 
     def count_pull(given, layout, target, *more):
         return pulled(count("pulled", target, given), layout, target, *more)
@@ -238,9 +238,9 @@ def test_a_model_in_the_released_order_resumes_and_skips_its_frozen_blocks(serve
 
 
 def test_servers_that_report_no_checksum_give_the_same_result(servers, monkeypatch):
-    answer = GroupStep.handle_answer
+    response = GroupStep.handle_answer
     monkeypatch.setattr(
-        GroupStep, "handle_answer", lambda self, one: answer(self, one if len(one.payload) else replace(one, crc=0))
+        GroupStep, "handle_answer", lambda self, one: response(self, one if len(one.payload) else replace(one, crc=0))
     )
     test_a_parameter_may_be_unfrozen_later_on_one_rank_and_across_a_restart(servers)
 

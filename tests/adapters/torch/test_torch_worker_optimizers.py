@@ -150,8 +150,8 @@ def test_growing_state_with_mixed_dtypes_survives_restarts(servers):
 
     compare(servers, loop, net=lambda: Net().bfloat16(), make=Odd, steps=4, block_bytes=65536)
     with paramserver.connect(servers) as client:
-        newest = max(one.model for one in client.models() if "." not in one.name)
-        (store,) = (one.name for one in client.models() if f".state-{newest}-" in one.name)
+        newest = max(model.model for model in client.models() if "." not in model.name)
+        (store,) = (model.name for model in client.models() if f".state-{newest}-" in model.name)
     assert f"-{newest}-4-" in store
 
 
@@ -180,9 +180,9 @@ def test_accumulation_without_no_sync_survives_a_restart_in_any_pass(servers):
 
         return job.run(train)
 
-    calm, _ = trained([])
+    baseline, _ = trained([])
     for net in trained([(1, 0, 1), (0, 1, 3), (1, 2, 0), (1, 3, 2)]):
-        assert_equal(net, calm)
+        assert_equal(net, baseline)
 
 
 @pytest.mark.parametrize("how", ["scaler", "skip"])

@@ -18,11 +18,11 @@ NO_SERVERS = ("--servers", "127.0.0.1:7001")
 class Launcher:
     """A launcher process that runs in `directory` and logs to a file there. `patch` is Python code to run first."""
 
-    def __init__(self, directory: Path, *words: object, patch: str = "", **environment: str):
+    def __init__(self, directory: Path, *args: object, patch: str = "", **environment: str):
         self.log = directory / f"launcher-{len(list(directory.glob('launcher-*.log')))}.log"
         environment = {**os.environ, "PYTHONPATH": str(ROOT), **environment}
         code = f"{patch}\nimport sys, paramserver.cli\nsys.exit(paramserver.cli.main(sys.argv[1:]))"
-        command = [sys.executable, "-P", "-c", code, "launch", *map(str, words)]
+        command = [sys.executable, "-P", "-c", code, "launch", *map(str, args)]
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
 
@@ -54,7 +54,7 @@ class Launcher:
         return self.process.wait()
 
 
-def runs(pid) -> bool:
+def is_running(pid) -> bool:
     """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"

@@ -49,14 +49,14 @@ def move(number: int, group: int, from_node: int, to_node: int, **fields: Any) -
     return replace(shown, **fields)
 
 
-WHOLE = ClusterView(5, (node(1, leads=1), node(2), node(3)), (group(1, 1, 1, 2, 3),), (), ())
+HEALTHY = ClusterView(5, (node(1, leads=1), node(2), node(3)), (group(1, 1, 1, 2, 3),), (), ())
 
 
 @dataclass
 class ScriptedAdmin:
     """Returns `views` in order and then repeats the last one. An entry that is an exception is raised."""
 
-    views: Sequence[ClusterView | AdminError] = (WHOLE,)
+    views: Sequence[ClusterView | AdminError] = (HEALTHY,)
     answer: PlannedChange | AdminError = PLANNED
     changes: list[tuple[Any, bool]] = field(default_factory=list)
     asked: int = 0

@@ -14,8 +14,8 @@ from paramserver.lab.chaos.result import ChaosResult
 from tests.unit.lab.chaos_results import fault, result
 
 
-def usage_errors(capsys: pytest.CaptureFixture[str], *words: str) -> list[str]:
-    assert entry.run(["chaos", *words]) == codes.USAGE
+def usage_errors(capsys: pytest.CaptureFixture[str], *args: str) -> list[str]:
+    assert entry.run(["chaos", *args]) == codes.USAGE
     printed = capsys.readouterr()
     assert printed.out == ""
     return printed.err.splitlines()
@@ -78,13 +78,13 @@ def test_exit_code_shows_whether_a_check_failed(
     """
     runs = []
 
-    def scripted(options: chaos_run.ChaosOptions, tell: object) -> ChaosResult:
+    def scripted(options: chaos_run.ChaosOptions, progress: object) -> ChaosResult:
         runs.append(options)
         return result(replay=options.replay) if sound else result(replay=options.replay, problems=("so",), kept="/x")
 
     monkeypatch.setattr(chaos_run, "run_chaos", scripted)
-    words = ["run", "--kinds", "kill_leader", "--repetitions", "2", "--seed", "7", "--json", "--out", str(tmp_path)]
-    assert entry.run(["chaos", *words]) == (codes.OK if sound else codes.CHECK_FAILED)
+    args = ["run", "--kinds", "kill_leader", "--repetitions", "2", "--seed", "7", "--json", "--out", str(tmp_path)]
+    assert entry.run(["chaos", *args]) == (codes.OK if sound else codes.CHECK_FAILED)
     printed = capsys.readouterr()
     assert len(printed.out.splitlines()) == 1
     assert printed.out.startswith('{"faults": 1,')
@@ -114,7 +114,7 @@ def test_without_privileges_proxies_are_used_unless_namespaces_are_required(
     """
     runs = []
 
-    def scripted(options: chaos_run.ChaosOptions, tell: object) -> ChaosResult:
+    def scripted(options: chaos_run.ChaosOptions, progress: object) -> ChaosResult:
         runs.append(options)
         return result()
 

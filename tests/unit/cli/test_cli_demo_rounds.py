@@ -30,13 +30,13 @@ def test_demo_fails_when_weights_are_not_bit_identical(capsys: pytest.CaptureFix
     stream = io.StringIO()
     assert tell(ROUNDS, outcome, stream, plain=True, as_json=True) == codes.CHECK_FAILED
     printed = stream.getvalue()
-    for words in (
+    for message in (
         "The demo failed",
         "worker 1 killed: training stalled for 512 ms",
         "bit-identical: no",
         "problem: server 1",
     ):
-        assert words in printed
+        assert message in printed
     assert max(map(len, printed.splitlines())) <= 80
     assert json.loads(capsys.readouterr().out)["bit_identical"] is False
 

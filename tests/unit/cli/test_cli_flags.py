@@ -24,10 +24,10 @@ def has_servers(command: entry.Command) -> bool:
     return any(flag.key == "servers" for flag in entry.module_of(command).FLAGS)
 
 
-def read(*words: str) -> tuple[flags.Values, list[str]]:
+def read(*args: str) -> tuple[flags.Values, list[str]]:
     parser = argparse.ArgumentParser(allow_abbrev=False, formatter_class=flags.HelpFormatter)
     flags.add(parser, FLAGS)
-    parsed, unknown = parser.parse_known_args(words)
+    parsed, unknown = parser.parse_known_args(args)
     return flags.read(FLAGS, parsed, unknown)
 
 
@@ -125,11 +125,11 @@ def test_help_shows_required_values_and_defaults() -> None:
 def test_servers_may_come_from_the_environment(command: entry.Command, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every command with --servers falls back to PARAMSERVER_SERVERS and validates it. The flag takes precedence."""
 
-    def found(*words: str) -> tuple[flags.Values, list[str]]:
+    def found(*args: str) -> tuple[flags.Values, list[str]]:
         some = tuple(one for one in entry.module_of(command).FLAGS if one.key == "servers")
         parser = argparse.ArgumentParser()
         flags.add(parser, some)
-        return flags.read(some, *parser.parse_known_args(words))
+        return flags.read(some, *parser.parse_known_args(args))
 
     monkeypatch.delenv("PARAMSERVER_SERVERS", raising=False)
     assert found()[1][0].startswith("--servers is missing, and PARAMSERVER_SERVERS is not set")

@@ -14,7 +14,7 @@ from paramserver.admin import status
 from paramserver.admin.requests import LeftoverView
 from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, UnreachableNode
 from paramserver.cli import changes, codes, entry, groups
-from tests.unit.cli.scripted_admin import WHOLE, ScriptedAdmin, group, move
+from tests.unit.cli.scripted_admin import HEALTHY, ScriptedAdmin, group, move
 
 AT = ("--servers", "h:1")
 STATE = GroupSnapshot(
@@ -53,18 +53,18 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> ScriptedAdmin:
     return scripted
 
 
-def mock_status(monkeypatch: pytest.MonkeyPatch, *answers: Answer) -> None:
+def mock_status(monkeypatch: pytest.MonkeyPatch, *responses: Answer) -> None:
     """Make status queries return these responses."""
 
     def ask_all(addresses: Sequence[str], **_: object) -> tuple[Answer, ...]:
-        return answers
+        return responses
 
     monkeypatch.setattr(status, "ask_all", ask_all)
     monkeypatch.setattr(status, "cluster_of", lambda addresses, timeout_s: None)
 
 
-def command(*words: str) -> int:
-    return entry.run([*words, *AT])
+def command(*args: str) -> int:
+    return entry.run([*args, *AT])
 
 
 def test_list_shows_members_moves_and_their_progress(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
@@ -73,7 +73,7 @@ def test_list_shows_members_moves_and_their_progress(admin: ScriptedAdmin, capsy
     """
     admin.views = (
         replace(
-            WHOLE,
+            HEALTHY,
             groups=(group(1, 1, 1, 2, 3, learner=4), group(2, 0, 1, 2, 3)),
             moves=(move(7, 1, 3, 4, trouble="it lacks 5 bytes"), move(8, 2, 1, 4, cancelled=True)),
             leftovers=(LeftoverView(1, 9, 3, ""),),
@@ -128,12 +128,12 @@ def test_show_json_lists_each_replica(monkeypatch: pytest.MonkeyPatch, capsys: p
     mock_status(monkeypatch, NODE, SECOND)
     assert command("group", "show", "1", "--json") == codes.OK
     shown = json.loads(capsys.readouterr().out)
-    assert [one["node"] for one in shown["replicas"]] == [1, 2]
+    assert [replica["node"] for replica in shown["replicas"]] == [1, 2]
     assert shown["replicas"][0]["joint"] is True
 
 
 @pytest.mark.parametrize(
-    ("answers", "code", "words"),
+    ("responses", "code", "message"),
     [
         ((UnreachableNode("h:1", "connection refused"),), codes.UNREACHABLE, "h:1: connection refused"),
         ((NODE,), codes.USAGE, "no node holds a replica of group 9; known groups: 1"),
@@ -142,13 +142,13 @@ def test_show_json_lists_each_replica(monkeypatch: pytest.MonkeyPatch, capsys: p
 def test_show_fails_for_unreachable_servers_or_unknown_group(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
-    answers: tuple[Answer, ...],
+    responses: tuple[Answer, ...],
     code: int,
-    words: str,
+    message: str,
 ) -> None:
-    mock_status(monkeypatch, *answers)
+    mock_status(monkeypatch, *responses)
     assert command("group", "show", "9") == code
-    assert words in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 def test_marks_show_transfer_stalled_disk_removal_and_quiescence() -> None:
@@ -164,7 +164,7 @@ def test_replica_being_rebuilt_is_not_marked_as_disk_stalled() -> None:
 
 def test_transfer_waits_until_the_target_node_leads(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
     """The command sends one request and finishes at the third poll, which shows node 2 as the leader."""
-    admin.views = (WHOLE, WHOLE, replace(WHOLE, groups=(group(1, 2, 1, 2, 3),)))
+    admin.views = (HEALTHY, HEALTHY, replace(HEALTHY, groups=(group(1, 2, 1, 2, 3),)))
     assert command("group", "transfer", "1", "--to", "2") == codes.OK
     ((request, dry),) = admin.changes
     assert (request.transfer.group, request.transfer.to_node, dry, admin.asked) == (1, 2, False, 3)
@@ -173,20 +173,20 @@ def test_transfer_waits_until_the_target_node_leads(admin: ScriptedAdmin, capsys
 
 def test_move_waits_until_the_new_member_replaces_the_old(admin: ScriptedAdmin) -> None:
     """The command keeps polling while node 4 is a learner, and finishes when it has replaced node 3."""
-    moving = replace(WHOLE, groups=(group(1, 1, 1, 2, 3, learner=4),), moves=(move(7, 1, 3, 4),))
-    admin.views = (moving, replace(WHOLE, groups=(group(1, 1, 1, 2, 4),)))
+    moving = replace(HEALTHY, groups=(group(1, 1, 1, 2, 3, learner=4),), moves=(move(7, 1, 3, 4),))
+    admin.views = (moving, replace(HEALTHY, groups=(group(1, 1, 1, 2, 4),)))
     assert command("group", "move", "1", "--from", "3", "--to", "4") == codes.OK
     assert admin.asked == 2
 
 
 def test_move_fails_when_it_is_cancelled(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
-    admin.views = (replace(WHOLE, moves=(move(7, 1, 3, 4, cancelled=True),)), WHOLE)
+    admin.views = (replace(HEALTHY, moves=(move(7, 1, 3, 4, cancelled=True),)), HEALTHY)
     assert command("group", "move", "1", "--from", "3", "--to", "4") == codes.REFUSED
     assert "was cancelled; node 3 keeps its replica" in capsys.readouterr().err
 
 
 def test_cancel_waits_until_the_move_is_gone(admin: ScriptedAdmin) -> None:
-    admin.views = (replace(WHOLE, moves=(move(7, 1, 3, 4, cancelled=True),)), WHOLE)
+    admin.views = (replace(HEALTHY, moves=(move(7, 1, 3, 4, cancelled=True),)), HEALTHY)
     assert command("group", "cancel", "1") == codes.OK
     assert admin.asked == 2
 
@@ -200,7 +200,7 @@ def test_transfer_dry_run_prints_the_quorum_without_waiting(
 
 
 @pytest.mark.parametrize(
-    ("words", "problem"),
+    ("args", "problem"),
     [
         (("transfer", "1"), "--to is missing"),
         (("move", "1", "--from", "2", "--to", "2"), "--from and --to are both 2"),
@@ -208,9 +208,9 @@ def test_transfer_dry_run_prints_the_quorum_without_waiting(
     ],
 )
 def test_invalid_flags_send_no_request(
-    admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str], words: tuple[str, ...], problem: str
+    admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str], args: tuple[str, ...], problem: str
 ) -> None:
-    assert command("group", *words) == codes.USAGE
+    assert command("group", *args) == codes.USAGE
     assert problem in capsys.readouterr().err
     assert (admin.changes, admin.asked) == ([], 0)
 

@@ -26,9 +26,9 @@ def cluster(match: dict[int, int], *, commit: int = 100, joint: bool = False) ->
 
 def test_group_is_healthy_only_if_its_leader_is_serving() -> None:
     """Group 1 counts as served by node 1 until that leader reports that it is not serving."""
-    answers = cluster({1: 100, 2: 100})
-    assert health.serving(answers, None) == {0: 0, 1: 1}, "no node hosts group 0 here"
-    not_serving = [replace(one, groups=(replace(one.groups[0], serving=False),)) for one in answers[:2]]  # type: ignore[union-attr]
+    responses = cluster({1: 100, 2: 100})
+    assert health.serving(responses, None) == {0: 0, 1: 1}, "no node hosts group 0 here"
+    not_serving = [replace(one, groups=(replace(one.groups[0], serving=False),)) for one in responses[:2]]  # type: ignore[union-attr]
     assert health.serving(not_serving, None)[1] == 0
 
 
@@ -50,7 +50,7 @@ def test_groups_are_not_reported_when_no_server_responds(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Only the authentication error is printed, because the groups may be healthy for clients that have a token."""
-    answers = [UnreachableNode("a:1", "UNAUTHENTICATED: no access token was sent")]
-    monkeypatch.setattr(health, "look", lambda *_: (answers, {0: 0}))
+    responses = [UnreachableNode("a:1", "UNAUTHENTICATED: no access token was sent")]
+    monkeypatch.setattr(health, "look", lambda *_: (responses, {0: 0}))
     assert entry.dispatch(["health", "--servers", "a:1"]) == codes.UNREACHABLE
     assert capsys.readouterr().out == "no response from a:1: UNAUTHENTICATED: no access token was sent\n"

@@ -35,24 +35,24 @@ HANDLES_SIGNALS = (
 IGNORES_SIGNALS = HANDLES_SIGNALS.replace("signal.signal(one, heard)", "signal.signal(one, signal.SIG_IGN)")
 
 
-def command(*words: str) -> list[str]:
-    return [sys.executable, "-m", "paramserver", "launch", *words]
+def command(*args: str) -> list[str]:
+    return [sys.executable, "-m", "paramserver", "launch", *args]
 
 
 def python(code: str) -> tuple[str, ...]:
     return ("--servers", SERVERS, "--", sys.executable, "-ISu", "-c", code)
 
 
-def run_launcher(*words: str) -> subprocess.CompletedProcess[str]:
+def run_launcher(*args: str) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    return subprocess.run(command(*words), env=environment, capture_output=True, text=True, check=False)
+    return subprocess.run(command(*args), env=environment, capture_output=True, text=True, check=False)
 
 
 @contextmanager
-def start_launcher(*words: str) -> Iterator[subprocess.Popen[str]]:
+def start_launcher(*args: str) -> Iterator[subprocess.Popen[str]]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    with subprocess.Popen(command(*words), env=environment, text=True, **pipes) as process:  # type: ignore[call-overload]
+    with subprocess.Popen(command(*args), env=environment, text=True, **pipes) as process:  # type: ignore[call-overload]
         try:
             yield process
         finally:
@@ -70,9 +70,9 @@ def remaining_output(process: subprocess.Popen[str]) -> tuple[str, str]:
     # communicate() would miss the output that earlier readline() calls have buffered.
     assert process.stdout is not None
     assert process.stderr is not None
-    said = process.stdout.read(), process.stderr.read()
+    output = process.stdout.read(), process.stderr.read()
     process.wait(20)
-    return said
+    return output
 
 
 def is_running(pid: int) -> bool:
@@ -161,10 +161,10 @@ def test_launcher_prints_the_gpu_assignment(monkeypatch: pytest.MonkeyPatch, cap
 def test_output_is_prefixed_with_the_rank_and_keeps_its_stream() -> None:
     """Two workers write to stdout and stderr. Every line is forwarded, including a last line without a newline."""
     code = "import os, sys; print('a\\nb'); print('c', file=sys.stderr); sys.stdout.write('no end')"
-    done = run_launcher("-n", "2", *python(code))
-    assert sorted(done.stdout.splitlines()) == ["[0] a", "[0] b", "[0] no end", "[1] a", "[1] b", "[1] no end"]
-    assert {"[0] c", "[1] c"} <= set(done.stderr.splitlines())
-    assert done.returncode == 0
+    result = run_launcher("-n", "2", *python(code))
+    assert sorted(result.stdout.splitlines()) == ["[0] a", "[0] b", "[0] no end", "[1] a", "[1] b", "[1] no end"]
+    assert {"[0] c", "[1] c"} <= set(result.stderr.splitlines())
+    assert result.returncode == 0
 
 
 def test_forwarder_joins_partial_lines_and_splits_long_ones() -> None:
@@ -198,8 +198,8 @@ def test_a_progress_bar_stays_on_one_line_of_a_terminal() -> None:
 
 def test_log_dir_redirects_output_to_one_file_per_rank(tmp_path: Path) -> None:
     code = "import os, sys; print('out', os.environ['RANK']); print('error', file=sys.stderr)"
-    done = run_launcher("-n", "2", "--log-dir", str(tmp_path / "logs"), *python(code))
-    assert (done.returncode, done.stdout) == (0, "")
+    result = run_launcher("-n", "2", "--log-dir", str(tmp_path / "logs"), *python(code))
+    assert (result.returncode, result.stdout) == (0, "")
     assert sorted((tmp_path / "logs/rank1.log").read_text().split()) == ["1", "error", "out"]
 
 
@@ -214,13 +214,13 @@ def test_killed_worker_restarts_with_its_session_and_restart_count(tmp_path: Pat
         "print(json.dumps([os.environ['RANK'], count, os.environ['PARAMSERVER_SESSION']]))\n"
         "if os.environ['RANK'] == '1' and count < '2': os.kill(os.getpid(), signal.SIGKILL)\n"
     )
-    done = run_launcher("-n", "2", "--max-restarts", "2", "--session-dir", str(tmp_path), *python(code))
-    assert done.returncode == 0, done.stderr
-    variables = sorted(json.loads(line.split(" ", 1)[1]) for line in done.stdout.splitlines())
-    place = f"{tmp_path}/rank1.session"
-    assert variables == [["0", "0", f"{tmp_path}/rank0.session"], *(["1", count, place] for count in "012")]
-    assert "rank 1 was killed by SIGKILL" in done.stderr
-    assert "restart 2 of 2" in done.stderr
+    result = run_launcher("-n", "2", "--max-restarts", "2", "--session-dir", str(tmp_path), *python(code))
+    assert result.returncode == 0, result.stderr
+    variables = sorted(json.loads(line.split(" ", 1)[1]) for line in result.stdout.splitlines())
+    path = f"{tmp_path}/rank1.session"
+    assert variables == [["0", "0", f"{tmp_path}/rank0.session"], *(["1", count, path] for count in "012")]
+    assert "rank 1 was killed by SIGKILL" in result.stderr
+    assert "restart 2 of 2" in result.stderr
 
 
 @pytest.mark.parametrize(("ending", "code"), [("sys.exit(7)", 7), ("os.kill(os.getpid(), 9)", 137)])
@@ -229,11 +229,11 @@ def test_job_stops_when_the_restart_limit_is_reached(ending: str, code: int) -> 
     rank 1's code.
     """
     fails = f"import os, sys\nif os.environ['RANK'] == '1': print('failing'); {ending}\n{HANDLES_SIGNALS}"
-    done = run_launcher("-n", "3", "--max-restarts", "2", *python(fails))
-    assert done.returncode == code, done.stderr
-    assert done.stdout.count("[1] failing") == 3
-    assert "restart limit of 2 reached, stopping 2 workers" in done.stderr
-    assert "SIGKILL for" not in done.stderr
+    result = run_launcher("-n", "3", "--max-restarts", "2", *python(fails))
+    assert result.returncode == code, result.stderr
+    assert result.stdout.count("[1] failing") == 3
+    assert "restart limit of 2 reached, stopping 2 workers" in result.stderr
+    assert "SIGKILL for" not in result.stderr
 
 
 # --- signals
@@ -278,9 +278,9 @@ def test_second_ctrl_c_kills_workers_immediately() -> None:
 def test_child_of_an_exited_worker_is_killed() -> None:
     """A worker exits while its child holds the output pipe. The launcher kills the child instead of waiting for it."""
     code = "import os, signal\nif pid := os.fork(): print('child', pid); os._exit(0)\nwhile True: signal.pause()"
-    done = run_launcher(*python(code))
-    assert done.returncode == 0
-    assert not is_running(int(done.stdout.split()[-1]))
+    result = run_launcher(*python(code))
+    assert result.returncode == 0
+    assert not is_running(int(result.stdout.split()[-1]))
 
 
 def test_no_worker_outlives_a_killed_launcher() -> None:
@@ -298,7 +298,7 @@ def test_no_worker_outlives_a_killed_launcher() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "message"),
     [
         (["-n", "2", "--servers", SERVERS], "no command to run: put it after --"),
         (["-n", "2", "--servers", SERVERS, "--"], "no command to run: put it after --"),
@@ -313,13 +313,13 @@ def test_no_worker_outlives_a_killed_launcher() -> None:
     ],
 )
 def test_invalid_arguments_print_one_error_and_a_hint(
-    words: list[str], said: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    args: list[str], message: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("PARAMSERVER_SERVERS", raising=False)
-    assert run(["launch", *words]) == 2
+    assert run(["launch", *args]) == 2
     lines = capsys.readouterr().err.splitlines()
     assert len(lines) == 2
-    assert said in lines[0]
+    assert message in lines[0]
     assert lines[1].startswith("hint: ")
 
 
@@ -336,7 +336,7 @@ def test_script_without_a_shebang_fails_with_a_hint(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text("print('hello')\n")
     script.chmod(0o755)
-    done = run_launcher("--servers", SERVERS, "--", str(script))
-    assert done.returncode == 2
-    assert "Exec format error" in done.stderr
-    assert "hint: put the interpreter before the script" in done.stderr
+    result = run_launcher("--servers", SERVERS, "--", str(script))
+    assert result.returncode == 2
+    assert "Exec format error" in result.stderr
+    assert "hint: put the interpreter before the script" in result.stderr

@@ -24,11 +24,13 @@ SRUN = {"SLURM_STEP_NUM_NODES": "4", "SLURM_STEP_NUM_TASKS": "4", "SLURM_NODEID"
 def read(monkeypatch):
     """Returns a function that parses launch arguments into (settings, errors) without starting anything."""
 
-    def read(*words, **environment):
+    def read(*args, **environment):
         found = []
         monkeypatch.setattr(os, "environ", environment)
-        monkeypatch.setattr(launch, "run", lambda values, said: found.extend((machines.read(values, said), said)) or 0)
-        run(["launch", *words, "--", "true"])
+        monkeypatch.setattr(
+            launch, "run", lambda values, problems: found.extend((machines.read(values, problems), problems)) or 0
+        )
+        run(["launch", *args, "--", "true"])
         assert machines.SECRET not in environment
         return found
 
@@ -36,7 +38,7 @@ def read(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("words", "environment", "expected"),
+    ("args", "environment", "expected"),
     [
         (("--nnodes", "4", "--node-rank", "3", "-n", "8", *SERVERS), SRUN, (4, 3, 8)),
         (SERVERS, SRUN, (4, 2, 1)),
@@ -51,15 +53,15 @@ def read(monkeypatch):
         (("--nnodes", "64", "--node-rank", "0", "-n", "8", "--process-group", *SERVERS), {}, (64, 0, 8)),
     ],
 )
-def test_job_layout_comes_from_flags_or_the_scheduler(read, words, environment, expected):
+def test_job_layout_comes_from_flags_or_the_scheduler(read, args, environment, expected):
     """The node count, node rank and workers per node come from flags first, and otherwise from scheduler variables."""
-    place, problems = read(*words, **environment)
+    place, problems = read(*args, **environment)
     assert (place[:3], problems) == (expected, [])
     assert place.hosts in ((), ("127.0.0.1:7101", "127.0.0.2:7200", "[::1]:7101"))
 
 
 @pytest.mark.parametrize(
-    ("words", "problem"),
+    ("args", "problem"),
     [
         (("--nnodes", "2", *SERVERS), "--node-rank is missing"),
         (("--nnodes", "2", "--node-rank", "2", *SERVERS), "is not below --nnodes 2"),
@@ -76,8 +78,8 @@ def test_job_layout_comes_from_flags_or_the_scheduler(read, words, environment, 
         ((*HOSTS, "--node-rank", "0", "--secret-file", "missing"), "No such file"),
     ],
 )
-def test_invalid_multi_machine_flags_report_one_error(read, words, problem):
-    (found,) = read(*words)[1]
+def test_invalid_multi_machine_flags_report_one_error(read, args, problem):
+    (found,) = read(*args)[1]
     assert problem in found
 
 

@@ -1,4 +1,4 @@
-"""Preemption signals reach the workers, every descendant gets its grace period, and none is left behind."""
+"""Preemption signals reach the workers, every descendant gets its grace period, and no process is leaked."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from paramserver.lab.cluster import wait_for
-from tests.unit.cli.launchers import NO_SERVERS, Launcher, runs
+from tests.unit.cli.launchers import NO_SERVERS, Launcher, is_running
 
 SAVES = """
 import os, signal, sys, time
@@ -65,7 +65,7 @@ def test_a_child_finishes_saving_after_its_wrapper_script_has_died(tmp_path, fla
         launcher.expect("training")
         launcher.process.send_signal(number)
         launcher.expect(f"received {number.name}")
-        wait_for(lambda: not runs(shell), "the wrapper to exit", 60)
+        wait_for(lambda: not is_running(shell), "the wrapper to exit", 60)
         (tmp_path / "continue").touch()
         launcher.expect("saved")
         if number == signal.SIGTERM:
@@ -83,10 +83,10 @@ def test_a_daemon_is_killed_at_a_restart_and_after_the_grace_period(tmp_path, en
         first = launcher.expect(r"daemon (\d+)")
         os.kill(int(launcher.expect(r"\] worker (\d+)")), signal.SIGKILL)
         second = launcher.expect(r"daemon (\d+)", 2)
-        assert not runs(first)
+        assert not is_running(first)
         launcher.process.terminate()
         assert launcher.wait() == 143
-        assert not runs(second)
+        assert not is_running(second)
 
 
 def test_a_restart_leaves_the_daemons_of_other_ranks_alone(tmp_path):
@@ -95,7 +95,7 @@ def test_a_restart_leaves_the_daemons_of_other_ranks_alone(tmp_path):
         daemons = [launcher.expect(rf"\[{rank}\] daemon (\d+)") for rank in (0, 1)]
         os.kill(int(launcher.expect(r"\[1\] worker (\d+)")), signal.SIGKILL)
         launcher.expect(r"\[1\] daemon", 2)
-        assert [runs(pid) for pid in daemons] == [True, False]
+        assert [is_running(pid) for pid in daemons] == [True, False]
 
 
 def test_killed_launcher_is_reported_and_leaves_no_descendant(tmp_path):
@@ -103,4 +103,4 @@ def test_killed_launcher_is_reported_and_leaves_no_descendant(tmp_path):
     with Launcher(tmp_path, *NO_SERVERS, "--", sys.executable, "-c", DAEMON) as launcher:
         pids = [launcher.expect(pattern) for pattern in (r"daemon (\d+)", r"\] worker (\d+)", r"standby .* (\d+)")]
     message = f"the launcher on {os.uname().nodename} (process {launcher.process.pid}) was killed"
-    wait_for(lambda: message in launcher.output and not any(map(runs, pids)), "the guard", 60)
+    wait_for(lambda: message in launcher.output and not any(map(is_running, pids)), "the guard", 60)

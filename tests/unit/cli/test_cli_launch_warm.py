@@ -15,7 +15,7 @@ import pytest
 
 from paramserver.cli.launcher import standby
 from paramserver.lab.cluster import wait_for
-from tests.unit.cli.launchers import NO_SERVERS, ROOT, Launcher, runs
+from tests.unit.cli.launchers import NO_SERVERS, ROOT, Launcher, is_running
 
 STANDBY = r"rank 0 has a standby for warm restarts, process (\d+)"
 REPORT = """
@@ -36,12 +36,12 @@ standby.Starter.tend = lambda one: os.path.exists(f"imported-{os.getpid()}-{one.
 def launch(directory, script, *flags, libraries=None, modules=None, command=("train.py",)):
     installed = directory / "site-packages"
     installed.mkdir(exist_ok=True)
-    for place, files in ((installed, libraries), (directory, {"train": script + REPORT, **(modules or {})})):
+    for path, files in ((installed, libraries), (directory, {"train": script + REPORT, **(modules or {})})):
         for name, text in (files or {}).items():
-            (place / f"{name}.py").write_text(text)
-    words = (*NO_SERVERS, "--session-dir", "sessions", "--grace", 0, "--max-restarts", 9, *flags, "--", sys.executable)
+            (path / f"{name}.py").write_text(text)
+    args = (*NO_SERVERS, "--session-dir", "sessions", "--grace", 0, "--max-restarts", 9, *flags, "--", sys.executable)
     environment = {"PYTHONPATH": f"{installed}:{ROOT}", "OMP_NUM_THREADS": "1"}
-    return Launcher(directory, *words, *command, patch=WITHOUT_DELAY, **environment)
+    return Launcher(directory, *args, *command, patch=WITHOUT_DELAY, **environment)
 
 
 def report(launcher, number):
@@ -211,7 +211,7 @@ def test_edited_code_restarts_cold_with_a_warning(tmp_path, edited):
         os.kill(pid, signal.SIGKILL)
         assert report(launcher, 2)[1] == 12
         launcher.expect(rf"{edited} changed on \S+ while rank 0 ran: restart 1 of this rank is cold")
-        assert not runs(old)
+        assert not is_running(old)
 
 
 def test_a_newly_installed_library_makes_the_restart_cold(tmp_path):
@@ -251,8 +251,8 @@ def test_a_standby_that_dies_is_replaced_and_costs_no_restart(tmp_path):
         second, worker = launcher.expect(STANDBY, 2), report(launcher, 2)[0]
         launcher.process.terminate()
         assert launcher.wait() == 143
-        assert not runs(second)
-        assert not runs(worker)
+        assert not is_running(second)
+        assert not is_running(worker)
 
 
 def test_a_standby_that_is_still_importing_becomes_the_worker(tmp_path):

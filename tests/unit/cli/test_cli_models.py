@@ -55,11 +55,11 @@ def test_rounds_table_lists_the_blocks_of_a_split_round(
 
 
 @pytest.mark.parametrize(
-    "words", [("model", "save", "m"), ("model", "load"), ("model", "delete"), ("weights", "publish")]
+    "args", [("model", "save", "m"), ("model", "load"), ("model", "delete"), ("weights", "publish")]
 )
 @pytest.mark.parametrize(("given", "waits"), [((), ASK_TIMEOUT_S), (("--timeout", "3"), 3)])
 def test_long_running_commands_use_a_short_connect_timeout(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, words: tuple[str, ...], given: tuple[str, ...], waits: float
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, args: tuple[str, ...], given: tuple[str, ...], waits: float
 ) -> None:
     """Commands that may run for a long time connect with the short query timeout, unless --timeout is given."""
     monkeypatch.chdir(tmp_path)
@@ -71,7 +71,7 @@ def test_long_running_commands_use_a_short_connect_timeout(
         raise Unavailable("no server answered")
 
     monkeypatch.setattr(paramserver, "connect", connect)
-    assert entry.run([*words, "w.npz", "--servers", "127.0.0.1:7101", *given]) == codes.UNREACHABLE
+    assert entry.run([*args, "w.npz", "--servers", "127.0.0.1:7101", *given]) == codes.UNREACHABLE
     assert timeouts == [waits]
 
 
@@ -107,6 +107,6 @@ def test_publish_passes_its_timeout_to_the_publisher(monkeypatch: pytest.MonkeyP
     np.savez(tmp_path / "w.npz", w=np.zeros(3))
     monkeypatch.setattr(paramserver, "connect", lambda *_, **__: contextlib.nullcontext())
     monkeypatch.setattr("paramserver.worker.publish.publisher.Publisher", publisher)
-    words = ["weights", "publish", str(tmp_path / "w.npz"), "--servers", "127.0.0.1:7101", "--timeout", "60"]
-    assert entry.run(words) == codes.UNREACHABLE
+    args = ["weights", "publish", str(tmp_path / "w.npz"), "--servers", "127.0.0.1:7101", "--timeout", "60"]
+    assert entry.run(args) == codes.UNREACHABLE
     assert timeouts == [60]

@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.admin.requests import ClusterView, RequestRejected, Unreachable
 from paramserver.cli import changes, codes, entry
-from tests.unit.cli.scripted_admin import PLANNED, WHOLE, ScriptedAdmin, group, move, node
+from tests.unit.cli.scripted_admin import HEALTHY, PLANNED, ScriptedAdmin, group, move, node
 
 AT = ("--servers", "h:1")
 Command = Callable[..., int]
@@ -24,14 +24,14 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> ScriptedAdmin:
     return scripted
 
 
-def command(*words: str) -> int:
-    return entry.run([*words, *AT])
+def command(*args: str) -> int:
+    return entry.run([*args, *AT])
 
 
 def test_list_shows_up_down_and_removed_nodes(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
     """The table has one row per node, with a note for a node that has not been notified yet."""
     gone = node(3, up=False, state="removed", replicas=0)
-    admin.views = (replace(WHOLE, nodes=(node(1, leads=1), node(2, up=False, knows_directory=False), gone)),)
+    admin.views = (replace(HEALTHY, nodes=(node(1, leads=1), node(2, up=False, knows_directory=False), gone)),)
     assert command("node", "list") == codes.OK
     head, first, second, third = capsys.readouterr().out.splitlines()
     assert head.split() == ["node", "address", "reachable", "state", "replicas", "leads", "directory", "note"]
@@ -41,7 +41,7 @@ def test_list_shows_up_down_and_removed_nodes(admin: ScriptedAdmin, capsys: pyte
 
 
 def test_list_json_contains_nodes_and_moves(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
-    admin.views = (replace(WHOLE, moves=(move(7, 1, 3, 4),)),)
+    admin.views = (replace(HEALTHY, moves=(move(7, 1, 3, 4),)),)
     assert command("node", "list", "--json") == codes.OK
     shown = json.loads(capsys.readouterr().out)
     assert [(one["node"], one["state"], one["up"]) for one in shown["nodes"]] == [
@@ -70,8 +70,8 @@ def test_json_result_goes_to_stdout_and_progress_to_stderr(
 ) -> None:
     """`node replace --json` waits for a lagging learner. Its stdout contains only the JSON result."""
     admin.views = (
-        replace(WHOLE, moves=(move(7, 1, 3, 4, trouble="it lags"),)),
-        replace(WHOLE, groups=(group(1, 1, 1, 2, 4),), nodes=(node(1), node(2), node(3, state="removed"))),
+        replace(HEALTHY, moves=(move(7, 1, 3, 4, trouble="it lags"),)),
+        replace(HEALTHY, groups=(group(1, 1, 1, 2, 4),), nodes=(node(1), node(2), node(3, state="removed"))),
     )
     assert command("node", "replace", "3", "4", "--json") == codes.OK
     captured = capsys.readouterr()
@@ -86,37 +86,37 @@ def test_json_result_goes_to_stdout_and_progress_to_stderr(
     assert captured.err.endswith("done\n")
 
 
-MOVING = replace(WHOLE, moves=(move(7, 1, 3, 4),))
-EMPTIED = replace(WHOLE, groups=(group(1, 1, 1, 2, 4),))
+MOVING = replace(HEALTHY, moves=(move(7, 1, 3, 4),))
+EMPTIED = replace(HEALTHY, groups=(group(1, 1, 1, 2, 4),))
 
 
 @pytest.mark.parametrize(
-    ("words", "not_yet", "then"),
+    ("args", "not_yet", "then"),
     [
-        (("add", "4=h:4"), WHOLE, replace(WHOLE, nodes=(*WHOLE.nodes, node(4)))),
+        (("add", "4=h:4"), HEALTHY, replace(HEALTHY, nodes=(*HEALTHY.nodes, node(4)))),
         (
             ("remove", "3"),
-            replace(WHOLE, nodes=(node(1), node(2, knows_directory=False), node(3, state="removed"))),
-            replace(WHOLE, nodes=(node(1), node(2), node(3, state="removed", up=False, knows_directory=False))),
+            replace(HEALTHY, nodes=(node(1), node(2, knows_directory=False), node(3, state="removed"))),
+            replace(HEALTHY, nodes=(node(1), node(2), node(3, state="removed", up=False, knows_directory=False))),
         ),
-        (("replace", "3", "3=h:9"), replace(WHOLE, moves=(move(7, 1, 3, 3),)), WHOLE),
-        (("replace", "3", "4"), WHOLE, replace(EMPTIED, nodes=(node(1), node(2), node(3, state="removed")))),
+        (("replace", "3", "3=h:9"), replace(HEALTHY, moves=(move(7, 1, 3, 3),)), HEALTHY),
+        (("replace", "3", "4"), HEALTHY, replace(EMPTIED, nodes=(node(1), node(2), node(3, state="removed")))),
         (("drain", "3"), MOVING, EMPTIED),
-        (("drain", "1", "--leaders-only"), WHOLE, replace(WHOLE, groups=(group(1, 2, 1, 2, 3),))),
-        (("drain", "3", "--undo"), replace(WHOLE, moves=(move(7, 1, 3, 4, cancelled=True),)), WHOLE),
+        (("drain", "1", "--leaders-only"), HEALTHY, replace(HEALTHY, groups=(group(1, 2, 1, 2, 3),))),
+        (("drain", "3", "--undo"), replace(HEALTHY, moves=(move(7, 1, 3, 4, cancelled=True),)), HEALTHY),
     ],
     ids=["add", "remove", "replace the folder", "replace", "drain", "drain leaders", "undo"],
 )
 def test_command_waits_until_the_change_is_complete(
     admin: ScriptedAdmin,
     capsys: pytest.CaptureFixture[str],
-    words: tuple[str, ...],
+    args: tuple[str, ...],
     not_yet: ClusterView,
     then: ClusterView,
 ) -> None:
     """The cluster shows the completed change at the third poll. The command then stops polling and prints `done`."""
     admin.views = (not_yet, not_yet, then)
-    assert command("node", *words) == codes.OK
+    assert command("node", *args) == codes.OK
     assert admin.asked == 3
     assert capsys.readouterr().out.endswith("done\n")
 
@@ -179,7 +179,7 @@ def test_each_admin_error_maps_to_an_exit_code(
 
 
 @pytest.mark.parametrize(
-    ("words", "problem"),
+    ("args", "problem"),
     [
         (("add", "4"), "NODE '4'"),
         (("add", "4=h:4,5=h:5"), "expected one node"),
@@ -191,8 +191,8 @@ def test_each_admin_error_maps_to_an_exit_code(
     ],
 )
 def test_invalid_flags_send_no_request(
-    admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str], words: tuple[str, ...], problem: str
+    admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str], args: tuple[str, ...], problem: str
 ) -> None:
-    assert command("node", *words) == codes.USAGE
+    assert command("node", *args) == codes.USAGE
     assert problem in capsys.readouterr().err
     assert (admin.changes, admin.asked) == ([], 0)

@@ -20,7 +20,7 @@ def run(monkeypatch, capsys):
     requests).
     """
 
-    def run(words, *rounds):
+    def run(args, *rounds):
         admin, left = ScriptedAdmin(), list(rounds)
 
         def next_round(wanted, dry_run=False):
@@ -33,7 +33,7 @@ def run(monkeypatch, capsys):
         admin.rebalance = next_round
         monkeypatch.setattr(changes, "admin_of", lambda values: admin)
         monkeypatch.setattr(rebalance, "POLL_S", 0.001)
-        code = entry.run([*words.split(), "--servers", "h:1"])
+        code = entry.run([*args.split(), "--servers", "h:1"])
         return code, *capsys.readouterr(), [request for request, _ in admin.changes]
 
     return run
@@ -52,7 +52,7 @@ def test_rounds_are_repeated_through_outages_until_settled(run):
 
 
 @pytest.mark.parametrize(
-    ("last", "expected", "words"),
+    ("last", "expected", "message"),
     [
         (MOVES, codes.LATER, "repeat the command"),
         (KeyboardInterrupt(), codes.INTERRUPTED, "repeat the command"),
@@ -60,9 +60,9 @@ def test_rounds_are_repeated_through_outages_until_settled(run):
         (Unreachable("away"), codes.UNREACHABLE, "away"),
     ],
 )
-def test_an_unfinished_rebalance_reports_what_to_do(run, last, expected, words):
+def test_an_unfinished_rebalance_reports_what_to_do(run, last, expected, message):
     code, _, err, _ = run("rebalance --timeout 0.1", last)
-    assert (code, words in err) == (expected, True)
+    assert (code, message in err) == (expected, True)
 
 
 def test_several_nodes_are_drained_in_rounds_and_undone_together(run):
@@ -70,17 +70,17 @@ def test_several_nodes_are_drained_in_rounds_and_undone_together(run):
     *_, (requests,) = run("node drain 4 5,6 --dry-run", MOVES)
     assert (list(requests.drain), requests.drain_only) == ([4, 5, 6], True)
     *_, requests = run("node drain 4-5 --undo")
-    assert [(one.drain.node, one.drain.undo) for one in requests] == [(4, True), (5, True)]
+    assert [(request.drain.node, request.drain.undo) for request in requests] == [(4, True), (5, True)]
 
 
-@pytest.mark.parametrize("words", ["node drain 4 5 --no-wait", "node drain 6-4", "rebalance --drain 1-60000"])
-def test_invalid_nodes_are_rejected(run, words):
-    code, _, _, requests = run(words)
+@pytest.mark.parametrize("args", ["node drain 4 5 --no-wait", "node drain 6-4", "rebalance --drain 1-60000"])
+def test_invalid_nodes_are_rejected(run, args):
+    code, _, _, requests = run(args)
     assert (code, requests) == (codes.USAGE, [])
 
 
-def planned(capsys, words, code=codes.OK):
-    assert entry.run(["plan", "--json", *words.split()]) == code
+def planned(capsys, args, code=codes.OK):
+    assert entry.run(["plan", "--json", *args.split()]) == code
     return json.loads(capsys.readouterr().out)
 
 
@@ -100,8 +100,8 @@ def test_plan_chooses_the_fewest_servers_that_meet_the_limits(capsys):
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     ["", "--parameters nan", "--parameters 0", "--table 5M", "--table 2Bx8", "--table 5x8:lamb", "--optimizer lamb"],
 )
-def test_plan_rejects_invalid_models(words):
-    assert entry.run(["plan", *words.split()]) == codes.USAGE
+def test_plan_rejects_invalid_models(args):
+    assert entry.run(["plan", *args.split()]) == codes.USAGE

@@ -10,15 +10,15 @@ HEAVY = ("grpc", "numpy", "google.protobuf", "rich", "sklearn", "consensus", "wo
 HEAVY += ("paramserver.wire", "paramserver.v1", "paramserver.server.node", "asyncio", "xxhash", "crc32c", "psutil")
 
 
-def loaded_by(*words: str) -> set[str]:
-    code = f"import sys, json\nfrom paramserver.cli import main\ncode = main({list(words)!r})\n"
+def loaded_by(*args: str) -> set[str]:
+    code = f"import sys, json\nfrom paramserver.cli import main\ncode = main({list(args)!r})\n"
     code += "print(json.dumps(sorted(sys.modules)), file=sys.__stderr__)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     return set(json.loads(done.stderr.splitlines()[-1]))
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ("--help",),
         ("--version",),
@@ -29,8 +29,8 @@ def loaded_by(*words: str) -> set[str]:
         ("demo", "--help"),
     ],
 )
-def test_help_imports_no_heavy_module(words: tuple[str, ...]) -> None:
-    loaded = loaded_by(*words)
+def test_help_imports_no_heavy_module(args: tuple[str, ...]) -> None:
+    loaded = loaded_by(*args)
     assert sorted(name for name in loaded for heavy in HEAVY if name == heavy or name.startswith(heavy + ".")) == []
 
 

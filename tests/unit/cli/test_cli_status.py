@@ -101,8 +101,8 @@ def test_status_shows_members_moves_and_node_states() -> None:
         (move(7, 1, 2, 4, stage="swap"),),
         (),
     )
-    answers = (leading, UnreachableNode("h:2", "refused"), UnreachableNode("h:6", "refused"))
-    shown = command.lines(answers, view=view)
+    responses = (leading, UnreachableNode("h:2", "refused"), UnreachableNode("h:6", "refused"))
+    shown = command.lines(responses, view=view)
     rows = [line.split() for line in shown]
     assert ["1", "1", "1", "5", "node", "4", "joining,", "node", "2", "leaving"] in rows
     assert ["1", "h:1", "up,", "no", "leaders", "2", "0.1.0", "numpy"] in rows
@@ -110,7 +110,7 @@ def test_status_shows_members_moves_and_node_states() -> None:
     assert ["3", "h:3", "removed"] in rows
     assert ["6", "h:6", "UNREACHABLE", "(refused)"] in rows
     assert "group 1: replica 65536 on node 4 is becoming a voter" in shown
-    placement = command.as_json(answers, view)["placement"]
+    placement = command.as_json(responses, view)["placement"]
     assert [one["state"] for one in placement["nodes"]] == ["no leaders", "draining", "removed", "active"]
     assert placement["moves"][0]["stage"] == "swap"
 

@@ -235,23 +235,23 @@ def test_worker_has_three_codec_flags_and_demo_sets_all_three() -> None:
 
 
 @pytest.mark.parametrize(
-    "words",
+    "args",
     [
         ["worker", "--servers", "127.0.0.1:1", "--rank", "5", "--ranks", "2"],
         ["server", "--node", "3", "--members", "1=127.0.0.1:1", "--data-dir", "nowhere"],
         ["sim", "run", "--seeds", "0:1", "--kind", "ledger"],
         ["sim", "replay", "0", "--kind", "ledger"],
     ],
-    ids=lambda words: " ".join(words[:2]),
+    ids=lambda args: " ".join(args[:2]),
 )
-def test_commands_default_to_one_blas_thread(words: list[str]) -> None:
+def test_commands_default_to_one_blas_thread(args: list[str]) -> None:
     """The command sets OPENBLAS_NUM_THREADS to 1 before NumPy loads, and keeps the user's OMP_NUM_THREADS."""
     code = (
         "import os, sys\n"
         "os.environ['OMP_NUM_THREADS'] = '3'\n"
         "import paramserver.cli\n"
         "assert 'numpy' not in sys.modules\n"
-        f"paramserver.cli.main({words})\n"
+        f"paramserver.cli.main({args})\n"
         "print(os.environ['OPENBLAS_NUM_THREADS'], os.environ['OMP_NUM_THREADS'], len(os.listdir('/proc/self/task')))\n"
     )
     environment = {name: value for name, value in os.environ.items() if not name.endswith("_NUM_THREADS")}
@@ -260,16 +260,16 @@ def test_commands_default_to_one_blas_thread(words: list[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "problem"),
+    ("args", "problem"),
     [
         (["--mode=ssp", "--staleness=-1"], "--staleness"),
         (["--mode=asp", "--staleness=2"], "--staleness needs --mode ssp"),
         (["--mode=ssp", "--elastic"], "--elastic cannot be used with --mode ssp"),
     ],
 )
-def test_flags_that_conflict_with_the_mode_are_rejected(words: list[str], problem: str) -> None:
+def test_flags_that_conflict_with_the_mode_are_rejected(args: list[str], problem: str) -> None:
     with pytest.raises(UsageProblems) as caught:
-        run_command(Command("worker", "", "paramserver.cli.worker"), ["--servers=127.0.0.1:7101", *words])
+        run_command(Command("worker", "", "paramserver.cli.worker"), ["--servers=127.0.0.1:7101", *args])
     assert [problem in one for one in caught.value.problems] == [True]
 
 

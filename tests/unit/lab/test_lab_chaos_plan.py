@@ -105,9 +105,9 @@ def test_seed_determines_the_fault_schedule() -> None:
 
     def shape(seed: int) -> list[tuple[object, ...]]:
         return [
-            (stage.name, one.kind.name, one.repetition, one.draw, one.hold_s, one.rest_s)
+            (stage.name, fault.kind.name, fault.repetition, fault.draw, fault.hold_s, fault.rest_s)
             for stage in drawn(SUITES["full"], seed)
-            for one in stage.faults
+            for fault in stage.faults
         ]
 
     assert shape(4) == shape(4)
@@ -118,8 +118,10 @@ def test_fault_parameters_do_not_depend_on_other_plan_entries() -> None:
     """Adding `pause_leader` to a plan leaves the random parameters of `kill_leader` unchanged."""
     alone = drawn(narrowed(SUITES["quick"], ["kill_leader"], 2), 9)
     among = drawn(narrowed(SUITES["quick"], ["pause_leader", "kill_leader"], 2), 9)
-    draws = {one.repetition: one.draw for stage in among for one in stage.faults if one.kind.name == "kill_leader"}
-    assert {one.repetition: one.draw for stage in alone for one in stage.faults} == draws
+    draws = {
+        fault.repetition: fault.draw for stage in among for fault in stage.faults if fault.kind.name == "kill_leader"
+    }
+    assert {fault.repetition: fault.draw for stage in alone for fault in stage.faults} == draws
 
 
 def test_network_faults_run_in_a_separate_stage_by_default() -> None:
@@ -136,7 +138,7 @@ def test_network_faults_run_in_a_separate_stage_by_default() -> None:
 
 def test_unavailable_fault_kind_is_skipped_and_reported() -> None:
     plan = narrowed(SUITES["quick"], ["rolling_upgrade", "kill_leader"], None)
-    assert [one.kind.name for stage in drawn(plan, 1) for one in stage.faults] == ["kill_leader"]
+    assert [fault.kind.name for stage in drawn(plan, 1) for fault in stage.faults] == ["kill_leader"]
     assert "earlier release" in skipped(plan)["rolling_upgrade"]
 
 

@@ -23,10 +23,10 @@ reader.main()
 
 def test_uncaught_exception_in_a_thread_stops_the_probe(tmp_path: object) -> None:
     """A reader thread raises KeyError. The process prints the error and exits with 1."""
-    words = ["--servers", "127.0.0.1:1", "--nodes", f"{tmp_path}/nodes", "--record", f"{tmp_path}/record"]
-    words += ["--counted", f"{tmp_path}/counted", "--pace-ms", "1", "--raw-pace-ms", "1", "--digests-ms", "1"]
-    done = subprocess.run(
-        [sys.executable, "-c", BROKEN, *words], capture_output=True, text=True, check=False
+    args = ["--servers", "127.0.0.1:1", "--nodes", f"{tmp_path}/nodes", "--record", f"{tmp_path}/record"]
+    args += ["--counted", f"{tmp_path}/counted", "--pace-ms", "1", "--raw-pace-ms", "1", "--digests-ms", "1"]
+    result = subprocess.run(
+        [sys.executable, "-c", BROKEN, *args], capture_output=True, text=True, check=False
     )  # fmt: skip
-    assert done.returncode == 1
-    assert "nobody caught this" in done.stderr
+    assert result.returncode == 1
+    assert "nobody caught this" in result.stderr

@@ -35,18 +35,18 @@ def with_second_replica(**changes: Any) -> tuple[Answer, ...]:
     return (HEALTHY[0], replace(node, groups=(replace(node.groups[0], **changes),)), HEALTHY[2])
 
 
-def scene(answers: tuple[Answer, ...], *, running: bool = True) -> Scene:
+def scene(responses: tuple[Answer, ...], *, running: bool = True) -> Scene:
     server = SimpleNamespace(running=running, code=70, last_words=lambda: "first\nlast")
     cluster: Any = SimpleNamespace(
-        servers=dict.fromkeys((1, 2, 3), server), statuses=lambda **how: answers, addresses={}
+        servers=dict.fromkeys((1, 2, 3), server), statuses=lambda **options: responses, addresses={}
     )  # fmt: skip
     load: Any = SimpleNamespace()
     return Scene(cluster, load)
 
 
-def recovery_problem(answers: tuple[Answer, ...], *, running: bool = True) -> str:
+def recovery_problem(responses: tuple[Answer, ...], *, running: bool = True) -> str:
     """Return why the cluster has not recovered, or an empty string if it has."""
-    return scene(answers, running=running).not_whole()
+    return scene(responses, running=running).not_whole()
 
 
 def test_healthy_cluster_with_acceptable_lag_counts_as_recovered() -> None:
@@ -55,7 +55,7 @@ def test_healthy_cluster_with_acceptable_lag_counts_as_recovered() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answers", "said"),
+    ("responses", "message"),
     [
         ((*HEALTHY[:2], UnreachableNode("h:3", "no")), "nodes [3] do not respond"),
         (tuple(replace(node, groups=(replace(LEADER, role="follower"),)) for node in HEALTHY), "group 1 has no leader"),
@@ -71,8 +71,8 @@ def test_healthy_cluster_with_acceptable_lag_counts_as_recovered() -> None:
         ((HEALTHY[0], replace(HEALTHY[1], disk_full=True), HEALTHY[2]), "group 1 on node 2: its disk is full"),
     ],
 )
-def test_unrecovered_cluster_reports_the_reason(answers: tuple[Answer, ...], said: str) -> None:
-    assert recovery_problem(answers).startswith(said)
+def test_unrecovered_cluster_reports_the_reason(responses: tuple[Answer, ...], message: str) -> None:
+    assert recovery_problem(responses).startswith(message)
 
 
 def test_exited_server_is_reported_with_its_last_log_line() -> None:

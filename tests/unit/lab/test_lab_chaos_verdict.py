@@ -128,7 +128,7 @@ def of_a_version_that_never_was(seen: Observed) -> None:
 
 
 @pytest.mark.parametrize(
-    ("doctor", "field", "value", "said"),
+    ("tamper", "field", "value", "message"),
     [
         (missing, "lost", 3, "3 acknowledged updates are lost"),
         (doubled, "duplicated", 2, "2 updates were applied twice"),
@@ -140,15 +140,15 @@ def of_a_version_that_never_was(seen: Observed) -> None:
     ],
 )
 def test_violation_is_attributed_to_the_preceding_fault(
-    doctor: Callable[[Observed], None], field: str, value: object, said: str
+    tamper: Callable[[Observed], None], field: str, value: object, message: str
 ) -> None:
     """One violation is added after the first fault. It is reported for that fault and not for the second."""
     seen = history()
-    doctor(seen)
+    tamper(seen)
     first, second = judged(seen)
     assert getattr(first, field) == value
     assert getattr(second, field) == getattr(judged(history())[1], field), "a violation counts only once"
-    assert failures(seen) == [f"kill_leader 0 (node 1): {said}"]
+    assert failures(seen) == [f"kill_leader 0 (node 1): {message}"]
 
 
 def test_violation_after_the_last_fault_is_attributed_to_the_stage() -> None:
@@ -182,7 +182,7 @@ def test_hang_and_worker_exception_are_reported() -> None:
 
 
 @pytest.mark.parametrize(
-    ("doctor", "said"),
+    ("tamper", "message"),
     [
         (lambda seen: seen.workers[1].times.__delitem__(slice(0, 95)), "5 steps before it, not 10"),
         (
@@ -201,12 +201,12 @@ def test_hang_and_worker_exception_are_reported() -> None:
         (lambda seen: seen.digests.clear(), "the weights of the digits model were not checked"),
     ],
 )
-def test_fault_without_enough_workload_is_invalid(doctor: Callable[[Observed], None], said: str) -> None:
+def test_fault_without_enough_workload_is_invalid(tamper: Callable[[Observed], None], message: str) -> None:
     """Too few steps, no reads or no digests around a fault make it inconclusive, which fails the run."""
     seen = history()
-    doctor(seen)
+    tamper(seen)
     first = judged(seen)[0]
-    assert said in first.invalid
+    assert message in first.invalid
     assert any(f"invalid: {first.invalid}" in one for one in failures(seen))
     assert verdict.summary(judged(seen), ()).invalid >= 1
 
@@ -288,15 +288,15 @@ def test_stale_reads_before_and_after_all_faults_are_counted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "message"),
     [
         ({"problem": "server 1 exited with 1, not 74"}, "server 1 exited with 1, not 74"),
         ({"unseen": ["node 3 did not serve version 9"]}, "not checked: node 3 did not serve version 9"),
     ],
 )
-def test_failed_or_unchecked_injection_is_invalid(changes: dict[str, Any], said: str) -> None:
+def test_failed_or_unchecked_injection_is_invalid(changes: dict[str, Any], message: str) -> None:
     found = judged(history(), injected_faults(**changes))
-    assert said in found[0].invalid
+    assert message in found[0].invalid
     counted = verdict.summary(found, ())
     assert (counted.faults, counted.invalid) == (1, 1)
 
@@ -329,6 +329,6 @@ def test_long_soak_reports_when_growth_could_not_be_measured() -> None:
     short = replace(GROWTH, rss_mb_per_minute=None)
     assert unwatched([GROWTH, short], 30.0) == []
     assert unwatched([short], 5.0) == [], "a short soak needs no growth measurement"
-    (said,) = unwatched([short], 30.0)
-    assert "no server ran for 4 minutes" in said
+    (message,) = unwatched([short], 30.0)
+    assert "no server ran for 4 minutes" in message
     assert unwatched([], 30.0) != []

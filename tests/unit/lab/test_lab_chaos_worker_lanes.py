@@ -29,9 +29,9 @@ def scene_with(lanes: int, struck: int) -> Mock:
     return scene
 
 
-@pytest.mark.parametrize(("lanes", "said"), [(0, "to have a data connection"), (4, "to affect a data connection")])
-def test_fault_that_affects_no_connection_fails(kind: str, lanes: int, said: str) -> None:
-    with pytest.raises(DeadlinePassed, match=said):
+@pytest.mark.parametrize(("lanes", "message"), [(0, "to have a data connection"), (4, "to affect a data connection")])
+def test_fault_that_affects_no_connection_fails(kind: str, lanes: int, message: str) -> None:
+    with pytest.raises(DeadlinePassed, match=message):
         next(all_kinds()[kind].inject(scene_with(lanes, 0), DRAW))
 
 

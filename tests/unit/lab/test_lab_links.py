@@ -25,16 +25,16 @@ SILENCE_S = 0.15
 class Ends:
     """Listeners for nodes 1 to 3 and the proxy between them. `dial` connects through the proxy."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.listeners = {node: socket.create_server(("127.0.0.1", 0)) for node in (1, 2, 3)}
         for listener in self.listeners.values():
             listener.settimeout(SOON_S)
-        self.sockets = SocketFolder(folder)
+        self.sockets = SocketFolder(directory)
         self.addresses = {node: address_of(one) for node, one in self.listeners.items()}
         self.open: list[socket.socket] = []
 
         def start(name: str, command: list[str]) -> Child:
-            child = Child(name, command, folder / "links.log")
+            child = Child(name, command, directory / "links.log")
             child.start()
             return child
 

@@ -75,6 +75,6 @@ def test_status_text_and_json_include_group_and_node_load() -> None:
     assert east.split()[:7] == ["1", "east", "2", "1", "4", "4.0", "MB"]
     assert all(line in command.lines(NODES) for line in lines)
     reported = json.loads(json.dumps(command.as_json(NODES)))["load"]
-    assert [one["weight_bytes"] for one in reported["groups"]] == [4_000_000, 5_000_000]
+    assert [group["weight_bytes"] for group in reported["groups"]] == [4_000_000, 5_000_000]
     assert reported["nodes"][0]["leads"] == [1]
     assert reported["groups"][0]["load"]["pulled_bytes"] == 30

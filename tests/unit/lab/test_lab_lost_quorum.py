@@ -41,17 +41,17 @@ def forgetful(*numbers: int) -> tuple[Answer, ...]:
 
 def test_forgetful_majority_is_reported_with_the_recovery_command() -> None:
     """Two of three voters may have lost entries. Status reports the quorum counts and suggests `wal accept-loss`."""
-    answers = forgetful(1, 3)
-    (line,) = stops(answers)
+    responses = forgetful(1, 3)
+    (line,) = stops(responses)
     assert line.startswith(
         "! group 1 has stopped: 2 of its 3 voters may have lost acknowledged entries (nodes 1, 3); 2 are needed. "
         "You can resume only by accepting the loss"
     )
     assert "paramserver wal accept-loss --data-dir ITS_DIRECTORY --group 1" in line
-    assert line in command.lines(answers)
-    (shown,) = command.as_json(answers)["stopped"]
+    assert line in command.lines(responses)
+    (shown,) = command.as_json(responses)["stopped"]
     assert (shown["group"], shown["forgetful"], shown["needed"]) == (1, (1, 3), 2)
-    assert stops(answers, 2) == []
+    assert stops(responses, 2) == []
 
 
 def test_faulty_minority_does_not_stop_the_group() -> None:
@@ -64,9 +64,9 @@ def test_advice_is_to_start_unreachable_nodes_first() -> None:
     """The message first suggests starting the missing nodes. It does not suggest `accept-loss` when no voter is
     forgetful.
     """
-    answers = (node_status(1, forgetful=True), node_status(2), GONE)
-    assert stopped(answers) == (Stopped(group=1, voters=3, needed=2, forgetful=(1,), broken=(), silent=(3,)),)
-    (line,) = stops(answers)
+    responses = (node_status(1, forgetful=True), node_status(2), GONE)
+    assert stopped(responses) == (Stopped(group=1, voters=3, needed=2, forgetful=(1,), broken=(), silent=(3,)),)
+    (line,) = stops(responses)
     assert "1 of its 3 voters may have lost acknowledged entries (node 1), 1 did not respond (node 3)" in line
     assert "Start node 3 first: a healthy majority resynchronizes the others automatically. If they are lost" in line
     (line,) = stops((node_status(1), GONE))
@@ -98,15 +98,15 @@ def test_joint_configuration_needs_both_majorities() -> None:
     )
     joint = {"members": members, "joint": True, "configuration_index": 7}
 
-    def answers(*lost: int) -> tuple[Answer, ...]:
+    def responses(*lost: int) -> tuple[Answer, ...]:
         return tuple(node_status(number, forgetful=number in lost, **joint) for number in (1, 2, 4, 5))
 
-    assert stopped(answers(5)) == ()
-    assert [(one.forgetful, one.outgoing) for one in stopped(answers(2))] == [((2,), True)]
-    assert [(one.forgetful, one.outgoing) for one in stopped(answers(4))] == [((4,), False)]
-    assert "1 of its 2 outgoing voters may have" in stops(answers(2))[0]
+    assert stopped(responses(5)) == ()
+    assert [(one.forgetful, one.outgoing) for one in stopped(responses(2))] == [((2,), True)]
+    assert [(one.forgetful, one.outgoing) for one in stopped(responses(4))] == [((4,), False)]
+    assert "1 of its 2 outgoing voters may have" in stops(responses(2))[0]
     # Node 3's older configuration is ignored.
-    assert [one.forgetful for one in stopped((node_status(3), *answers(4)))] == [(4,)]
+    assert [one.forgetful for one in stopped((node_status(3), *responses(4)))] == [(4,)]
 
 
 def test_group_stops_if_only_a_diverged_snapshot_covers_an_entry() -> None:

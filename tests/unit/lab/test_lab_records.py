@@ -12,9 +12,9 @@ def record(*times: float, rank: int = 0) -> Record:
 
 
 def test_stall_is_the_longest_gap_minus_the_median_step() -> None:
-    calm = [number * 0.01 for number in range(100)]
+    steady = [number * 0.01 for number in range(100)]
     late = [1.0 + 0.2 + number * 0.01 for number in range(100)]
-    some = [record(*calm, *late)]
+    some = [record(*steady, *late)]
     assert math.isclose(records.stall_ms(some, fault_s=0.995), 200.0, abs_tol=0.001)
 
 
@@ -25,9 +25,9 @@ def test_stall_ignores_gaps_outside_the_fault_interval() -> None:
 
 
 def test_stall_is_the_maximum_over_workers() -> None:
-    calm = record(*(number * 0.01 for number in range(100)))
+    steady = record(*(number * 0.01 for number in range(100)))
     hit = record(*(number * 0.01 for number in range(50)), *(0.3 + number * 0.01 for number in range(50, 100)), rank=1)
-    assert math.isclose(records.stall_ms([calm, hit], fault_s=0.495), 300.0, abs_tol=0.01)
+    assert math.isclose(records.stall_ms([steady, hit], fault_s=0.495), 300.0, abs_tol=0.01)
 
 
 def test_stall_is_nan_if_no_worker_resumes() -> None:

@@ -17,12 +17,12 @@ class Admin(paramserver_pb2_grpc.AdminServicer):
         group = paramserver_pb2.GroupState(group=1, replica=2, role="leader", term=4, commit_index=9, applied_index=8)
         if request.blocks:
             group.blocks.add(model=1, block=5, version=7, digest="ab")
-        answer = paramserver_pb2.NodeStatus(node=2, cluster=b"\x01\x02", incarnation=3, groups=[group])
-        answer.counters["steps"] = 11
-        model = answer.models.add(model=1, name="digits", open=True)
+        response = paramserver_pb2.NodeStatus(node=2, cluster=b"\x01\x02", incarnation=3, groups=[group])
+        response.counters["steps"] = 11
+        model = response.models.add(model=1, name="digits", open=True)
         model.ranks.add(rank=0, held=True)
         model.shards.add(group=1, first_block=5, blocks=1)
-        return answer
+        return response
 
 
 @pytest.fixture
@@ -59,10 +59,10 @@ def test_server_without_the_status_rpc_is_reported_as_unreachable() -> None:
         server = grpc.server(pool)
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
-        answer = status.ask(f"127.0.0.1:{port}", timeout_s=30)
+        response = status.ask(f"127.0.0.1:{port}", timeout_s=30)
         server.stop(None).wait()
-    assert isinstance(answer, UnreachableNode)
-    assert answer.cause.startswith("UNIMPLEMENTED: ")
+    assert isinstance(response, UnreachableNode)
+    assert response.cause.startswith("UNIMPLEMENTED: ")
 
 
 def test_ask_all_without_addresses_returns_nothing() -> None:

@@ -70,22 +70,23 @@ WRONG: dict[str, tuple[Callable[[RunResult], RunResult], str]] = {
     ),
     "no state at all": (lambda r: replace(r, final=state(blocks={})), "no replica holds any block"),
     "too few steps": (
-        lambda r: replace(r, records=tuple(replace(one, events=one.events[5:]) for one in r.records)[:0]),
+        lambda r: replace(r, records=tuple(replace(record, events=record.events[5:]) for record in r.records)[:0]),
         "0 steps were made",
     ),
     "no accuracy": (
-        lambda r: replace(r, records=tuple(replace(one, events=one.events[:-1]) for one in r.records)),
+        lambda r: replace(r, records=tuple(replace(record, events=record.events[:-1]) for record in r.records)),
         "accuracy nan% is below",
     ),
     "low accuracy": (
         lambda r: replace(
-            r, records=tuple(replace(one, events=(*one.events[:-1], End(6.0, 0.9, "dd"))) for one in r.records)
+            r, records=tuple(replace(record, events=(*record.events[:-1], End(6.0, 0.9, "dd"))) for record in r.records)
         ),
         "accuracy 90.00% is below 95%",
     ),
     "another digest in a worker": (
         lambda r: replace(
-            r, records=tuple(replace(one, events=(*one.events[:-1], End(6.0, 0.97, "de"))) for one in r.records)
+            r,
+            records=tuple(replace(record, events=(*record.events[:-1], End(6.0, 0.97, "de"))) for record in r.records),
         ),
         "2 different model digests",
     ),

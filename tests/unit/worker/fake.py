@@ -196,8 +196,8 @@ class FakeCluster:
                 return
             try:
                 self._take(stream, frame)
-            except Refusal as refusal:
-                stream.end(refusal)
+            except Refusal as rejection:
+                stream.end(rejection)
 
     def _take(self, stream: Stream, frame: PushFrame) -> None:
         if frame.hello is not None:
@@ -350,12 +350,12 @@ class FakeCluster:
         if key not in self.answers:
             try:
                 self.answers[key] = self._command(method, request)
-            except Refusal as refusal:
-                self.answers[key] = refusal
-        answer = self.answers[key]
-        if isinstance(answer, Refusal):
-            raise answer
-        return answer
+            except Refusal as rejection:
+                self.answers[key] = rejection
+        response = self.answers[key]
+        if isinstance(response, Refusal):
+            raise response
+        return response
 
     def _command(self, method: Method, request: Any) -> Any:
         match method:

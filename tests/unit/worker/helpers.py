@@ -31,8 +31,8 @@ def initial() -> dict[str, np.ndarray]:
 
 
 def model_of(client: Client, *, rank: Any = 0, ranks: int = 1, **options: Any) -> Model:
-    given = {"optimizer": sgd(0.5), "initial": initial, "block_bytes": BLOCK_BYTES, **options}
-    return client.model("demo", SHAPES, ranks=ranks, rank=rank, **given)
+    settings = {"optimizer": sgd(0.5), "initial": initial, "block_bytes": BLOCK_BYTES, **options}
+    return client.model("demo", SHAPES, ranks=ranks, rank=rank, **settings)
 
 
 def gradients(step: int, rank: int = 0) -> dict[str, np.ndarray]:

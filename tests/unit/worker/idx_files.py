@@ -16,12 +16,12 @@ def packed(values: npt.NDArray[np.uint8]) -> bytes:
 
 
 def write(
-    folder: Path,
+    directory: Path,
     pixels: npt.NDArray[np.uint8],
     labels: npt.NDArray[np.uint8],
     held_out: int,
 ) -> None:
     """Write the four files of a data set. The held-out files repeat the first `held_out` training rows."""
     for (images_name, labels_name), count in zip(idx.FILES.values(), (len(labels), held_out), strict=True):
-        (folder / images_name).write_bytes(packed(pixels[:count]))
-        (folder / labels_name).write_bytes(packed(labels[:count]))
+        (directory / images_name).write_bytes(packed(pixels[:count]))
+        (directory / labels_name).write_bytes(packed(labels[:count]))

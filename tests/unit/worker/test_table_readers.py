@@ -34,7 +34,7 @@ def test_every_version_of_a_copy_keeps_the_rows_of_its_step():
     assert not len(versions[-1][2].hashes)
     for copy, rows, stored in versions:
         assert copy.lookup(KEYS).tobytes() == rows.tobytes()
-        assert [one.tolist() for one in copy.rows()] == [unhashed(stored.hashes).tolist(), stored.values.tolist()]
+        assert [row.tolist() for row in copy.rows()] == [unhashed(stored.hashes).tolist(), stored.values.tolist()]
 
 
 def test_cached_row_expires_relative_to_its_request_time():

@@ -32,8 +32,8 @@ def connecting(cluster: FakeCluster, **options: Any) -> aio.Connecting:
 
 
 async def model_of(client: aio.Client, **options: Any) -> aio.Model:
-    given = {"optimizer": paramserver.sgd(0.5), "initial": initial, "block_bytes": BLOCK_BYTES, "rank": 0, **options}
-    return await client.model("demo", SHAPES, **given)
+    settings = {"optimizer": paramserver.sgd(0.5), "initial": initial, "block_bytes": BLOCK_BYTES, "rank": 0, **options}
+    return await client.model("demo", SHAPES, **settings)
 
 
 def test_asyncio_client_trains_like_the_blocking_client() -> None:

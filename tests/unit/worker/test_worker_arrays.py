@@ -59,7 +59,7 @@ class Unready(Exported):
         raise BufferError("Can't export tensors that require gradient")
 
 
-def assert_rejected(change: dict[str, Any], words: str, kind: type[Exception] = errors.InvalidArgument) -> None:
+def assert_rejected(change: dict[str, Any], pattern: str, kind: type[Exception] = errors.InvalidArgument) -> None:
     """Assert that every way to push rejects the changed gradients and sends nothing, and that a valid step works."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
@@ -71,7 +71,7 @@ def assert_rejected(change: dict[str, Any], words: str, kind: type[Exception] = 
             model.push_pull()
 
         for call in (model.push_pull, model.push, accumulated):
-            with pytest.raises(kind, match=words):
+            with pytest.raises(kind, match=pattern):
                 call({**gradients(0), **change})
         assert cluster.frames == []
         assert model.push_pull(gradients(0)).result().version == 1
@@ -85,8 +85,8 @@ def test_dlpack_arrays_and_lists_are_accepted_as_gradients(dtype: Any) -> None:
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         strided = Exported(np.full((80, 50), 2, dtype)[::2])
-        given = {"a": strided, "b": Exported(np.full(3000, 2, dtype)), "c": [2.0]}
-        after = model.push_pull(given).result()
+        settings = {"a": strided, "b": Exported(np.full(3000, 2, dtype)), "c": [2.0]}
+        after = model.push_pull(settings).result()
         for name in SHAPES:
             assert np.array_equal(after[name], initial()[name] - LEARNING_RATE * 2), name
 
@@ -138,12 +138,12 @@ def test_an_array_on_a_device_is_copied_by_cupy(monkeypatch: pytest.MonkeyPatch)
 
 def test_gpu_array_without_cupy_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cupy", None)  # as if it was not installed
-    words = r"tensor 'b': expected an array in host memory, received .*Exported on CUDA:1.*CuPy.*tensor\.cpu\(\)"
-    assert_rejected({"b": Exported(np.zeros(3000, np.float32), (2, 1))}, words)
+    pattern = r"tensor 'b': expected an array in host memory, received .*Exported on CUDA:1.*CuPy.*tensor\.cpu\(\)"
+    assert_rejected({"b": Exported(np.zeros(3000, np.float32), (2, 1))}, pattern)
 
 
 @pytest.mark.parametrize(
-    ("value", "words"),
+    ("value", "pattern"),
     [
         (Exported(np.zeros(3000, np.float32), (8, 0)), "'b': expected .*host memory or on CUDA, .* on Metal:0"),
         (Unready(np.zeros(3000, np.float32)), r"'b': .*Unready cannot be read: .*require gradient.*detach\(\)"),
@@ -157,8 +157,8 @@ def test_gpu_array_without_cupy_is_rejected(monkeypatch: pytest.MonkeyPatch) -> 
         (None, "'b': expected an array of floats, received NoneType"),
     ],
 )
-def test_invalid_gradient_error_names_the_tensor(value: Any, words: str) -> None:
-    assert_rejected({"b": value}, words)
+def test_invalid_gradient_error_names_the_tensor(value: Any, pattern: str) -> None:
+    assert_rejected({"b": value}, pattern)
 
 
 def test_gradients_must_be_a_mapping() -> None:
@@ -242,7 +242,7 @@ def test_invalid_tensor_shape_is_rejected(shape: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("call", "words"),
+    ("call", "pattern"),
     [
         (lambda model: model.push_pull(gradients(0), step=1), "step 1 cannot be pushed.*the next step is 0"),
         (lambda model: model.push(gradients(0), step=2**40), "too far ahead.*the next step is 0"),
@@ -253,9 +253,9 @@ def test_invalid_tensor_shape_is_rejected(shape: Any) -> None:
         (lambda model: paramserver.bounded(-5), "age_ms -5.*from 1 to"),
     ],
 )
-def test_invalid_step_version_or_age_is_rejected(call: Callable[[Model], Any], words: str) -> None:
+def test_invalid_step_version_or_age_is_rejected(call: Callable[[Model], Any], pattern: str) -> None:
     with client_of(FakeCluster()) as client:
-        with pytest.raises((errors.InvalidArgument, errors.FailedPrecondition), match=words):
+        with pytest.raises((errors.InvalidArgument, errors.FailedPrecondition), match=pattern):
             call(model_of(client))
 
 

@@ -19,9 +19,9 @@ def test_slow_progress_callback_gets_first_and_last_updates_in_order() -> None:
         updates.append((done, total))
         assert release.wait(20)
 
-    async def work(tell: Progress) -> str:
+    async def work(notify: Progress) -> str:
         for done in range(100):
-            tell(done, 99)
+            notify(done, 99)
             await asyncio.sleep(0)
         release.set()
         return "done"
@@ -40,8 +40,8 @@ def test_exception_in_progress_callback_cancels_the_work() -> None:
     def progress(done: int, total: int) -> None:
         raise ZeroDivisionError("enough")
 
-    async def work(tell: Progress) -> None:
-        tell(0, 1)
+    async def work(notify: Progress) -> None:
+        notify(0, 1)
         try:
             await asyncio.Event().wait()
         finally:

@@ -46,8 +46,8 @@ def same(left: Checkpoint, right: Checkpoint) -> bool:
     bits = [
         [one.weights.tobytes(), *(slot.tobytes() for slot in one.slots), one.scalars.tobytes()] for one in (left, right)
     ]
-    said = [(one.spec, one.step, one.rates, one.origin) for one in (left, right)]
-    return bits[0] == bits[1] and said[0] == said[1]
+    metadata = [(one.spec, one.step, one.rates, one.origin) for one in (left, right)]
+    return bits[0] == bits[1] and metadata[0] == metadata[1]
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
@@ -101,14 +101,14 @@ def test_truncated_or_corrupt_checkpoint_never_returns_wrong_data(tmp_path: Path
     assert unnoticed < 30, "only flips in padding and ZIP timestamps may go unnoticed"
 
 
-def changed(said: dict[str, Any], *where: Any) -> dict[str, Any]:
+def changed(metadata: dict[str, Any], *where: Any) -> dict[str, Any]:
     """Set a nested value. `where` is the path of keys, followed by the value."""
     *path, value = where
-    place: Any = said
+    place: Any = metadata
     for key in path[:-1]:
         place = place[key]
     place[path[-1]] = value
-    return said
+    return metadata
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_invalid_checkpoint_metadata_is_rejected(change: tuple[Any, ...], messag
 
 
 @pytest.mark.parametrize(
-    ("spoil", "message"),
+    ("corrupt", "message"),
     [
         (lambda arrays: arrays.pop("scalar"), "'scalar' is missing"),
         (lambda arrays: arrays.update(more=np.zeros(3, np.float32)), "'more' is unexpected"),
@@ -150,9 +150,11 @@ def test_invalid_checkpoint_metadata_is_rejected(change: tuple[Any, ...], messag
         (lambda arrays: arrays.update(file=arrays["file"].T), "expected"),
     ],
 )
-def test_missing_extra_or_mismatched_arrays_are_rejected(spoil: Callable[[dict[str, Any]], Any], message: str) -> None:
+def test_missing_extra_or_mismatched_arrays_are_rejected(
+    corrupt: Callable[[dict[str, Any]], Any], message: str
+) -> None:
     arrays, text = packed(sample_checkpoint())
-    spoil(arrays)
+    corrupt(arrays)
     with pytest.raises(CheckpointError, match=message):
         unpacked(arrays, text)
 

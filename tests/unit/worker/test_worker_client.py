@@ -252,13 +252,13 @@ def test_invalid_gradients_are_rejected_before_sending() -> None:
         model = model_of(client)
         cluster.frames.clear()
         good = gradients(0)
-        for wrong, words in (
+        for wrong, pattern in (
             ({}, "nothing"),
             ({**good, "d": np.zeros(1, np.float32)}, "unknown"),
             ({**good, "b": np.zeros(5, np.float32)}, r"shape \(5,\)"),
             ({**good, "b": np.zeros(3000, np.int32)}, "int32"),
         ):
-            with pytest.raises(errors.InvalidArgument, match=words):
+            with pytest.raises(errors.InvalidArgument, match=pattern):
                 model.push_pull(wrong)
         with pytest.raises(errors.FailedPrecondition, match="the next step is 0"):
             model.push_pull(good, step=1)
@@ -434,13 +434,13 @@ def test_retried_command_keeps_its_sequence_number() -> None:
     original = cluster._command
 
     def lose_first_answer(method: Method, request: object) -> object:
-        answer = original(method, request)
+        response = original(method, request)
         if method is Method.CLAIM_RANK:
             taken.append(request.sequence)
             cluster.elect(0, 2)
-            cluster.answers[(request.session, request.sequence)] = answer
+            cluster.answers[(request.session, request.sequence)] = response
             raise _Lost
-        return answer
+        return response
 
     def call(address: str, method: Method, request: object) -> object:
         try:

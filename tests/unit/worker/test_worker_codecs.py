@@ -344,6 +344,6 @@ def test_incorrect_not_newer_response_raises_protocol_error() -> None:
 
         cluster.pull = lying  # type: ignore[method-assign]
         reader = reader_of(client)
-        for how in ({"if_newer_than": 0}, {"min_version": 0}):
+        for options in ({"if_newer_than": 0}, {"min_version": 0}):
             with pytest.raises(errors.ProtocolError, match="sent no weights for block"):
-                reader.pull(**how)
+                reader.pull(**options)

@@ -99,18 +99,18 @@ def test_invalid_staleness_limit_is_rejected(age_ms: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "pattern"),
     [
         ({"consistency": "eventual"}, "consistency 'eventual'.*LINEARIZABLE or bounded"),
         ({"consistency": 100}, "consistency 100"),
         ({"consistency": paramserver.LINEARIZABLE, "version": 1}, "version and consistency"),
     ],
 )
-def test_invalid_consistency_options_are_rejected_before_sending(options: dict[str, Any], words: str) -> None:
+def test_invalid_consistency_options_are_rejected_before_sending(options: dict[str, Any], pattern: str) -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
         cluster.pulls.clear()
-        with pytest.raises(errors.InvalidArgument, match=words):
+        with pytest.raises(errors.InvalidArgument, match=pattern):
             model.pull(**options)
         assert not cluster.pulls

@@ -28,10 +28,10 @@ def path(tmp_path):
     return tmp_path / "model.safetensors"
 
 
-def exported(arrays, path, *how):
-    """Export the arrays with `Compression(*how)` and return each tensor's report by name."""
+def exported(arrays, path, *options):
+    """Export the arrays with `Compression(*options)` and return each tensor's report by name."""
     weights = paramserver.Weights(NamedTensors(packed(arrays, None, paramserver.NonFinite.ALLOW).raw), 12, 3, "")
-    return {one.name: one for one in export(weights, path, Compression(*how))}
+    return {one.name: one for one in export(weights, path, Compression(*options))}
 
 
 def normal(*shape):
@@ -72,12 +72,12 @@ def test_reported_error_matches_the_loaded_weights(path, dtype, prune):
 
 
 @pytest.mark.parametrize("tied", [None, [("wte", "head")]], ids=["published", "trained"])
-@pytest.mark.parametrize("how", [("int8", 0), ("bf16", 0), (None, 0.5)])
+@pytest.mark.parametrize("options", [("int8", 0), ("bf16", 0), (None, 0.5)])
 @pytest.mark.parametrize("kept", ["wte", "head"])
-def test_keeping_one_tied_tensor_keeps_both(path, tied, how, kept):
+def test_keeping_one_tied_tensor_keeps_both(path, tied, options, kept):
     """Excluding either tied name from compression preserves both tensors exactly, and the report lists the tie."""
     arrays = {"wte": normal(8, 4), "head": normal(8, 4), "other": normal(4, 4)}
-    reports, loaded = exported(arrays, path, *how, [kept], (), tied), paramserver.load_weights(path)
+    reports, loaded = exported(arrays, path, *options, [kept], (), tied), paramserver.load_weights(path)
     assert [np.array_equal(loaded[name], arrays[name]) for name in arrays] == [True, True, False]
     assert [(reports[name].largest_error, reports[name].tied_to) for name in ("wte", "head")] == [
         (0, ("head",)),
@@ -143,7 +143,7 @@ def test_kept_tensors_are_unchanged_and_may_be_infinite(path):
 
 
 @pytest.mark.parametrize(
-    ("arrays", "how", "error", "cause"),
+    ("arrays", "options", "error", "cause"),
     [
         ({"w": np.array([[1, np.nan]], np.float32)}, (), NonFinite, "'w' element 1 is NaN"),
         ({"w": np.array([[1, np.inf]], np.float32)}, ("int8",), NonFinite, "'w' element 1 is infinite"),
@@ -154,10 +154,10 @@ def test_kept_tensors_are_unchanged_and_may_be_infinite(path):
         (SMALL, ("int8", 0, ["v*"]), InvalidArgument, "matches no tensor"),
     ],
 )
-def test_rejected_weights_leave_the_old_file(path, arrays, how, error, cause):
+def test_rejected_weights_leave_the_old_file(path, arrays, options, error, cause):
     path.write_bytes(b"old")
     with pytest.raises(error, match=cause):
-        exported(arrays, path, *how)
+        exported(arrays, path, *options)
     assert [(one, one.read_bytes()) for one in path.parent.iterdir()] == [(path, b"old")]
 
 

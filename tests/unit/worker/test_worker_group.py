@@ -37,7 +37,7 @@ def members(monkeypatch):
     return [Threads(index, slots, barrier) for index in range(Threads.size)]
 
 
-def in_all(members, function):
+def run_on_all(members, function):
     with ThreadPoolExecutor(len(members)) as pool:
         return list(pool.map(function, members))
 
@@ -50,11 +50,11 @@ def after_calls(member, count, result):
 
 def test_collective_calls_keep_completing_while_the_first_process_waits(members):
     """The first process's function returns only after three collective calls. All processes then get its result."""
-    assert in_all(members, lambda one: one.decide(lambda: after_calls(members[1], 3, "done"))) == ["done"] * 3
+    assert run_on_all(members, lambda one: one.decide(lambda: after_calls(members[1], 3, "done"))) == ["done"] * 3
 
 
 def test_processes_that_take_different_times_collect_all_results(members):
-    found = in_all(members, lambda one: one.collect(lambda: after_calls(one, 2 * one.index, one.index)))
+    found = run_on_all(members, lambda one: one.collect(lambda: after_calls(one, 2 * one.index, one.index)))
     assert found == [[0, 1, 2]] * 3
 
 
@@ -67,4 +67,4 @@ def test_an_error_after_a_long_wait_reaches_every_process(members):
             one.decide(time_out)
         return one.decide(lambda: 7)
 
-    assert in_all(members, attempt) == [7] * 3
+    assert run_on_all(members, attempt) == [7] * 3

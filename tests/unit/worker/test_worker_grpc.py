@@ -35,7 +35,7 @@ REQUESTS = {
 }
 
 
-class Front(grpc.GenericRpcHandler):
+class GrpcNode(grpc.GenericRpcHandler):
     """One node of a fake cluster behind a socket."""
 
     def __init__(self, cluster: FakeCluster, node: int) -> None:
@@ -58,7 +58,7 @@ class Front(grpc.GenericRpcHandler):
         self._cluster.kill(self._node)
         self.server.stop(0).wait()
 
-    def come_back(self) -> None:
+    def restart(self) -> None:
         self._cluster.restart(self._node)
         self.server = self._start(self.port)
 
@@ -88,12 +88,12 @@ class Front(grpc.GenericRpcHandler):
     def _guard(self, context: grpc.ServicerContext, function: Any, *arguments: Any) -> Any:
         try:
             return function(*arguments)
-        except Refusal as refusal:
-            _abort(context, refusal)
+        except Refusal as rejection:
+            _abort(context, rejection)
 
     def _push(self, method: PushMethod, frames: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
-        answers: queue.Queue[Any] = queue.Queue()
-        stream = self._cluster.push(self.address, method, answers.put)
+        responses: queue.Queue[Any] = queue.Queue()
+        stream = self._cluster.push(self.address, method, responses.put)
 
         def take() -> None:
             try:
@@ -103,9 +103,9 @@ class Front(grpc.GenericRpcHandler):
                 pass
 
         threading.Thread(target=take, daemon=True).start()
-        if not context.add_callback(lambda: answers.put(None)):
+        if not context.add_callback(lambda: responses.put(None)):
             return  # The call has ended already, so nothing would end the wait below.
-        while (item := answers.get()) is not None:
+        while (item := responses.get()) is not None:
             if isinstance(item, Refusal):
                 _abort(context, item)
             yield encode_block(item)
@@ -115,36 +115,36 @@ class Front(grpc.GenericRpcHandler):
             yield encode_block(frame)
 
     def _watch(self, request: Any, context: grpc.ServicerContext) -> Iterator[Any]:
-        news: queue.Queue[Any] = queue.Queue()
-        self._guard(context, self._cluster.watch, self.address, news.put)
-        if not context.add_callback(lambda: news.put(None)):
+        announcements: queue.Queue[Any] = queue.Queue()
+        self._guard(context, self._cluster.watch, self.address, announcements.put)
+        if not context.add_callback(lambda: announcements.put(None)):
             return  # The call has ended already, so nothing would end the wait below.
-        while (item := news.get()) is not None:
+        while (item := announcements.get()) is not None:
             if isinstance(item, Refusal):
                 _abort(context, item)
             yield item
 
 
-def _abort(context: grpc.ServicerContext, refusal: Refusal) -> None:
-    context.set_trailing_metadata(((ERROR_METADATA_KEY, refusal.detail()),))
-    context.abort(grpc.StatusCode[refusal.code], refusal.message)
+def _abort(context: grpc.ServicerContext, rejection: Refusal) -> None:
+    context.set_trailing_metadata(((ERROR_METADATA_KEY, rejection.detail()),))
+    context.abort(grpc.StatusCode[rejection.code], rejection.message)
 
 
 @pytest.fixture
-def fronts() -> Iterator[tuple[FakeCluster, list[Front]]]:
+def grpc_nodes() -> Iterator[tuple[FakeCluster, list[GrpcNode]]]:
     cluster = FakeCluster()
-    started = [Front(cluster, node) for node in cluster.addresses]
-    for node, front in enumerate(started, start=1):
-        cluster.addresses[node] = front.address
+    started = [GrpcNode(cluster, node) for node in cluster.addresses]
+    for node, server in enumerate(started, start=1):
+        cluster.addresses[node] = server.address
     yield cluster, started
-    for front in started:
-        front.server.stop(0)
+    for server in started:
+        server.server.stop(0)
 
 
-def test_training_works_over_grpc(fronts: tuple[FakeCluster, list[Front]]) -> None:
+def test_training_works_over_grpc(grpc_nodes: tuple[FakeCluster, list[GrpcNode]]) -> None:
     """Five steps are each applied once, and pulling a discarded version raises Gone."""
-    cluster, started = fronts
-    servers = ",".join(front.address for front in started)
+    cluster, started = grpc_nodes
+    servers = ",".join(server.address for server in started)
     with paramserver.connect(servers, timeout=30) as client:
         model = model_of(client)
         assert np.array_equal(model.pull()["a"], initial()["a"])
@@ -158,11 +158,11 @@ def test_training_works_over_grpc(fronts: tuple[FakeCluster, list[Front]]) -> No
         assert client.unreachable() == {}
 
 
-def test_step_survives_a_killed_server_over_grpc(fronts: tuple[FakeCluster, list[Front]]) -> None:
+def test_step_survives_a_killed_server_over_grpc(grpc_nodes: tuple[FakeCluster, list[GrpcNode]]) -> None:
     """A server dies before acknowledging a step. The client resends to the new leaders, and uses the server again
     after it restarts.
     """
-    cluster, started = fronts
+    cluster, started = grpc_nodes
     with paramserver.connect([started[0].address], timeout=30) as client:
         model = model_of(client)
         model.push_pull(gradients(0)).result()
@@ -176,16 +176,16 @@ def test_step_survives_a_killed_server_over_grpc(fronts: tuple[FakeCluster, list
             cluster.elect(group, 5 - group)
         assert future.result().version == 2
         until(lambda: list(client.unreachable()) == [1])
-        started[0].come_back()
+        started[0].restart()
         cluster.elect(1, 1)
         assert model.push_pull(gradients(2)).result().version == 3
         assert applied_once(cluster, 3)
         until(lambda: client.unreachable() == {})
 
 
-def test_error_details_survive_grpc_transport(fronts: tuple[FakeCluster, list[Front]]) -> None:
+def test_error_details_survive_grpc_transport(grpc_nodes: tuple[FakeCluster, list[GrpcNode]]) -> None:
     """A second client claims a held rank. Its RankTaken error has the holder and the remaining lease."""
-    _, started = fronts
+    _, started = grpc_nodes
     with paramserver.connect(started[1].address, timeout=30) as one, paramserver.connect(started[2].address) as other:
         model_of(one, ranks=2)
         with pytest.raises(errors.RankTaken) as caught:

@@ -17,10 +17,12 @@ except paramserver.errors.ParameterServerError as error:
 """
 
 
-@pytest.mark.parametrize(("limit", "told"), [(4, "ulimit -n"), (8, "ulimit -n"), (10, "ulimit -n"), (64, "no server")])
-def test_low_open_file_limit_raises_an_error_that_names_ulimit(limit: int, told: str) -> None:
+@pytest.mark.parametrize(
+    ("limit", "message"), [(4, "ulimit -n"), (8, "ulimit -n"), (10, "ulimit -n"), (64, "no server")]
+)
+def test_low_open_file_limit_raises_an_error_that_names_ulimit(limit: int, message: str) -> None:
     """With up to 10 descriptors, `connect` suggests `ulimit -n`. With 64, it gets as far as finding no server."""
     ran = subprocess.run([sys.executable, "-c", PROGRAM, str(limit)], capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stderr
-    assert told in ran.stdout
+    assert message in ran.stdout
     assert "Traceback" not in ran.stderr

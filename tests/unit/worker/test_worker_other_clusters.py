@@ -45,10 +45,10 @@ class SharedNetwork(FakeNetwork):
         found = self.taken.get(address)
         if found is not None:
             self.asked[address] += 1
-            folders = frozenset(node.node_uuid for node in found.nodes if node.node_uuid)
+            directories = frozenset(node.node_uuid for node in found.nodes if node.node_uuid)
             named = named_in(self.metadata())
-            assert named is not None, f"{address} was asked without the name of a cluster"
-            check(named, ClusterIdentity(found.cluster, folders), address)
+            assert named is not None, f"{address} received a request without a cluster ID"
+            check(named, ClusterIdentity(found.cluster, directories), address)
 
     async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         if address in self.taken and method is Method.DESCRIBE_CLUSTER and not self.metadata():
@@ -60,8 +60,8 @@ class SharedNetwork(FakeNetwork):
         stream = super().push(address, method)
         try:
             self._judge(address)
-        except Refusal as refusal:
-            stream._stream.end(refusal)
+        except Refusal as rejection:
+            stream._stream.end(rejection)
         return stream
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
@@ -71,8 +71,8 @@ class SharedNetwork(FakeNetwork):
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
         self._judge(address)
-        async for news in super().announcements(address, request):
-            yield news
+        async for announcement in super().announcements(address, request):
+            yield announcement
 
 
 def described(cluster: bytes, *addresses: str, folders: int = 0) -> pb.ClusterDescription:
@@ -163,8 +163,8 @@ def test_cluster_identity_matches_if_one_data_directory_remains() -> None:
     recreated.
     """
     original = ClusterIdentity(CLUSTER, frozenset(map(directory_id, (1, 2, 3))))
-    for folders in ((1, 8, 9), ()):
-        check(original, ClusterIdentity(CLUSTER, frozenset(map(directory_id, folders))), "here")
+    for directories in ((1, 8, 9), ()):
+        check(original, ClusterIdentity(CLUSTER, frozenset(map(directory_id, directories))), "here")
     check(None, original, "here")
     with pytest.raises(Refusal, match="recreated"):
         check(original, ClusterIdentity(CLUSTER, frozenset(map(directory_id, (7, 8, 9)))), "here")

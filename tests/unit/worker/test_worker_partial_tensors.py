@@ -41,10 +41,10 @@ def test_part_lists_its_blocks_spans_and_gaps() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "words"), [([], "at least one"), (["x", "a"], "'x'.*unknown"), ("a", "not one string")]
+    ("names", "pattern"), [([], "at least one"), (["x", "a"], "'x'.*unknown"), ("a", "not one string")]
 )
-def test_invalid_tensor_selection_is_rejected(names: list[str] | str, words: str) -> None:
-    with pytest.raises(errors.InvalidArgument, match=words):
+def test_invalid_tensor_selection_is_rejected(names: list[str] | str, pattern: str) -> None:
+    with pytest.raises(errors.InvalidArgument, match=pattern):
         parts().of(names)
 
 
@@ -158,7 +158,7 @@ def test_frozen_tensors_never_change() -> None:
 
 
 @pytest.mark.parametrize(
-    ("frozen", "decay", "words"),
+    ("frozen", "decay", "pattern"),
     [
         (["x"], 0.0, "'x'"),
         (list(SHAPES), 0.0, "all tensors"),
@@ -166,12 +166,12 @@ def test_frozen_tensors_never_change() -> None:
         (["a", "b"], 0.5, "blocks 4 also hold"),
     ],
 )
-def test_invalid_frozen_tensors_are_rejected(frozen: list[str], decay: float, words: str) -> None:
+def test_invalid_frozen_tensors_are_rejected(frozen: list[str], decay: float, pattern: str) -> None:
     """Unknown names and freezing every tensor are errors. With weight decay, so is sharing a block with a trained
     tensor.
     """
     with client_of(FakeCluster()) as client:
-        with pytest.raises(errors.InvalidArgument, match=words):
+        with pytest.raises(errors.InvalidArgument, match=pattern):
             model_of(client, frozen=frozen, optimizer=sgd(0.5, weight_decay=decay))
 
 

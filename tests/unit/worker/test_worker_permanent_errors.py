@@ -18,7 +18,7 @@ from paramserver.worker.transport.refusals import to_error, transient
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import client_of, gradients, model_of
 
-FINAL = {
+PERMANENT = {
     "INVALID_ARGUMENT": errors.InvalidArgument,
     "OUT_OF_RANGE": errors.InvalidArgument,
     "NOT_FOUND": errors.NotFound,
@@ -52,11 +52,11 @@ class RejectingNetwork(FakeNetwork):
             yield frame
 
 
-@pytest.mark.parametrize("code", FINAL)
+@pytest.mark.parametrize("code", PERMANENT)
 def test_permanent_grpc_status_maps_to_its_exception(code: str) -> None:
-    refusal = Refusal.from_detail(code, "no", None)
-    assert not transient(refusal)
-    assert type(to_error(refusal)) is FINAL[code]
+    rejection = Refusal.from_detail(code, "no", None)
+    assert not transient(rejection)
+    assert type(to_error(rejection)) is PERMANENT[code]
 
 
 @pytest.mark.parametrize(
@@ -68,15 +68,15 @@ def test_transient_grpc_status_is_retryable(code: str) -> None:
 
 
 def test_oversized_message_error_is_not_retryable() -> None:
-    refusal = Refusal.from_detail("RESOURCE_EXHAUSTED", TOO_LONG, None)
-    assert not transient(refusal)
-    error = to_error(refusal)
+    rejection = Refusal.from_detail("RESOURCE_EXHAUSTED", TOO_LONG, None)
+    assert not transient(rejection)
+    error = to_error(rejection)
     assert isinstance(error, errors.ResourceExhausted)
     assert not error.retryable
 
 
 @pytest.mark.parametrize(
-    ("refused", "call"),
+    ("method", "call"),
     [
         (Method.CREATE_MODEL, model_of),
         (Method.CLAIM_INITIALIZATION, model_of),
@@ -90,11 +90,11 @@ def test_oversized_message_error_is_not_retryable() -> None:
 )
 @pytest.mark.parametrize("status", [("UNIMPLEMENTED", "Method not found!"), ("RESOURCE_EXHAUSTED", TOO_LONG)])
 def test_permanent_error_fails_each_call_immediately(
-    refused: str, call: Callable[[Client], Any], status: tuple[str, str]
+    method: str, call: Callable[[Client], Any], status: tuple[str, str]
 ) -> None:
     """One RPC returns a permanent status. The call raises it instead of retrying for its one-hour timeout."""
     cluster = FakeCluster()
-    network: Any = partial(RejectingNetwork, cluster, {refused: status})
+    network: Any = partial(RejectingNetwork, cluster, {method: status})
     with connect(list(cluster.addresses.values()), network=network, timeout=3600.0) as client:
         with pytest.raises(errors.ParameterServerError, match=status[1].split("(")[0]):
             call(client)

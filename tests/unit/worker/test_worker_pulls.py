@@ -37,16 +37,16 @@ class FaultyNetwork(FakeNetwork):
     """A network that passes each node's pull responses through the function `does[node]`."""
 
     def __init__(
-        self, cluster: FakeCluster, does: dict[int, Callable[[list[BlockFrame]], Iterator[BlockFrame]]]
+        self, cluster: FakeCluster, behaviors: dict[int, Callable[[list[BlockFrame]], Iterator[BlockFrame]]]
     ) -> None:
         super().__init__(cluster)
-        self._does = does
+        self._behaviors = behaviors
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
         node = next(node for node, known in self.cluster.addresses.items() if known == address)
         frames = super().pull(address, request, timeout_s)
         found = [frame async for frame in frames]
-        for frame in self._does.get(node, iter)(found):
+        for frame in self._behaviors.get(node, iter)(found):
             yield frame
 
 
@@ -55,15 +55,15 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(puller, "PIECE_BLOCKS_MAX", PIECE_BLOCKS)
 
 
-def client_of(cluster: FakeCluster, does: dict[int, Any] | None = None, **options: Any) -> Client:
-    network: Any = partial(FaultyNetwork, cluster, does if does is not None else {})
+def client_of(cluster: FakeCluster, behaviors: dict[int, Any] | None = None, **options: Any) -> Client:
+    network: Any = partial(FaultyNetwork, cluster, behaviors if behaviors is not None else {})
     return connect(list(cluster.addresses.values()), network=network, **{"timeout": 5.0, **options})
 
 
 def large_model(client: Client, **options: Any) -> Model:
     values = {"w": np.arange(ELEMENTS, dtype=np.float32)}
-    given = {"optimizer": sgd(0.5), "initial": values, "block_bytes": 4096, "rank": 0, **options}
-    return client.model("large", {"w": (ELEMENTS,)}, **given)
+    settings = {"optimizer": sgd(0.5), "initial": values, "block_bytes": 4096, "rank": 0, **options}
+    return client.model("large", {"w": (ELEMENTS,)}, **settings)
 
 
 def requested_blocks(cluster: FakeCluster) -> Counter[int]:
@@ -88,7 +88,7 @@ def test_a_pull_of_a_model_is_spread_over_all_replicas(policy: str) -> None:
         cluster.pulls.clear()
         assert_initial_weights(model, model.pull())
         counts = requested_blocks(cluster)
-        assert sum(counts.values()) == 60, "nothing is asked for twice"
+        assert sum(counts.values()) == 60, "no block may be requested twice"
         assert set(counts) == {1, 2, 3}
         assert max(counts.values()) - min(counts.values()) <= 2 * PIECE_BLOCKS
         assert all(len(request.blocks) <= PIECE_BLOCKS for _, request in cluster.pulls)
@@ -130,11 +130,11 @@ def test_invalid_zone_labels_are_ignored() -> None:
 
 
 def reject(reason: Reason, **more: Any) -> Callable[[list[BlockFrame]], Iterator[BlockFrame]]:
-    def does(frames: list[BlockFrame]) -> Iterator[BlockFrame]:
+    def behaviors(frames: list[BlockFrame]) -> Iterator[BlockFrame]:
         raise Refusal(reason, "not here", **more)
         yield
 
-    return does
+    return behaviors
 
 
 class Waiting(FakeNetwork):
@@ -158,10 +158,10 @@ def test_wait_response_prevents_a_retry_on_another_replica(monkeypatch: pytest.M
         model = large_model(client)
         cluster.pulls.clear()
         assert_initial_weights(model, model.pull())
-        assert sum(requested_blocks(cluster).values()) == 60, "nothing is asked for twice"
+        assert sum(requested_blocks(cluster).values()) == 60, "no block may be requested twice"
 
 
-def break_off(frames: list[BlockFrame]) -> Iterator[BlockFrame]:
+def disconnect_midway(frames: list[BlockFrame]) -> Iterator[BlockFrame]:
     """Deliver one block and then break the connection."""
     yield frames[0]
     raise Refusal(Reason.NOT_READY, "Socket closed", code="UNAVAILABLE")
@@ -183,30 +183,30 @@ def end_early(frames: list[BlockFrame]) -> Iterator[BlockFrame]:
     yield from frames[:2]
 
 
-TROUBLES = {
+FAILURES = {
     "it does not know the model yet": reject(Reason.NOT_FOUND),
     "it is behind": reject(Reason.NOT_READY),
     "it is full": reject(Reason.BUSY, retry_after_ms=50),
     "it has passed the version": reject(Reason.GONE),
     "it is being rebuilt": reject(Reason.DAMAGED),
     "it does not get there in time": reject(Reason.DEADLINE),
-    "it dies under way": break_off,
+    "it dies under way": disconnect_midway,
     "its blocks are damaged": corrupt,
     "it ends early": end_early,
 }
 
 
-@pytest.mark.parametrize("trouble", TROUBLES)
+@pytest.mark.parametrize("failure", FAILURES)
 @pytest.mark.parametrize("policy", ["least_outstanding", "round_robin", "leader"])
-def test_failed_pull_is_retried_on_another_replica(trouble: str, policy: str) -> None:
+def test_failed_pull_is_retried_on_another_replica(failure: str, policy: str) -> None:
     """Node 1 rejects, corrupts or truncates its responses. The pull succeeds and repeats only the blocks requested
     from node 1.
     """
     cluster = FakeCluster()
-    does: dict[int, Any] = {}
-    with client_of(cluster, does, pull_policy=policy) as client:
+    behaviors: dict[int, Any] = {}
+    with client_of(cluster, behaviors, pull_policy=policy) as client:
         model = large_model(client)
-        does.update({1: TROUBLES[trouble]})
+        behaviors.update({1: FAILURES[failure]})
         cluster.pulls.clear()
         assert_initial_weights(model, model.pull())
         assert requested_blocks(cluster)[1], "node 1 must have received a request"
@@ -218,10 +218,10 @@ def test_failed_pull_is_retried_on_another_replica(trouble: str, policy: str) ->
 
 def test_next_pull_avoids_a_replica_that_just_failed() -> None:
     cluster = FakeCluster()
-    does: dict[int, Any] = {}
-    with client_of(cluster, does) as client:
+    behaviors: dict[int, Any] = {}
+    with client_of(cluster, behaviors) as client:
         model = large_model(client)
-        does.update({2: reject(Reason.NOT_READY)})
+        behaviors.update({2: reject(Reason.NOT_READY)})
         model.pull()
         cluster.pulls.clear()
         assert_initial_weights(model, model.pull())
@@ -233,10 +233,10 @@ def test_timeout_reports_the_error_from_a_reachable_replica() -> None:
     error.
     """
     cluster = FakeCluster()
-    does: dict[int, Any] = {}
-    with client_of(cluster, does) as client:
+    behaviors: dict[int, Any] = {}
+    with client_of(cluster, behaviors) as client:
         model = large_model(client)
-        does[2] = reject(Reason.UNCONFIRMED)
+        behaviors[2] = reject(Reason.UNCONFIRMED)
         cluster.kill(1)
         cluster.kill(3)
         cluster.pulls.clear()
@@ -248,31 +248,31 @@ def test_timeout_reports_the_error_from_a_reachable_replica() -> None:
 def test_retry_budget_limits_requests_when_all_replicas_fail() -> None:
     """Every replica rejects pulls for one second. The requests stay within the budget, and a later pull succeeds."""
     cluster = FakeCluster()
-    does: dict[int, Any] = {}
-    with client_of(cluster, does) as client:
+    behaviors: dict[int, Any] = {}
+    with client_of(cluster, behaviors) as client:
         model = large_model(client)
-        does.update(dict.fromkeys((1, 2, 3), reject(Reason.NOT_READY)))
+        behaviors.update(dict.fromkeys((1, 2, 3), reject(Reason.NOT_READY)))
         cluster.pulls.clear()
         with pytest.raises(errors.DeadlineExceeded, match="not here"):
             model.pull(timeout=1.0)
         at_first = 3 * puller.PIECES_A_REPLICA * len(model.groups)
         assert at_first < len(cluster.pulls) <= at_first + RETRIES_AT_ONCE + RETRIES_PER_S + 10
-        does.clear()
+        behaviors.clear()
         assert_initial_weights(model, model.pull())
 
 
 def test_a_version_is_gone_only_when_no_replica_has_it() -> None:
     """The pull succeeds while node 3 has the version. It raises Gone once node 3 also lacks it or is down."""
     cluster = FakeCluster()
-    does: dict[int, Any] = {1: reject(Reason.GONE), 2: reject(Reason.GONE)}
-    with client_of(cluster, does) as client:
+    behaviors: dict[int, Any] = {1: reject(Reason.GONE), 2: reject(Reason.GONE)}
+    with client_of(cluster, behaviors) as client:
         model = large_model(client)
         assert_initial_weights(model, model.pull(version=0))
-        does[3] = reject(Reason.GONE)
+        behaviors[3] = reject(Reason.GONE)
         with pytest.raises(errors.Gone):
             model.pull(version=0)
         cluster.kill(3)
-        del does[3]
+        del behaviors[3]
         with pytest.raises(errors.Gone):
             model.pull(version=0)
 
@@ -309,20 +309,20 @@ def test_pull_waits_for_a_lagging_replica_if_others_dropped_the_version() -> Non
             raise Refusal(Reason.NOT_READY, "not here")
         yield from frames
 
-    does: dict[int, Any] = {}
-    with client_of(cluster, does) as client:
+    behaviors: dict[int, Any] = {}
+    with client_of(cluster, behaviors) as client:
         model = large_model(client)
-        does.update({1: reject(Reason.GONE), 2: reject(Reason.GONE), 3: catches_up})
+        behaviors.update({1: reject(Reason.GONE), 2: reject(Reason.GONE), 3: catches_up})
         assert_initial_weights(model, model.pull(version=0))
     assert behind["left"] == 0
 
 
-@pytest.mark.parametrize("trouble", ["it dies under way", "it is full", "it ends early"])
-def test_outstanding_bytes_return_to_zero_after_success_or_failure(trouble: str) -> None:
+@pytest.mark.parametrize("failure", ["it dies under way", "it is full", "it ends early"])
+def test_outstanding_bytes_return_to_zero_after_success_or_failure(failure: str) -> None:
     """Requested bytes are counted during a pull. Afterwards, all counters are zero, including the failed replica's."""
     cluster = FakeCluster()
     most: Counter[str] = Counter()
-    with client_of(cluster, does := {}) as client:
+    with client_of(cluster, behaviors := {}) as client:
         model = large_model(client)
         replicas = client._replicas
 
@@ -331,19 +331,19 @@ def test_outstanding_bytes_return_to_zero_after_success_or_failure(trouble: str)
                 most[address] = max(most[address], replicas.outstanding(address))
             yield from frames
 
-        does.update({1: noted, 2: TROUBLES[trouble], 3: noted})
+        behaviors.update({1: noted, 2: FAILURES[failure], 3: noted})
         assert_initial_weights(model, model.pull())
-        assert most[cluster.addresses[1]] >= PIECE_BLOCKS * 4096, "one piece at least"
+        assert most[cluster.addresses[1]] >= PIECE_BLOCKS * 4096, "node 1 must have had at least one piece pending"
         assert [replicas.outstanding(address) for address in cluster.addresses.values()] == [0, 0, 0]
 
 
 def test_retry_after_from_busy_servers_applies_to_the_next_pull() -> None:
     """All servers respond with BUSY and a long retry delay. A second pull sends no request."""
     cluster = FakeCluster()
-    does: dict[int, Any] = dict.fromkeys((1, 2, 3), reject(Reason.BUSY, retry_after_ms=60_000))
+    behaviors: dict[int, Any] = dict.fromkeys((1, 2, 3), reject(Reason.BUSY, retry_after_ms=60_000))
     with client_of(cluster) as client:
         model = large_model(client)
-    with client_of(cluster, does) as client:
+    with client_of(cluster, behaviors) as client:
         model = client.model("large")
         for asked in (True, False):
             cluster.pulls.clear()
@@ -382,22 +382,22 @@ def test_pieces_are_pulled_concurrently_up_to_the_limit(most: int, monkeypatch: 
 
 
 @pytest.mark.parametrize(
-    ("wrong", "words"),
+    ("wrong", "pattern"),
     [({"version": 7}, "block 0 at version 7"), ({"block": 59}, "block 59, which was not asked for")],
 )
-def test_wrong_block_or_version_raises_protocol_error(wrong: dict[str, int], words: str) -> None:
+def test_wrong_block_or_version_raises_protocol_error(wrong: dict[str, int], pattern: str) -> None:
     """Every replica mislabels block 0. The error names the unexpected block or version."""
     cluster = FakeCluster()
-    does: dict[int, Any] = {}
+    behaviors: dict[int, Any] = {}
 
     def sends(frames: list[BlockFrame]) -> Iterator[BlockFrame]:
         for frame in frames:
             yield replace(frame, **wrong) if frame.block == 0 else frame  # type: ignore[arg-type]
 
-    with client_of(cluster, does) as client:
+    with client_of(cluster, behaviors) as client:
         model = large_model(client)
-        does.update(dict.fromkeys((1, 2, 3), sends))
-        with pytest.raises(errors.ProtocolError, match=words):
+        behaviors.update(dict.fromkeys((1, 2, 3), sends))
+        with pytest.raises(errors.ProtocolError, match=pattern):
             model.pull(version=0)
 
 

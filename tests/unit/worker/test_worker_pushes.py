@@ -76,8 +76,8 @@ def test_gradients_accumulate_in_float32_in_call_order() -> None:
     """The payload is bit-identical to the weighted left-to-right sum. A push resets the sum, and inputs are not
     modified.
     """
-    draw = np.random.default_rng(5)
-    pieces = [{name: draw.standard_normal(shape, np.float32) for name, shape in SHAPES.items()} for _ in range(3)]
+    rng = np.random.default_rng(5)
+    pieces = [{name: rng.standard_normal(shape, np.float32) for name, shape in SHAPES.items()} for _ in range(3)]
     third = np.float32(1 / 3)
     expected = {name: (pieces[0][name] * third + pieces[1][name] * third) + pieces[2][name] * third for name in SHAPES}
     cluster = FakeCluster()
@@ -184,7 +184,7 @@ def read_only(array: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "pattern"),
     [
         (lambda out: out.pop("b"), r"tensor 'b': expected shape \(3000,\), received nothing"),
         (lambda out: out.update(d=np.zeros(1)), "tensor 'd': .* an unknown one"),
@@ -194,7 +194,7 @@ def read_only(array: np.ndarray) -> np.ndarray:
         (lambda out: out.update(b=[0.0] * 3000), "tensor 'b': expected a NumPy or CuPy array, received list"),
     ],
 )
-def test_invalid_out_arrays_are_rejected(change: Callable[[dict[str, Any]], Any], words: str) -> None:
+def test_invalid_out_arrays_are_rejected(change: Callable[[dict[str, Any]], Any], pattern: str) -> None:
     """`pull` and `push_pull` both name the unusable tensor, and no pull request is sent."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
@@ -202,9 +202,9 @@ def test_invalid_out_arrays_are_rejected(change: Callable[[dict[str, Any]], Any]
         out: dict[str, Any] = {name: np.zeros(shape) for name, shape in SHAPES.items()}
         change(out)
         cluster.pulls.clear()
-        with pytest.raises(errors.InvalidArgument, match=words):
+        with pytest.raises(errors.InvalidArgument, match=pattern):
             model.pull(out=out)
-        with pytest.raises(errors.InvalidArgument, match=words):
+        with pytest.raises(errors.InvalidArgument, match=pattern):
             model.push_pull(gradients(0), out=out)
         assert cluster.pulls == []
 

@@ -44,7 +44,7 @@ def test_each_block_averages_the_members_listed_for_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "pattern"),
     [
         ({"rounds": [listed(3, {0: 1})]}, "round 3 in place of round 0; replay needs all rounds"),
         ({"rounds": [listed(0, {0: 1}), listed(2, {0: 1})]}, "round 2 in place of round 1"),
@@ -60,10 +60,10 @@ def test_each_block_averages_the_members_listed_for_it() -> None:
         ({"contribution": lambda *_: {"w": np.zeros(3, np.float32)}}, r"tensor 'w': expected shape \(2000,\)"),
     ],
 )
-def test_invalid_replay_input_is_rejected(change: dict[str, Any], words: str) -> None:
-    given = {"spec": SPEC, "initial": ZEROS, "rounds": [listed(0, {0: 1})], "contribution": delta, **change}
-    with pytest.raises(errors.InvalidArgument, match=words):
-        paramserver.replay(**given)
+def test_invalid_replay_input_is_rejected(change: dict[str, Any], pattern: str) -> None:
+    settings = {"spec": SPEC, "initial": ZEROS, "rounds": [listed(0, {0: 1})], "contribution": delta, **change}
+    with pytest.raises(errors.InvalidArgument, match=pattern):
+        paramserver.replay(**settings)
 
 
 def test_an_excluded_member_keeps_its_place_in_the_sum() -> None:

@@ -172,7 +172,7 @@ def test_earliest_backoff_expiry_wins_when_all_replicas_failed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("policy", "zone", "words"),
+    ("policy", "zone", "pattern"),
     [
         ("fastest", "", "pull_policy 'fastest'.*least_outstanding, round_robin, nearest, leader"),
         ("", "", "pull_policy ''"),
@@ -185,8 +185,8 @@ def test_earliest_backoff_expiry_wins_when_all_replicas_failed() -> None:
         ("nearest", 5, "zone.*5"),
     ],
 )
-def test_invalid_policy_or_zone_is_rejected(policy: Any, zone: Any, words: str) -> None:
-    with pytest.raises(InvalidArgument, match=words):
+def test_invalid_policy_or_zone_is_rejected(policy: Any, zone: Any, pattern: str) -> None:
+    with pytest.raises(InvalidArgument, match=pattern):
         checked_policy(policy, zone)
 
 

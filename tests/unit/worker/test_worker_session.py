@@ -197,7 +197,7 @@ def test_session_file_detects_a_recreated_cluster(tmp_path: Path, caplog: pytest
 
 
 @pytest.mark.parametrize(
-    ("name", "told"),
+    ("name", "message"),
     [
         (".", "is a directory"),
         ("folder", "is a directory"),
@@ -206,12 +206,12 @@ def test_session_file_detects_a_recreated_cluster(tmp_path: Path, caplog: pytest
     ],
 )
 def test_path_that_is_not_a_regular_file_is_rejected_with_the_cause(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, told: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, message: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "folder").mkdir(mode=0o700)
     (tmp_path / "file").write_text("")
-    with pytest.raises(SessionFileError, match=told) as caught:
+    with pytest.raises(SessionFileError, match=message) as caught:
         SessionFile.open(name, CLUSTER)
     assert "chmod" not in str(caught.value)
     assert not Path("/dev/null.lock").exists()

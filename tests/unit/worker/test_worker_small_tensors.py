@@ -98,7 +98,7 @@ def test_spec_conversion_to_and_from_protobuf_is_cached(monkeypatch: pytest.Monk
         assert len(cluster.calls) > 3
         assert read == ["read"]
         client.model("n", {"a": (4,)}, optimizer=sgd(0.5), rank=0, initial={"a": np.zeros(4)})
-        assert read == ["read"] * 2, "another model is another spec"
+        assert read == ["read"] * 2, "a second model's spec must be read separately"
         assert client.model("m").spec.tensors == (TensorSpec("a", (3,)),)
     spec = ModelSpec("m", (TensorSpec("a", (3,)),), sgd(0.5), 1)
     assert shared_spec_proto(spec) is shared_spec_proto(spec)

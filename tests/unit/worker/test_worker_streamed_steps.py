@@ -286,13 +286,13 @@ def test_invalid_tensors_and_out_of_order_calls_are_rejected() -> None:
     with client_of(cluster) as client:
         model = open_model(cluster, client)
         opened = model.begin()
-        for name, gradient, words in (
+        for name, gradient, pattern in (
             ("d", np.zeros(1, np.float32), "tensor 'd': expected one of the model"),
             ("a", np.zeros(3, np.float32), r"tensor 'a': expected shape \(40, 50\), received shape \(3,\)"),
             ("a", np.zeros((40, 50), np.int64), "tensor 'a': expected floats, received int64"),
             ("a", np.zeros((40, 50), np.complex64), "tensor 'a': expected floats, received complex64"),
         ):
-            with pytest.raises(errors.InvalidArgument, match=words):
+            with pytest.raises(errors.InvalidArgument, match=pattern):
                 opened.put(name, gradient)
         opened.put("a", np.zeros((40, 50), np.float64))
         with pytest.raises(errors.FailedPrecondition, match="tensor 'a' was already put in step 0"):

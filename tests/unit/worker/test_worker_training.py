@@ -302,7 +302,7 @@ def test_corrupt_response_is_requested_again() -> None:
 
 
 @pytest.mark.parametrize(
-    "refusal",
+    "rejection",
     [
         unavailable(),
         Refusal(Reason.NOT_READY, "the no-op is not applied yet"),
@@ -313,13 +313,13 @@ def test_corrupt_response_is_requested_again() -> None:
         Refusal(Reason.INTERNAL, "stream reset"),
     ],
 )
-def test_transient_rejection_is_retried(refusal: Refusal) -> None:
+def test_transient_rejection_is_retried(rejection: Refusal) -> None:
     """The server rejects three attempts to open a stream, and the step then succeeds."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
         model.push_pull(gradients(0)).result()
-        cluster.refuse = [refusal] * 3
+        cluster.refuse = [rejection] * 3
         cluster.elect(1, 2)
         assert model.push_pull(gradients(1)).result().version == 2
         assert cluster.refuse == []

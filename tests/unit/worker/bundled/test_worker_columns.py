@@ -92,8 +92,8 @@ def test_ambiguous_or_malformed_file_is_rejected(read, content, options, cause):
 @pytest.mark.parametrize("separator", [",", "\t", " "])
 def test_reader_round_trips_output_of_the_csv_module(tmp_path, separator):
     """500 random rows with quotes, separators and line breaks in their cells are read back unchanged."""
-    draw = random.Random(1)
-    table = [["x" + "".join(draw.choices('a,"\n \t', k=draw.randrange(5))) + "y" for _ in range(3)] for _ in range(500)]
+    rng = random.Random(1)
+    table = [["x" + "".join(rng.choices('a,"\n \t', k=rng.randrange(5))) + "y" for _ in range(3)] for _ in range(500)]
     with (tmp_path / "a").open("w", newline="") as file:
         quoting = csv.QUOTE_ALL if separator == " " else csv.QUOTE_MINIMAL
         csv.writer(file, delimiter=separator, quoting=quoting).writerows(table)

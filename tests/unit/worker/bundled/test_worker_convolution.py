@@ -37,14 +37,14 @@ def plain_convolution(images: Float, weight: Float, margin: int) -> Float:
 def differences(function: Callable[[], float], values: Float, step: float = 1e-6) -> Float:
     """Return the central differences of `function`, perturbing each element of `values` in place."""
     result = np.empty_like(values)
-    for place in np.ndindex(values.shape):
-        kept = values[place]
-        values[place] = kept + step
+    for index in np.ndindex(values.shape):
+        kept = values[index]
+        values[index] = kept + step
         above = function()
-        values[place] = kept - step
+        values[index] = kept - step
         below = function()
-        values[place] = kept
-        result[place] = (above - below) / (2 * step)
+        values[index] = kept
+        result[index] = (above - below) / (2 * step)
     return result
 
 

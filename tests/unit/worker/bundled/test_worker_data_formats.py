@@ -58,9 +58,9 @@ CSV: dict[str, str | bytes] = {
     "empty rows": text().replace("\n", "\n\n" + "," * 64 + "\n"),
     "title": "Digits; exported on 1 May, 2024" + "," * 63 + "\n\n" + text(),
     "quoted": text([[f'"{one}"' for one in row] for row in TABLE]),
-    "quoted line breaks": text([[*row, '"a\n1,2"' if place else "note"] for place, row in enumerate(TABLE)]),
+    "quoted line breaks": text([[*row, '"a\n1,2"' if index else "note"] for index, row in enumerate(TABLE)]),
     "reversed columns": text([row[::-1] for row in TABLE]),
-    "pandas index": text([[str(place - 1) if place else "", *row] for place, row in enumerate(TABLE)]),
+    "pandas index": text([[str(index - 1) if index else "", *row] for index, row in enumerate(TABLE)]),
     "pandas column numbers": text([["label", *map(str, range(64))], *TABLE[1:]]),
     "repeated header": text([*TABLE[:5], TABLE[0], *TABLE[5:]]),
     "no header": text(TABLE[1:]),
@@ -81,7 +81,7 @@ def test_csv_dialects_load_the_original_images(tmp_path: Path, content: str | by
 def test_unlabeled_test_file_falls_back_to_splitting_the_training_data(tmp_path: Path) -> None:
     """Kaggle's test.csv has no labels, so 4 of the 20 training images are held out instead."""
     (tmp_path / "train.csv").write_text(text())
-    (tmp_path / "test.csv").write_text(text([["7" if place else "id", *row[1:]] for place, row in enumerate(TABLE)]))
+    (tmp_path / "test.csv").write_text(text([["7" if index else "id", *row[1:]] for index, row in enumerate(TABLE)]))
     (tmp_path / "sample_submission.csv").write_text("ImageId,Label\n1,0\n")
     data = load(tmp_path)
     assert "test.csv has no label column" in data.name
@@ -103,13 +103,13 @@ def test_bad_csv_rows_are_reported_by_line(tmp_path: Path) -> None:
     (tmp_path / "test.csv").write_text(text())
     with pytest.raises(InvalidArgument) as caught:
         load(tmp_path)
-    for told in ("65 columns: line 2;", "not a number: line 3;", "0 to 255: line 4", "0 to 9: line 5, line 6;"):
-        assert told in caught.value.cause
+    for message in ("65 columns: line 2;", "not a number: line 3;", "0 to 255: line 4", "0 to 9: line 5, line 6;"):
+        assert message in caught.value.cause
     assert np.array_equal(load(tmp_path, "skip").training.pixels, PIXELS[5:])
 
 
 @pytest.mark.parametrize(
-    ("table", "told"),
+    ("table", "message"),
     [
         ([], "found no row of pixels"),
         ([row[1:] for row in TABLE], "no label column"),
@@ -118,10 +118,10 @@ def test_bad_csv_rows_are_reported_by_line(tmp_path: Path) -> None:
         (fractions("."), "pixel ranges differ: 0 to 1 in train.csv and 0 to 255 in test.csv"),
     ],
 )
-def test_ambiguous_csv_is_rejected(tmp_path: Path, table: Table, told: str) -> None:
+def test_ambiguous_csv_is_rejected(tmp_path: Path, table: Table, message: str) -> None:
     (tmp_path / "train.csv").write_text(text(table))
     (tmp_path / "test.csv").write_text(text())
-    with pytest.raises(InvalidArgument, match=told):
+    with pytest.raises(InvalidArgument, match=message):
         load(tmp_path)
 
 
@@ -173,9 +173,9 @@ def test_serving_expects_the_pixel_range_of_the_files(tmp_path: Path) -> None:
     np.testing.assert_allclose(served, load(tmp_path).held_out_images(), atol=1e-5)
 
 
-def put_images(folder: Path, names: str | list[str], image: Callable[[Any], Image.Image] = Image.fromarray) -> None:
-    for place, pixels in enumerate(PIXELS):
-        path = folder / names[place * len(names) // len(PIXELS)] / f"{place:02}.PNG"
+def put_images(directory: Path, names: str | list[str], image: Callable[[Any], Image.Image] = Image.fromarray) -> None:
+    for index, pixels in enumerate(PIXELS):
+        path = directory / names[index * len(names) // len(PIXELS)] / f"{index:02}.PNG"
         path.parent.mkdir(parents=True, exist_ok=True)
         image(pixels).save(path)
         (path.parent / f"._{path.name}").write_bytes(b"macOS")

@@ -23,13 +23,13 @@ HELD_OUT = {"t10k-images-idx3-ubyte": packed(PIXELS[:4]), "t10k-labels-idx1-ubyt
 FOUR = TRAINING | HELD_OUT
 
 
-def put(folder: Path, name: Callable[[str], str], content: Callable[[bytes], bytes] = bytes) -> Path:
+def put(directory: Path, name: Callable[[str], str], content: Callable[[bytes], bytes] = bytes) -> Path:
     """Write the four IDX files, transforming each name and content with the given functions."""
     for plain, data in FOUR.items():
-        path = folder / name(plain)
+        path = directory / name(plain)
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content(data))
-    return folder
+    return directory
 
 
 LAYOUTS: dict[str, tuple[Callable[[str], str], Callable[[bytes], bytes]]] = {
@@ -133,8 +133,8 @@ def test_kmnist_layout_with_one_npz_per_array_is_loaded(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument, match=r"k49-test-labels\.npz: No such file"):
         sources.load(str(tmp_path), classes=10, bad_rows="refuse")
     np.savez_compressed(tmp_path / "k49-test-labels.npz", LABELS[:4])
-    for place in (tmp_path, tmp_path / "k49"):
-        data = sources.load(str(place), classes=10, bad_rows="refuse")
+    for path in (tmp_path, tmp_path / "k49"):
+        data = sources.load(str(path), classes=10, bad_rows="refuse")
         assert np.array_equal(data.training.pixels, PIXELS)
         assert data.held_out.labels.tolist() == [0, 1, 2, 3]
     put_arrays("kmnist")
@@ -143,7 +143,7 @@ def test_kmnist_layout_with_one_npz_per_array_is_loaded(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arrays", "told"),
+    ("arrays", "message"),
     [
         ({"x_train": PIXELS}, "no training images with labels; found: x_train"),
         ({"x_train": PIXELS.reshape(12, 72), "y_train": LABELS}, r"x_train is uint8 \[12, 72\]; expected numbers"),
@@ -151,10 +151,10 @@ def test_kmnist_layout_with_one_npz_per_array_is_loaded(tmp_path: Path) -> None:
         ({"x_train": np.array([{}]), "y_train": LABELS}, "x_train holds pickled Python objects"),
     ],
 )
-def test_npz_with_unusable_arrays_is_rejected(tmp_path: Path, arrays: dict[str, np.ndarray], told: str) -> None:
+def test_npz_with_unusable_arrays_is_rejected(tmp_path: Path, arrays: dict[str, np.ndarray], message: str) -> None:
     path = tmp_path / "a.npz"
     np.savez(path, **arrays)  # type: ignore[arg-type]
-    with pytest.raises(InvalidArgument, match=told):
+    with pytest.raises(InvalidArgument, match=message):
         sources.load(str(path), classes=10, bad_rows="refuse")
 
 

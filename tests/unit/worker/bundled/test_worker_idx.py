@@ -21,28 +21,28 @@ LABELS = np.arange(12, dtype=np.uint8) % 10
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def data_dir(tmp_path: Path) -> Path:
     write(tmp_path, PIXELS, LABELS, held_out=4)
     return tmp_path
 
 
-def test_plain_idx_files_load_pixels_labels_and_statistics(folder: Path) -> None:
-    data = idx.load(folder, classes=10)
+def test_plain_idx_files_load_pixels_labels_and_statistics(data_dir: Path) -> None:
+    data = idx.load(data_dir, classes=10)
     assert np.array_equal(data.training.pixels, PIXELS)
     assert data.training.labels.tolist() == LABELS.tolist()
     assert (len(data.held_out), data.image, data.bad_rows) == (4, (9, 8), ())
     assert data.mean == pytest.approx((PIXELS / 255).mean())
     assert data.deviation == pytest.approx((PIXELS / 255).std())
-    assert sources.load(str(folder), classes=10, bad_rows="refuse").digest() == data.digest()
+    assert sources.load(str(data_dir), classes=10, bad_rows="refuse").digest() == data.digest()
 
 
-def test_gzipped_and_dotted_file_names_load_the_same_data(folder: Path) -> None:
-    plain = idx.load(folder, classes=10)
+def test_gzipped_and_dotted_file_names_load_the_same_data(data_dir: Path) -> None:
+    plain = idx.load(data_dir, classes=10)
     for name in (TRAIN_IMAGES, HELD_OUT_LABELS):
-        (folder / f"{name}.gz").write_bytes(gzip.compress((folder / name).read_bytes()))
-        (folder / name).unlink()
-    (folder / TRAIN_LABELS).rename(folder / "train-labels.idx1-ubyte")
-    again = idx.load(folder, classes=10)
+        (data_dir / f"{name}.gz").write_bytes(gzip.compress((data_dir / name).read_bytes()))
+        (data_dir / name).unlink()
+    (data_dir / TRAIN_LABELS).rename(data_dir / "train-labels.idx1-ubyte")
+    again = idx.load(data_dir, classes=10)
     assert again.digest() == plain.digest()
 
 
@@ -70,42 +70,42 @@ WRONG: dict[str, tuple[str, Callable[[bytes], bytes], str]] = {
 }
 
 
-@pytest.mark.parametrize(("name", "change", "told"), WRONG.values(), ids=WRONG.keys())
+@pytest.mark.parametrize(("name", "change", "message"), WRONG.values(), ids=WRONG.keys())
 def test_malformed_file_is_rejected_under_every_bad_row_policy(
-    folder: Path, name: str, change: Callable[[bytes], bytes], told: str
+    data_dir: Path, name: str, change: Callable[[bytes], bytes], message: str
 ) -> None:
     """A wrong header or trailing data is an error even with `skip`, and the error names the file."""
-    path = folder / name
+    path = data_dir / name
     path.write_bytes(change(path.read_bytes()))
     for policy in idx.BAD_ROWS:
-        with pytest.raises(InvalidArgument, match=told) as caught:
-            idx.load(folder, classes=10, bad_rows=policy)
+        with pytest.raises(InvalidArgument, match=message) as caught:
+            idx.load(data_dir, classes=10, bad_rows=policy)
         assert str(path) in str(caught.value)
 
 
-def test_corrupt_gzip_file_is_rejected(folder: Path) -> None:
+def test_corrupt_gzip_file_is_rejected(data_dir: Path) -> None:
     """Truncated data, a wrong checksum and a file that is not gzip are all reported as corrupt."""
-    intact = gzip.compress((folder / TRAIN_IMAGES).read_bytes())
-    (folder / TRAIN_IMAGES).unlink()
-    path = folder / f"{TRAIN_IMAGES}.gz"
+    intact = gzip.compress((data_dir / TRAIN_IMAGES).read_bytes())
+    (data_dir / TRAIN_IMAGES).unlink()
+    path = data_dir / f"{TRAIN_IMAGES}.gz"
     flipped = bytearray(intact)
     flipped[-5] ^= 1  # This byte is in the trailing checksum.
     for wrong in (intact[:-20], bytes(flipped), b"not gzip at all", intact[:-8]):
         path.write_bytes(wrong)
         with pytest.raises(InvalidArgument, match=r"ubyte\.gz: corrupt gzip file"):
-            idx.load(folder, classes=10, bad_rows="skip")
+            idx.load(data_dir, classes=10, bad_rows="skip")
 
 
-def test_gzip_bomb_is_rejected_before_decompression(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gzip_bomb_is_rejected_before_decompression(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A header that declares an impossible size allocates no array. 10 MB of trailing data is rejected without being
     read.
     """
-    (folder / TRAIN_IMAGES).unlink()
-    path = folder / f"{TRAIN_IMAGES}.gz"
+    (data_dir / TRAIN_IMAGES).unlink()
+    path = data_dir / f"{TRAIN_IMAGES}.gz"
     monkeypatch.setattr(idx.np, "empty", lambda *_: pytest.fail("memory was allocated"))
     path.write_bytes(gzip.compress(struct.pack(">4B3I", 0, 0, 8, 3, 1000, 1000, 1000)))
     with pytest.raises(InvalidArgument, match="cannot be compressed into its"):
-        idx.load(folder, classes=10)
+        idx.load(data_dir, classes=10)
     monkeypatch.undo()
     path.write_bytes(gzip.compress(packed(PIXELS) + bytes(10_000_000)))
     read: list[int] = []
@@ -117,52 +117,52 @@ def test_gzip_bomb_is_rejected_before_decompression(folder: Path, monkeypatch: p
 
     monkeypatch.setattr(gzip.GzipFile, "read", counted)
     with pytest.raises(InvalidArgument, match="has data after"):
-        idx.load(folder, classes=10)
+        idx.load(data_dir, classes=10)
     assert sum(read) < 1000
 
 
-def test_bad_rows_are_counted_and_named(folder: Path) -> None:
+def test_bad_rows_are_counted_and_named(data_dir: Path) -> None:
     """Six labels are out of range. The error lists the first five rows, and `skip` loads only the valid rows."""
     wrong = LABELS.copy()
     wrong[[2, 3, 4, 5, 6, 9]] = 10, 255, 11, 12, 13, 99
-    (folder / TRAIN_LABELS).write_bytes(packed(wrong))
-    told = r"train-labels-idx1-ubyte: 6 rows with a label outside 0 to 9: 2, 3, 4, 5, 6, \.\.\."
-    with pytest.raises(InvalidArgument, match=told) as caught:
-        idx.load(folder, classes=10)
+    (data_dir / TRAIN_LABELS).write_bytes(packed(wrong))
+    message = r"train-labels-idx1-ubyte: 6 rows with a label outside 0 to 9: 2, 3, 4, 5, 6, \.\.\."
+    with pytest.raises(InvalidArgument, match=message) as caught:
+        idx.load(data_dir, classes=10)
     assert "--bad-rows skip" in caught.value.hint
-    data = idx.load(folder, classes=10, bad_rows="skip")
+    data = idx.load(data_dir, classes=10, bad_rows="skip")
     assert [(row.count, row.first) for row in data.bad_rows] == [(6, (2, 3, 4, 5, 6))]
     good = [0, 1, 7, 8, 10, 11]
     assert data.training.labels.tolist() == LABELS[good].tolist()
     assert np.array_equal(data.training.pixels, PIXELS[good])
-    assert len(idx.load(folder, classes=256).training) == 12
+    assert len(idx.load(data_dir, classes=256).training) == 12
 
 
-def test_truncated_and_unlabeled_rows_are_bad_rows(folder: Path) -> None:
+def test_truncated_and_unlabeled_rows_are_bad_rows(data_dir: Path) -> None:
     """Both kinds are reported and can be skipped. Loading still fails if no training row remains."""
-    (folder / TRAIN_IMAGES).write_bytes(packed(PIXELS)[: 16 + 9 * 72 + 5])  # Nine rows and part of the tenth.
-    (folder / HELD_OUT_LABELS).write_bytes(packed(LABELS[:3]))
+    (data_dir / TRAIN_IMAGES).write_bytes(packed(PIXELS)[: 16 + 9 * 72 + 5])  # Nine rows and part of the tenth.
+    (data_dir / HELD_OUT_LABELS).write_bytes(packed(LABELS[:3]))
     with pytest.raises(InvalidArgument) as caught:
-        idx.load(folder, classes=10)
+        idx.load(data_dir, classes=10)
     assert "train-images-idx3-ubyte: 3 rows cut off: 9, 10, 11" in caught.value.cause
     assert "t10k-images-idx3-ubyte: 1 row without label: 3" in caught.value.cause
-    data = idx.load(folder, classes=10, bad_rows="skip")
+    data = idx.load(data_dir, classes=10, bad_rows="skip")
     assert (len(data.training), len(data.held_out)) == (9, 3)
-    (folder / TRAIN_IMAGES).write_bytes(packed(PIXELS)[:20])
+    (data_dir / TRAIN_IMAGES).write_bytes(packed(PIXELS)[:20])
     with pytest.raises(InvalidArgument, match="no valid training row is left"):
-        idx.load(folder, classes=10, bad_rows="skip")
+        idx.load(data_dir, classes=10, bad_rows="skip")
 
 
-def test_different_training_and_held_out_image_sizes_are_rejected(folder: Path) -> None:
-    (folder / HELD_OUT_IMAGES).write_bytes(packed(PIXELS[:4, :8]))
+def test_different_training_and_held_out_image_sizes_are_rejected(data_dir: Path) -> None:
+    (data_dir / HELD_OUT_IMAGES).write_bytes(packed(PIXELS[:4, :8]))
     with pytest.raises(InvalidArgument, match="training images are 9 x 8, but held-out images are 8 x 8"):
-        idx.load(folder, classes=10)
+        idx.load(data_dir, classes=10)
 
 
-def test_unreadable_file_reports_the_permission_error(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_file_reports_the_permission_error(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def denied(*_: object, **__: object) -> None:
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr(Path, "open", denied)
     with pytest.raises(InvalidArgument, match=r"Permission denied; check that the file exists"):
-        idx.load(folder, classes=10)
+        idx.load(data_dir, classes=10)

@@ -25,14 +25,14 @@ def test_mlp_gradient_matches_finite_differences(sizes: tuple[int, ...]) -> None
     _, gradient = network.loss_and_gradient(weights, images, labels)
     step = 1e-6
     for name, values in weights.items():
-        for place in np.ndindex(values.shape):
-            kept = values[place]
-            values[place] = kept + step
+        for index in np.ndindex(values.shape):
+            kept = values[index]
+            values[index] = kept + step
             above = network.loss_and_gradient(weights, images, labels)[0]
-            values[place] = kept - step
+            values[index] = kept - step
             below = network.loss_and_gradient(weights, images, labels)[0]
-            values[place] = kept
-            assert gradient[name][place] == pytest.approx((above - below) / (2 * step), rel=1e-4, abs=1e-6)
+            values[index] = kept
+            assert gradient[name][index] == pytest.approx((above - below) / (2 * step), rel=1e-4, abs=1e-6)
 
 
 def test_weights_and_gradients_are_float32_and_deterministic() -> None:

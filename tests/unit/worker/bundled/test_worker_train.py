@@ -54,10 +54,10 @@ def training_time(client_time: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loop, "time", SimpleNamespace(monotonic=client_time))
 
 
-def config(folder: Path, **options: Any) -> TrainConfig:
-    given = {"steps": 60, "device": "numpy", "optimizer": Sgd(0.5), "evaluate_every": 20, **options}
-    rank = given.get("rank", 0)
-    return TrainConfig(servers="127.0.0.1:1", session_file=folder / f"{rank}.session", **given)
+def config(directory: Path, **options: Any) -> TrainConfig:
+    settings = {"steps": 60, "device": "numpy", "optimizer": Sgd(0.5), "evaluate_every": 20, **options}
+    rank = settings.get("rank", 0)
+    return TrainConfig(servers="127.0.0.1:1", session_file=directory / f"{rank}.session", **settings)
 
 
 def events_of(kind: type, events: list[Event]) -> list[Any]:
@@ -100,7 +100,7 @@ def test_killed_rank_resumes_and_finishes_bit_identical(cluster: FakeCluster, tm
     """A rank is killed after step 20 and resumes at step 21. Its final digest matches an uninterrupted run
     (S7 restarted-rank).
     """
-    whole = train(config(tmp_path, model_name="whole", steps=40))
+    uninterrupted = train(config(tmp_path, model_name="whole", steps=40))
 
     class Killed(BaseException):
         pass
@@ -115,9 +115,9 @@ def test_killed_rank_resumes_and_finishes_bit_identical(cluster: FakeCluster, tm
     result = train(config(tmp_path, model_name="broken", steps=40), events.append)
     assert events_of(Started, events)[0].first_step == result.first_step == 21
     assert [event.step for event in events_of(StepDone, events)] == list(range(21, 40))
-    assert result.digest == whole.digest
+    assert result.digest == uninterrupted.digest
     finished = train(config(tmp_path, model_name="broken", steps=40))
-    assert (finished.first_step, finished.digest) == (40, whole.digest)
+    assert (finished.first_step, finished.digest) == (40, uninterrupted.digest)
 
 
 def test_elastic_worker_takes_a_free_rank_after_losing_its_own(cluster: FakeCluster, tmp_path: Path) -> None:
@@ -149,7 +149,7 @@ def test_worker_reports_when_fewer_than_min_workers_are_present(cluster: FakeClu
     class Seen(BaseException):
         pass
 
-    def look(event: Event) -> None:
+    def observe(event: Event) -> None:
         if isinstance(event, Waiting):
             reasons.append(event.why)
             if "1 worker present, but a step needs 2: start more" in event.why:
@@ -157,7 +157,7 @@ def test_worker_reports_when_fewer_than_min_workers_are_present(cluster: FakeClu
 
     cluster.hold = True
     with pytest.raises(Seen):
-        train(config(tmp_path, rank=None, ranks=64, elastic=True, min_workers=2), look)
+        train(config(tmp_path, rank=None, ranks=64, elastic=True, min_workers=2), observe)
     assert not any("held by any worker" in why or "absent_ranks" in why for why in reasons), reasons
 
 
@@ -202,7 +202,7 @@ def test_mixed_precision_cnn_resumes_bit_identical(cluster: FakeCluster, tmp_pat
     """
     cnn_options = {"network": "cnn", "precision": "mixed", "batch": 8, "steps": 5}
     events: dict[str, list[Event]] = {"whole": [], "broken": [], "plain": []}
-    whole = train(config(tmp_path, model_name="whole", **cnn_options), events["whole"].append)
+    uninterrupted = train(config(tmp_path, model_name="whole", **cnn_options), events["whole"].append)
 
     class Killed(BaseException):
         pass
@@ -214,10 +214,10 @@ def test_mixed_precision_cnn_resumes_bit_identical(cluster: FakeCluster, tmp_pat
     with pytest.raises(Killed):
         train(config(tmp_path, model_name="broken", **cnn_options), kill)
     result = train(config(tmp_path, model_name="broken", **cnn_options), events["broken"].append)
-    assert (result.first_step, result.digest) == (3, whole.digest)
+    assert (result.first_step, result.digest) == (3, uninterrupted.digest)
     assert result.bit_identical_claimed
     plain = train(config(tmp_path, model_name="plain", **{**cnn_options, "precision": "fp32"}), events["plain"].append)
-    assert plain.digest != whole.digest
+    assert plain.digest != uninterrupted.digest
     first = [events_of(StepDone, events[name])[0].loss for name in ("plain", "whole")]
     assert first[0] == pytest.approx(first[1], rel=0.01)
     assert len(result.evaluation.classes) == 10
@@ -278,8 +278,8 @@ def test_all_configuration_errors_are_reported_together(tmp_path: Path) -> None:
         augmentation=Augmentation(flip=2),
     )
     problems = wrong.validate()
-    words = ("nowhere", "rank 2", "steps", "batch", "device", "block_bytes", "hidden", "precision 'fp8'", "classes 1")
-    for word in (*words, "evaluate_every 0", "augmentation: flip 2"):
+    args = ("nowhere", "rank 2", "steps", "batch", "device", "block_bytes", "hidden", "precision 'fp8'", "classes 1")
+    for word in (*args, "evaluate_every 0", "augmentation: flip 2"):
         assert any(word in problem for problem in problems), word
     with pytest.raises(errors.InvalidArgument, match="nowhere"):
         train(wrong)

@@ -47,8 +47,8 @@ def layout_of(shapes: dict[str, tuple[int, ...]], non_finite: NonFinite = NonFin
 
 
 def random_gradients(shapes: dict[str, tuple[int, ...]], seed: int = 1) -> dict[str, np.ndarray]:
-    draw = np.random.default_rng(seed)
-    return {name: draw.standard_normal(shape).astype(np.float32) for name, shape in shapes.items()}
+    rng = np.random.default_rng(seed)
+    return {name: rng.standard_normal(shape).astype(np.float32) for name, shape in shapes.items()}
 
 
 def late(world: World | None, device: devices.Device, values: np.ndarray) -> Any:
@@ -62,15 +62,15 @@ def late(world: World | None, device: devices.Device, values: np.ndarray) -> Any
         array[...] = ready
         return array
     array, kept = cupy.empty(values.shape, values.dtype), values.copy()
-    cupy.cuda.get_current_stream().queue.give("backward", lambda: np.copyto(array._a, kept))
+    cupy.cuda.get_current_stream().queue.enqueue("backward", lambda: np.copyto(array._a, kept))
     return array
 
 
 class Capsule:
     """A mock bfloat16 GPU tensor from another library. Its DLPack export raises `refusal`, if one is given."""
 
-    def __init__(self, bits: np.ndarray, refusal: Exception | None = None) -> None:
-        self.bits, self.refusal = bits, refusal
+    def __init__(self, bits: np.ndarray, rejection: Exception | None = None) -> None:
+        self.bits, self.refusal = bits, rejection
 
     def __dlpack_device__(self) -> tuple[int, int]:
         return 2, 0

@@ -27,16 +27,16 @@ def fake_servers() -> Iterator[Client]:
         yield client
 
 
-def numbers(found: Any) -> Iterator[str]:
+def float_keys(found: Any) -> Iterator[str]:
     """Yield the key of every float in a nested result."""
     if isinstance(found, dict):
         for key, value in found.items():
             if isinstance(value, float):
                 yield key
-            yield from numbers(value)
+            yield from float_keys(value)
     elif isinstance(found, list):
         for one in found:
-            yield from numbers(one)
+            yield from float_keys(one)
 
 
 def test_benchmark_runs_on_the_mock_and_reports_no_timings(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -50,10 +50,10 @@ def test_benchmark_runs_on_the_mock_and_reports_no_timings(monkeypatch: pytest.M
     assert len(found["checks"]) == 9
     assert [row["tensors"] for row in found["gather"]] == [1, 100, 1000]
     assert [row["kernel"] for row in found["codecs"]["rows"]] == [
-        f"{way}_{codec}" for codec in ("bf16", "fp16") for way in ("encode", "decode")
+        f"{direction}_{codec}" for codec in ("bf16", "fp16") for direction in ("encode", "decode")
     ]
     assert found["measured"] is False
-    assert set(numbers({part: found[part] for part in command.PARTS})) == set()
+    assert set(float_keys({part: found[part] for part in command.PARTS})) == set()
     assert [target["met"] for target in found["targets"]] == [None] * 3
 
 
@@ -73,8 +73,8 @@ def test_targets_use_the_rated_memory_bandwidth_when_known() -> None:
 def test_correctness_checks_detect_a_wrong_encoding(monkeypatch: pytest.MonkeyPatch) -> None:
     """The reference encoder's last two bytes are changed. Exactly the five checks that use it fail."""
     with device_of("cupy") as (device, _):
-        plain = checks.encode
-        monkeypatch.setattr(checks, "encode", lambda *given: bytes(plain(*given))[:-2] + b"\x01\x02")
+        original = checks.encode
+        monkeypatch.setattr(checks, "encode", lambda *given: bytes(original(*given))[:-2] + b"\x01\x02")
         wrong = [row["check"] for row in checks.all_of(device) if not row["equal"]]
     assert wrong == [
         "encode BF16",

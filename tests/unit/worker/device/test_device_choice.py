@@ -96,8 +96,8 @@ def test_array_on_another_gpu_is_rejected_with_a_hint(monkeypatch: pytest.Monkey
 
         early = cupy.asarray(random_gradients(SHAPES)["a"])
         link = Link(model_of(client))
-        words = r"tensor 'a': expected an array on device 1, received one on device 0; .*cupy\.cuda\.Device\(1\)"
-        with pytest.raises(InvalidArgument, match=words):
+        pattern = r"tensor 'a': expected an array on device 1, received one on device 0; .*cupy\.cuda\.Device\(1\)"
+        with pytest.raises(InvalidArgument, match=pattern):
             link.put("a", early)
         assert world.device == 1
 

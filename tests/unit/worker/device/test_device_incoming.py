@@ -54,7 +54,7 @@ def test_kernel_queued_before_a_load_reads_the_old_weights(kind: str) -> None:
         old = fill(to.landing, Codec.BF16, random_gradients(SHAPES, 1))
         to.load()
         read: dict[str, bytes] = {}
-        device.xp.cuda.get_current_stream().queue.give(
+        device.xp.cuda.get_current_stream().queue.enqueue(
             "evaluation", lambda: read.update((name, array._a.tobytes()) for name, array in to.weights.items())
         )
         to.idle()

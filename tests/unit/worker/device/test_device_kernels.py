@@ -17,29 +17,29 @@ NAMES = {Codec.BF16: "bf16", Codec.FP16: "fp16"}
 KERNEL = {"compiled": compiled.run, "reference": reference.run}
 
 
-@pytest.mark.parametrize("how", KERNEL)
+@pytest.mark.parametrize("backend", KERNEL)
 @pytest.mark.parametrize("codec", NAMES)
 @pytest.mark.parametrize("shift", [0, 3])
-def test_encode_kernel_matches_the_cpu_codec(how: str, codec: Codec, shift: int) -> None:
+def test_encode_kernel_matches_the_cpu_codec(backend: str, codec: Codec, shift: int) -> None:
     """Edge-case floats encode identically in aligned and unaligned ranges. Memory outside the range is untouched."""
     values = hard_floats()
     start, stop = shift, values.size - shift
     result = np.full(values.size, 0xA5A5, np.uint16)
     addresses = [values.ctypes.data, result.ctypes.data, start, stop]
-    KERNEL[how](f"encode_{NAMES[codec]}", kernels.blocks(start, stop), THREADS, addresses)
+    KERNEL[backend](f"encode_{NAMES[codec]}", kernels.blocks(start, stop), THREADS, addresses)
     assert result[start:stop].tobytes() == bytes(encode(codec, values[start:stop].copy()))
     assert (result[:start] == 0xA5A5).all()
     assert (result[stop:] == 0xA5A5).all()
 
 
-@pytest.mark.parametrize("how", KERNEL)
+@pytest.mark.parametrize("backend", KERNEL)
 @pytest.mark.parametrize("codec", NAMES)
-def test_decode_kernel_matches_the_cpu_codec_for_all_values(how: str, codec: Codec) -> None:
+def test_decode_kernel_matches_the_cpu_codec_for_all_values(backend: str, codec: Codec) -> None:
     shorts = np.arange(2**16, dtype=np.uint16)
     result = np.empty(2**16, np.float32)
     start, stop = 0, result.size
     addresses = [shorts.ctypes.data, result.ctypes.data, start, stop]
-    KERNEL[how](f"decode_{NAMES[codec]}", kernels.blocks(start, stop), THREADS, addresses)
+    KERNEL[backend](f"decode_{NAMES[codec]}", kernels.blocks(start, stop), THREADS, addresses)
     assert result.tobytes() == floats(Encoded(codec, shorts)).tobytes()
 
 
@@ -74,9 +74,9 @@ def tensors() -> list[np.ndarray]:
     return [*result, halves, np.array(doubles), hard_floats()]
 
 
-@pytest.mark.parametrize("how", KERNEL)
+@pytest.mark.parametrize("backend", KERNEL)
 @pytest.mark.parametrize("factor", [1.0, 2.0**-15])
-def test_gather_matches_numpy(how: str, factor: float) -> None:
+def test_gather_matches_numpy(backend: str, factor: float) -> None:
     """Gathering and scaling match NumPy even for denormals, which CuPy's compiler flushes by default. The kernel
     also finds the first value that fp16 cannot represent.
     """
@@ -85,7 +85,7 @@ def test_gather_matches_numpy(how: str, factor: float) -> None:
     flat, first = np.empty(table.elements, np.float32), np.array([kernels.NOTHING], np.uint64)
     limit = kernels.LIMITS[Codec.FP16]
     addresses = [*table.addresses, flat.ctypes.data, factor, limit, first.ctypes.data]
-    KERNEL[how]("gather", table.blocks, THREADS, addresses)
+    KERNEL[backend]("gather", table.blocks, THREADS, addresses)
     with np.errstate(all="ignore"):
         expected = np.concatenate([tensor.astype(np.float32) for tensor in given])
         expected = expected * np.float32(factor) if factor != 1 else expected
@@ -93,8 +93,8 @@ def test_gather_matches_numpy(how: str, factor: float) -> None:
     assert first[0] == first_beyond(Codec.FP16, expected)
 
 
-@pytest.mark.parametrize("how", KERNEL)
-def test_scatter_converts_to_each_tensor_dtype(how: str) -> None:
+@pytest.mark.parametrize("backend", KERNEL)
+def test_scatter_converts_to_each_tensor_dtype(backend: str) -> None:
     """Float32 values are scattered into float64, float32, float16 and bfloat16 tensors. Each matches the CPU
     conversion.
     """
@@ -102,20 +102,20 @@ def test_scatter_converts_to_each_tensor_dtype(how: str) -> None:
     kinds = (np.float64, np.float32, np.float16, np.uint16)
     into = [np.zeros(flat.size, kind) for kind in kinds]
     table, source = Table(into), np.tile(flat, len(kinds))
-    KERNEL[how]("scatter", table.blocks, THREADS, [*table.addresses, source.ctypes.data])
+    KERNEL[backend]("scatter", table.blocks, THREADS, [*table.addresses, source.ctypes.data])
     with np.errstate(all="ignore"):
         for array in into[:3]:
             assert same(array, flat.astype(array.dtype))
     assert into[3].tobytes() == bytes(encode(Codec.BF16, flat))
 
 
-@pytest.mark.parametrize("how", KERNEL)
-def test_gather_widens_every_bfloat16_value_exactly(how: str) -> None:
+@pytest.mark.parametrize("backend", KERNEL)
+def test_gather_widens_every_bfloat16_value_exactly(backend: str) -> None:
     shorts = np.arange(2**16, dtype=np.uint16)
     table = Table([shorts])
     flat, first = np.empty(shorts.size, np.float32), np.array([kernels.NOTHING], np.uint64)
     addresses = [*table.addresses, flat.ctypes.data, 1.0, kernels.LIMITS[Codec.BF16], first.ctypes.data]
-    KERNEL[how]("gather", table.blocks, THREADS, addresses)
+    KERNEL[backend]("gather", table.blocks, THREADS, addresses)
     assert flat.tobytes() == floats(Encoded(Codec.BF16, shorts)).tobytes()
 
 

@@ -207,18 +207,18 @@ def test_frozen_tensors_are_sent_as_empty_blocks() -> None:
 
 
 @pytest.mark.parametrize(
-    "refusal",
+    "rejection",
     [BufferError("use tensor.detach()"), RuntimeError("sparse"), ValueError("meta"), NotImplementedError("x")],
     ids=repr,
 )
-def test_failed_dlpack_export_names_the_tensor_and_keeps_earlier_puts(refusal: Exception) -> None:
+def test_failed_dlpack_export_names_the_tensor_and_keeps_earlier_puts(rejection: Exception) -> None:
     """Tensor `b` cannot be exported. After it is replaced, the step completes without passing `a` again."""
     with device_of("cupy") as (device, world), client_of(FakeCluster()) as client:
         link = Link(model_of(client), device)
         gradients = random_gradients(SHAPES)
         link.put("a", late(world, device, gradients["a"]))
-        with pytest.raises(errors.InvalidArgument, match=f"tensor 'b': .*Capsule cannot be read: {refusal}"):
-            link.put("b", Capsule(np.zeros(3000, np.uint16), refusal))
+        with pytest.raises(errors.InvalidArgument, match=f"tensor 'b': .*Capsule cannot be read: {rejection}"):
+            link.put("b", Capsule(np.zeros(3000, np.uint16), rejection))
         for name in ("b", "c"):
             link.put(name, late(world, device, gradients[name]))
         link.push_pull().result()
@@ -285,7 +285,7 @@ CALLS = ("pinned", "malloc", "launch gather", "launch encode_bf16", "download", 
 @pytest.mark.parametrize("call", [one for one in CALLS if one not in ("pinned", "malloc")])
 @pytest.mark.parametrize("after", [0, 1])
 def test_out_of_memory_sends_no_part_of_the_step(call: str, after: int) -> None:
-    """Fault: a GPU that fails. A CUDA call runs out of memory before anything is sent, and the retried step is
+    """A CUDA call runs out of memory before anything is sent, and the retried step is
     applied once.
     """
     cluster = FakeCluster()
@@ -315,7 +315,7 @@ def test_out_of_memory_sends_no_part_of_the_step(call: str, after: int) -> None:
 
 @pytest.mark.parametrize("kernel", ["gather", "encode_bf16", "download"])
 def test_device_failure_during_a_step_sends_no_part_of_it(kernel: str) -> None:
-    """Fault: a GPU that fails. A queued kernel fails when it runs, so the call raises DeviceFailed and sends
+    """A queued kernel fails when it runs, so the call raises DeviceFailed and sends
     nothing. A new worker repeats the step.
     """
     cluster = FakeCluster()
@@ -436,7 +436,7 @@ def test_out_arrays_are_filled_by_one_kernel_after_pending_reads() -> None:
         kinds = {"a": np.float16, "b": np.float64, "c": np.float32}
         out = {name: device.from_host(np.zeros(SHAPES[name], kinds[name])) for name in SHAPES}
         read: list[float] = []
-        device.xp.cuda.get_current_stream().queue.give("evaluation", lambda: read.append(float(out["b"]._a.sum())))
+        device.xp.cuda.get_current_stream().queue.enqueue("evaluation", lambda: read.append(float(out["b"]._a.sum())))
         got = model.pull(out=out)
         assert read == [0.0]
         for step in range(2):
@@ -472,7 +472,7 @@ def test_strided_out_arrays_are_filled_in_stream_order(
                 if names is None or name in names
             }
             read: list[float] = []
-            stream.queue.give("evaluation", lambda: read.append(float(out["b"]._a.sum())))
+            stream.queue.enqueue("evaluation", lambda: read.append(float(out["b"]._a.sum())))
             got = model.pull(names, out=out)
             for name, array in out.items():
                 assert array._a.tobytes() == got[name].astype(array.dtype).tobytes(), name

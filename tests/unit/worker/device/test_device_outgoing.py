@@ -182,7 +182,7 @@ def test_invalid_calls_raise_and_keep_earlier_gradients(kind: str) -> None:
         out = Outgoing(layout_of(SHAPES), Codec.FP32, device.backend(), bucket_bytes=BUCKET_BYTES)
         gradients = random_gradients(SHAPES)
         out.put("a", late(world, device, gradients["a"]))
-        for name, value, words in (
+        for name, value, pattern in (
             ("x", gradients["a"], "tensor 'x': expected a tensor of the model, received an unknown one"),
             ("a", gradients["a"], "tensor 'a': its gradient was passed twice in one step"),
             ("b", np.zeros(3, np.float32), r"tensor 'b': expected shape \(3000,\), received shape \(3,\)"),
@@ -193,7 +193,7 @@ def test_invalid_calls_raise_and_keep_earlier_gradients(kind: str) -> None:
             ),
             ("b", object(), "tensor 'b': expected an array of floats, received object"),
         ):
-            with pytest.raises(InvalidArgument, match=words):
+            with pytest.raises(InvalidArgument, match=pattern):
                 out.put(name, value)
         with pytest.raises(InvalidArgument, match=r"tensor 'b': expected shape \(3000,\), received nothing; tensor"):
             out.take()

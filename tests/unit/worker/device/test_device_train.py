@@ -28,9 +28,9 @@ STEPS = 6
 class Run:
     """A training run with its own fake cluster."""
 
-    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.cluster = FakeCluster()
-        self.folder = folder
+        self.directory = directory
         monkeypatch.setattr(loop, "keep_memory", lambda: "")
         monkeypatch.setattr(loop, "connect", self._connect)
 
@@ -40,9 +40,9 @@ class Run:
 
     def train(self, device: str, **options: Any) -> tuple[TrainResult, list[Event]]:
         events: list[Event] = []
-        given = {"steps": STEPS, "optimizer": Sgd(0.3), "batch": 16, "evaluate_every": 3, **options}
-        path = self.folder / f"{device}.session"
-        config = TrainConfig(servers="127.0.0.1:1", session_file=path, device=device, **given)
+        settings = {"steps": STEPS, "optimizer": Sgd(0.3), "batch": 16, "evaluate_every": 3, **options}
+        path = self.directory / f"{device}.session"
+        config = TrainConfig(servers="127.0.0.1:1", session_file=path, device=device, **settings)
         return train(config, events.append), events
 
 
@@ -74,8 +74,8 @@ def test_training_on_mock_cupy_is_bit_identical_to_numpy(
 @pytest.mark.parametrize("kind", [np.float16, np.float32])
 def test_mock_matrix_product_is_bit_identical_to_numpy(kind: type) -> None:
     """The mock must add in the same order as the network does on NumPy, although that order varies by processor."""
-    draw = np.random.default_rng(1)
-    left, right = (draw.standard_normal(shape).astype(kind) for shape in ((256, 999), (999, 256)))
+    rng = np.random.default_rng(1)
+    left, right = (rng.standard_normal(shape).astype(kind) for shape in ((256, 999), (999, 256)))
     expected = product(np, left, right)
     with device_of("cupy") as (device, _):
         xp = device.xp
@@ -86,7 +86,7 @@ def test_mock_matrix_product_is_bit_identical_to_numpy(kind: type) -> None:
 
 
 def test_step_is_retried_once_after_out_of_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Fault: a GPU that fails. One allocation fails, so the loop frees the memory pools and retries. The final
+    """One allocation fails, so the loop frees the memory pools and retries. The final
     weights are unaffected.
     """
     plain, _ = Run(tmp_path, monkeypatch).train("numpy")
@@ -101,7 +101,7 @@ def test_step_is_retried_once_after_out_of_memory(tmp_path: Path, monkeypatch: p
 def test_second_out_of_memory_stops_the_run_before_the_step_is_sent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Fault: a GPU that fails. The retry also runs out of memory and nothing is applied. A restart finishes with the
+    """A step and its retry both run out of memory, so nothing is applied. A restart finishes with the
     correct weights.
     """
     plain, _ = Run(tmp_path, monkeypatch).train("numpy")

@@ -16,10 +16,10 @@ from paramserver.worker.publish.checkpoints import default_name, read
 SHARDS = {"a": "model-00001-of-00002.safetensors", "b": "model-00002-of-00002.safetensors"}
 
 
-def sharded(folder: Path, shards: dict[str, str] = SHARDS) -> Path:
+def sharded(directory: Path, shards: dict[str, str] = SHARDS) -> Path:
     for tensor, file in shards.items():
-        save_file({tensor: np.ones(4, np.float16)}, folder / file)
-    index = folder / "model.safetensors.index.json"
+        save_file({tensor: np.ones(4, np.float16)}, directory / file)
+    index = directory / "model.safetensors.index.json"
     index.write_text(json.dumps({"weight_map": shards}))
     return index
 

@@ -143,7 +143,7 @@ def test_non_finite_value_is_rejected_with_its_position(value: float) -> None:
 
 
 @pytest.mark.parametrize(
-    ("tensors", "said"),
+    ("tensors", "message"),
     [
         ([1], "expected a mapping"),
         ({}, "0 tensors"),
@@ -154,8 +154,8 @@ def test_non_finite_value_is_rejected_with_its_position(value: float) -> None:
         ({"c": object()}, "tensor 'c'"),
     ],
 )
-def test_invalid_tensor_mapping_is_rejected_with_the_cause(tensors: Any, said: str) -> None:
-    with pytest.raises(InvalidArgument, match=said):
+def test_invalid_tensor_mapping_is_rejected_with_the_cause(tensors: Any, message: str) -> None:
+    with pytest.raises(InvalidArgument, match=message):
         packed(tensors, None, Policy.REJECT)
 
 
@@ -182,12 +182,12 @@ def test_versions_compared_on_two_threads_give_the_same_delta(monkeypatch: pytes
     """The size threshold for threading is lowered to zero. The delta equals the one that `delta_of` computes
     directly.
     """
-    draw = np.random.default_rng(5)
+    rng = np.random.default_rng(5)
     sizes = ((0, 3001, np.int32), (1, 777, np.uint8), (2, 778, np.uint8), (3, 5001, np.int16), (4, 999, np.uint8))
-    weights = {f"{place}": draw.integers(0, 99, size, kind) for place, size, kind in sizes}
+    weights = {f"{index}": rng.integers(0, 99, size, kind) for index, size, kind in sizes}
     before = packed(weights, None, Policy.REJECT)
     base = before.flat.copy()
-    changed = {name: array + (draw.random(array.size) < 0.1).astype(array.dtype) for name, array in weights.items()}
+    changed = {name: array + (rng.random(array.size) < 0.1).astype(array.dtype) for name, array in weights.items()}
     monkeypatch.setattr(contents, "BESIDE_FROM", 0)
     version = packed(changed, None, Policy.REJECT, before)
     direct = delta_of(base, version.flat)
@@ -198,9 +198,9 @@ def test_versions_compared_on_two_threads_give_the_same_delta(monkeypatch: pytes
 
 
 def test_a_version_that_is_mostly_new_has_no_delta() -> None:
-    draw = np.random.default_rng(5)
-    before = packed({"w": draw.standard_normal(1 << 20, np.float32)}, None, Policy.REJECT)
-    weights = {"w": draw.standard_normal(1 << 20, np.float32)}
+    rng = np.random.default_rng(5)
+    before = packed({"w": rng.standard_normal(1 << 20, np.float32)}, None, Policy.REJECT)
+    weights = {"w": rng.standard_normal(1 << 20, np.float32)}
     version = packed(weights, None, Policy.REJECT, before)
     assert version.delta is None
     assert version.named == packed(weights, None, Policy.REJECT).named

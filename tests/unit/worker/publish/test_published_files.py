@@ -25,8 +25,8 @@ def weights(version: int, value: float) -> Weights:
     return Weights(NamedTensors(contents.raw), version, 1, contents.named.hex(), ())
 
 
-def latest(folder: Path) -> float:
-    return float(read(folder / "latest" / "model.safetensors")["w"][0])
+def latest(directory: Path) -> float:
+    return float(read(directory / "latest" / "model.safetensors")["w"][0])
 
 
 def test_reused_version_number_keeps_latest_readable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,8 +54,8 @@ def test_cleanup_keeps_recent_versions_and_removes_unfinished_ones(tmp_path: Pat
     (tmp_path / "mine").mkdir()
     for second, version in enumerate((120, 121, 0, 1)):
         (tmp_path / ".unfinished.1-7").mkdir(exist_ok=True)
-        place = ExportDirectory(tmp_path).put(weights(version, version))
-        os.utime(place / "version.json", (second, second))
+        path = ExportDirectory(tmp_path).put(weights(version, version))
+        os.utime(path / "version.json", (second, second))
     assert sorted(one.name for one in tmp_path.iterdir()) == ["1-0", "1-1", "latest", "mine"]
 
 
@@ -63,15 +63,15 @@ def test_cleanup_keeps_recent_versions_and_removes_unfinished_ones(tmp_path: Pat
 def test_cleanup_keeps_user_directories_named_like_versions(tmp_path: Path, about: str | None) -> None:
     """Directories such as `2024-11` have no matching version.json, so the mirror leaves them and their files alone."""
     theirs = [tmp_path / name for name in ("2024-01", "2024-11", "2024-12-20241224", "1-1")]
-    for folder in theirs:
-        folder.mkdir()
-        (folder / "notes").write_text("mine")
+    for directory in theirs:
+        directory.mkdir()
+        (directory / "notes").write_text("mine")
         if about is not None:
-            (folder / "version.json").write_text(about)
+            (directory / "version.json").write_text(about)
     for version in range(3):
         ExportDirectory(tmp_path, keep=1).put(weights(version, version))
     assert sorted(tmp_path.iterdir()) == sorted([*theirs, tmp_path / "1-2", tmp_path / "latest"])
-    assert all((folder / "notes").read_text() == "mine" for folder in theirs)
+    assert all((directory / "notes").read_text() == "mine" for directory in theirs)
 
 
 def test_existing_latest_link_from_another_tool_is_rejected(tmp_path: Path) -> None:
@@ -81,12 +81,12 @@ def test_existing_latest_link_from_another_tool_is_rejected(tmp_path: Path) -> N
         ExportDirectory(tmp_path)
 
 
-def mirrored(folder: Path, tensors: dict[str, np.ndarray], config: object, dtype: str | None = None) -> Path:
+def mirrored(directory: Path, tensors: dict[str, np.ndarray], config: object, dtype: str | None = None) -> Path:
     contents = packed(tensors, dtype, NonFinite.REJECT)
-    (folder / "files").mkdir(exist_ok=True)
+    (directory / "files").mkdir(exist_ok=True)
     if config is not None:
-        (folder / "files/config.json").write_text(json.dumps(config))
-    return ExportDirectory(folder / "mirror", beside=folder / "files").put(
+        (directory / "files/config.json").write_text(json.dumps(config))
+    return ExportDirectory(directory / "mirror", beside=directory / "files").put(
         Weights(NamedTensors(contents.raw), 1, 1, contents.named.hex())
     )
 
@@ -94,12 +94,12 @@ def mirrored(folder: Path, tensors: dict[str, np.ndarray], config: object, dtype
 def test_the_mirror_has_the_format_and_the_type_that_transformers_needs(tmp_path: Path) -> None:
     """An fp16 mirror has the `pt` format marker, and all dtype fields in its config.json are float16."""
     tensors = {"w": np.ones(9), "ids": np.arange(99), "none": np.ones((0, 2))}
-    place = mirrored(tmp_path, tensors, {"model_type": "m", "text_config": {"dtype": "float32"}}, "fp16")
-    with safe_open(place / "model.safetensors", "numpy") as file:
+    path = mirrored(tmp_path, tensors, {"model_type": "m", "text_config": {"dtype": "float32"}}, "fp16")
+    with safe_open(path / "model.safetensors", "numpy") as file:
         assert file.metadata() == {"format": "pt"}
         for name, values in tensors.items():
             np.testing.assert_array_equal(file.get_tensor(name), values)
-    config = json.loads((place / "config.json").read_text())
+    config = json.loads((path / "config.json").read_text())
     assert config["dtype"] == config["torch_dtype"] == config["text_config"]["dtype"] == "float16"
 
 

@@ -64,7 +64,7 @@ class Puller:
         flat[:] = VERSIONS[self._number].flat
 
 
-async def aside(function: Callable[[], Any]) -> Any:
+async def fake_to_thread(function: Callable[[], Any]) -> Any:
     """Call the function and then yield to other tasks, as if it had run on a thread."""
     found = function()
     await asyncio.sleep(0)
@@ -74,7 +74,9 @@ async def aside(function: Callable[[], Any]) -> Any:
 @pytest.fixture
 def connection(monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(subscriber, "Puller", Puller)
-    built = SimpleNamespace(network=None, cluster=None, routes=None, replicas=None, catalogue=Servers(), aside=aside)
+    built = SimpleNamespace(
+        network=None, cluster=None, routes=None, replicas=None, catalogue=Servers(), aside=fake_to_thread
+    )
     monkeypatch.setattr(subscriber, "connection_of", lambda _: built)
     return built
 

@@ -57,7 +57,7 @@ class Lease:
         self.lease_epoch += 1
 
 
-async def aside(function: Callable[[], Any]) -> Any:
+async def fake_to_thread(function: Callable[[], Any]) -> Any:
     return function()
 
 
@@ -67,15 +67,15 @@ class Sending(Publishing):
     def __init__(self, lease: Lease, ended: set[int]) -> None:
         self.kept: tuple[PublishedVersion, ...] = ()
         catalogue = SimpleNamespace(describe_again=self._describe)
-        to: Any = SimpleNamespace(aside=aside, catalogue=catalogue)
+        to: Any = SimpleNamespace(aside=fake_to_thread, catalogue=catalogue)
         super().__init__(to, "w", Retention())
         self._lease, self._model = lease, None  # type: ignore[assignment]
         self.sent: list[tuple[int, int, int]] = []
         self.ended = ended
-        self.went_back = 0
+        self.rollbacks = 0
 
     async def _describe(self, _: object) -> Any:
-        return SimpleNamespace(published=self.kept, rollbacks=self.went_back)
+        return SimpleNamespace(published=self.kept, rollbacks=self.rollbacks)
 
     async def _send(
         self, contents: Packed, version: int, _: int, published: tuple[PublishedVersion, ...], lease_epoch: int
@@ -145,7 +145,7 @@ def test_publisher_that_missed_a_rollback_sends_nothing() -> None:
     async def scenario() -> None:
         publishing = Sending(Lease(), set())
         await publishing.value(1, 1)
-        publishing.went_back = 1
+        publishing.rollbacks = 1
         await publishing._lease.reclaim(1)
         with pytest.raises(errors.FailedPrecondition, match=r"rolled back to version 1 .* call rollback\(to=1\)"):
             await publishing.value(3, 3)

@@ -55,10 +55,10 @@ def test_only_unreferenced_buffers_are_reused() -> None:
     del first
     third = advance(versions, held, 3)  # `kept` still references the first version.
     assert (kept[1], kept[2], second["w"][2], second["w"][3]) == (1, 0, 2, 0)
-    place = second.raw.ctypes.data
+    address = second.raw.ctypes.data
     del second
     fourth = advance(versions, held, 4)
-    assert fourth.raw.ctypes.data == place
+    assert fourth.raw.ctypes.data == address
     assert third["w"][4] == 0
 
 
@@ -84,9 +84,9 @@ def test_buffer_updated_in_advance_is_reused_for_the_next_version() -> None:
     second = advance(versions, held, 2)
     held.catch_up()
     assert first["w"][2] == 0, "a referenced buffer must not change"
-    place = first.raw.ctypes.data
+    address = first.raw.ctypes.data
     del first
     held.catch_up()
     third = advance(versions, held, 3)
-    assert third.raw.ctypes.data == place
+    assert third.raw.ctypes.data == address
     assert (third["w"][2], third["w"][3], second["w"][3]) == (2, 3, 0)

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
 from paramserver.worker.bundled.training.layers import product
-from tests.unit.worker.device.standin.world import World, unheld
+from tests.unit.worker.device.standin.world import World, weak_view
 
 FUNCTIONS = ("maximum", "exp", "log", "isfinite", "matmul", "concatenate", "array_equal", "where")
 METHODS = ("sum", "max", "min", "mean", "all", "any", "argmax", "astype", "copy")
@@ -23,10 +23,10 @@ def matmul(left: Any, right: Any, out: tuple[Any, ...] | None = None) -> Any:
 
     On most processors, NumPy's float16 loop adds in a different order than BLAS.
     """
-    made = product(np, left, right)
+    result = product(np, left, right)
     if out is None:
-        return made
-    np.copyto(out[0], made)
+        return result
+    np.copyto(out[0], result)
     return out[0]
 
 
@@ -56,7 +56,7 @@ class Pointer:
         self._world.called("memset")
         target = self._array._a
         assert size == target.nbytes
-        stream.queue.give("memset", lambda: target.view(np.uint8).fill(value))
+        stream.queue.enqueue("memset", lambda: target.view(np.uint8).fill(value))
 
 
 def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace:
@@ -140,17 +140,17 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
                 target[place] = converted(source, target.dtype)
                 return held
 
-            current().queue.give("copy", copy)
+            current().queue.enqueue("copy", copy)
 
         def view(self, dtype: Any) -> Any:
             return ndarray(self._a.view(dtype), self._memory)
 
         def reshape(self, *shape: Any) -> Any:
-            made = self._a.reshape(*shape)
-            if not np.shares_memory(made, self._a):
+            output = self._a.reshape(*shape)
+            if not np.shares_memory(output, self._a):
                 ready()
-                made = self._a.reshape(*shape)
-            return self._view(made)
+                output = self._a.reshape(*shape)
+            return self._view(output)
 
         def get(self, stream: Any = None, order: str = "C", out: Any = None, blocking: bool = True) -> Any:
             world.called("download")
@@ -162,8 +162,8 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
                 raise ValueError(f"Shape mismatch. Expected shape: {self.shape}, actual shape: {host.shape}")
             source, memory = self._a, self._memory
             assert out is None or (host.flags.c_contiguous and source.flags.c_contiguous)
-            target = unheld(host) if world.is_pinned(host) else host
-            stream.queue.give("download", lambda: (memory, np.copyto(target, source))[1])
+            target = weak_view(host) if world.is_pinned(host) else host
+            stream.queue.enqueue("download", lambda: (memory, np.copyto(target, source))[1])
             if out is not None and not world.is_pinned(host):
                 world.counts["copy pageable"] += 1
                 blocking = True
@@ -185,9 +185,9 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
                 world.counts["copy pageable"] += 1
                 arr = arr.copy()
             elif arr.flags.c_contiguous:
-                arr = unheld(arr)
+                arr = weak_view(arr)
             target, memory = self._a, self._memory
-            (stream or current()).queue.give("upload", lambda: (memory, np.copyto(target, arr))[1])
+            (stream or current()).queue.enqueue("upload", lambda: (memory, np.copyto(target, arr))[1])
 
         def item(self) -> Any:
             return self.get().item()
@@ -205,10 +205,10 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
         def call(self: Any, *args: Any, **kwargs: Any) -> Any:
             ready()
             if name == "astype":
-                made = self._a if self._a.dtype == args[0] else converted(self._a, np.dtype(args[0]))
+                output = self._a if self._a.dtype == args[0] else converted(self._a, np.dtype(args[0]))
             else:
-                made = getattr(self._a, name)(*args, **kwargs)
-            return self if made is self._a else wrap(made)  # astype(copy=False) returns the same array.
+                output = getattr(self._a, name)(*args, **kwargs)
+            return self if output is self._a else wrap(output)  # astype(copy=False) returns the same array.
 
         return call
 
@@ -219,9 +219,9 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
         def call(*args: Any, **kwargs: Any) -> Any:
             ready()
             run = matmul if name == "matmul" else getattr(np, name)
-            made = run(*map(bare, args), **kwargs)
+            output = run(*map(bare, args), **kwargs)
             first = args[0] if args else None
-            return first if isinstance(first, ndarray) and made is first._a else wrap(made)
+            return first if isinstance(first, ndarray) and output is first._a else wrap(output)
 
         return call
 
@@ -246,10 +246,10 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
 
     def zeros(shape: Any, dtype: Any = float) -> Any:
         """Allocate now and queue the zero fill, as a GPU does."""
-        made = empty(shape, dtype)
-        target, memory = made._a, made._memory
-        current().queue.give("zeros", lambda: (memory, target.fill(0))[1])
-        return made
+        output = empty(shape, dtype)
+        target, memory = output._a, output._memory
+        current().queue.enqueue("zeros", lambda: (memory, target.fill(0))[1])
+        return output
 
     def empty(shape: Any, dtype: Any = float) -> Any:
         world.called("array")

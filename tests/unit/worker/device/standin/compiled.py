@@ -92,12 +92,12 @@ void run_{name}(unsigned int blocks, unsigned int threads, {parameters}) {{
 @functools.cache
 def library() -> ctypes.CDLL:
     text = HEADER + SOURCE + "".join(_runner(*one) for one in SIGNATURES.items())
-    with tempfile.TemporaryDirectory() as folder:
-        source, made = Path(folder, "kernels.c"), Path(folder, "kernels.so")
+    with tempfile.TemporaryDirectory() as directory:
+        source, library_path = Path(directory, "kernels.c"), Path(directory, "kernels.so")
         source.write_text(text)
-        ran = subprocess.run(["cc", *OPTIONS, "-o", made, source], capture_output=True, text=True)
+        ran = subprocess.run(["cc", *OPTIONS, "-o", library_path, source], capture_output=True, text=True)
         assert ran.returncode == 0, ran.stderr
-        return ctypes.CDLL(str(made))
+        return ctypes.CDLL(str(library_path))
 
 
 def run(name: str, blocks: int, threads: int, values: list[int | float]) -> None:

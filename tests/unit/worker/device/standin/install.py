@@ -161,7 +161,7 @@ def _raw_module(world: World, cuda: Any, ndarray: Any) -> Any:
                         raise world.lost
                     (compiled.run if world.compiled else reference.run)(name, grid[0], block[0], values)
 
-                cuda.get_current_stream().queue.give(name, run)
+                cuda.get_current_stream().queue.enqueue(name, run)
 
             return kernel
 

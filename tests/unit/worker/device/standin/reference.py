@@ -46,13 +46,13 @@ def gather(blocks: int, threads: int, *values: Any) -> None:
     least = at(first, 1, np.uint64)
     with np.errstate(all="ignore"):
         for tensor, place, end in _tensors(blocks, table):
-            made = _widened(tensor)
+            result = _widened(tensor)
             if factor != 1:
-                made = made * np.float32(factor)
+                result = result * np.float32(factor)
             if factor != 1 or tensor.dtype == np.float64:
-                made = np.where(np.isnan(made), NAN.view(np.float32), made)
-            at(flat, end, np.float32)[place] = made
-            beyond = np.flatnonzero((made.view(np.uint32) & np.uint32(0x7FFFFFFF)) >= limit)
+                result = np.where(np.isnan(result), NAN.view(np.float32), result)
+            at(flat, end, np.float32)[place] = result
+            beyond = np.flatnonzero((result.view(np.uint32) & np.uint32(0x7FFFFFFF)) >= limit)
             if len(beyond):
                 least[0] = min(least[0], np.uint64(place.start + beyond[0]))
 
@@ -71,8 +71,8 @@ def scatter(blocks: int, threads: int, *values: Any) -> None:
 
 def _encode(codec: Codec, blocks: int, threads: int, source: int, target: int, start: int, stop: int) -> None:
     _covered(blocks, threads, start, stop)
-    made = np.frombuffer(encode(codec, at(source, stop, np.float32)[start:]), np.uint16)
-    at(target, stop, np.uint16)[start:] = made
+    result = np.frombuffer(encode(codec, at(source, stop, np.float32)[start:]), np.uint16)
+    at(target, stop, np.uint16)[start:] = result
 
 
 def _decode(codec: Codec, blocks: int, threads: int, source: int, target: int, start: int, stop: int) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-SPOILED = 0xA5
+POISON = 0xA5
 """The poison byte that fills freed and uninitialized memory."""
 
 
@@ -36,7 +36,7 @@ CUDARuntimeError.__module__ = "cupy_backends.cuda.api.runtime"
 OutOfMemoryError.__module__ = "cupy.cuda.memory"
 
 
-def unheld(array: np.ndarray) -> np.ndarray:
+def weak_view(array: np.ndarray) -> np.ndarray:
     """Return a view of the array's memory that does not keep that memory alive."""
     assert array.flags.c_contiguous
     raw = (ctypes.c_uint8 * array.nbytes).from_address(array.ctypes.data)
@@ -76,7 +76,7 @@ class Queue:
         self._given: deque[Mark | Wait | Work] = deque()
         self.early = early
 
-    def give(self, what: str, work: Callable[[], None]) -> None:
+    def enqueue(self, what: str, work: Callable[[], None]) -> None:
         self._put(Work(what, work))
 
     def mark(self) -> Mark:
@@ -111,11 +111,11 @@ class Queue:
 
     def advance(self) -> bool:
         """Run items until the queue is empty or blocked, and return whether any ran."""
-        did = False
+        progressed = False
         while self._given and self._blocked() is None:
             self._next()
-            did = True
-        return did
+            progressed = True
+        return progressed
 
     def _put(self, one: Mark | Wait | Work) -> None:
         with self._world.lock:
@@ -182,10 +182,10 @@ class World:
         number = self.counts[what]
         self.counts[what] += 1
         faults = self._faults.get(what, [])
-        for one in faults:
-            if one[0] == number:
-                faults.remove(one)
-                return one[1]
+        for fault in faults:
+            if fault[0] == number:
+                faults.remove(fault)
+                return fault[1]
         return None
 
     # --- streams
@@ -226,28 +226,28 @@ class World:
                 raise OutOfMemoryError(size, self.used, self.limit)
             self.used += size
         memory = Memory(size, self.device)
-        weakref.finalize(memory, self._let_go, memory.bytes, size)
+        weakref.finalize(memory, self._free, memory.bytes, size)
         return memory
 
-    def _let_go(self, content: np.ndarray, size: int) -> None:
+    def _free(self, content: np.ndarray, size: int) -> None:
         with self.lock:
             self.used -= size
-        content.fill(SPOILED)
+        content.fill(POISON)
         self._gone.append((content.ctypes.data, content))
 
     def pin(self, size: int) -> Any:
         """Allocate a pinned buffer. As on a GPU, pending copies hold only its address and do not keep it alive."""
-        room = np.full(size, SPOILED, np.uint8)
-        place = (room.ctypes.data, room.nbytes)
+        buffer = np.full(size, POISON, np.uint8)
+        place = (buffer.ctypes.data, buffer.nbytes)
         self.pinned.append(place)
-        raw = (ctypes.c_uint8 * size).from_address(room.ctypes.data)
-        weakref.finalize(raw, self._unpinned, place, room)
+        raw = (ctypes.c_uint8 * size).from_address(buffer.ctypes.data)
+        weakref.finalize(raw, self._unpinned, place, buffer)
         return raw
 
-    def _unpinned(self, place: tuple[int, int], room: np.ndarray) -> None:
+    def _unpinned(self, place: tuple[int, int], buffer: np.ndarray) -> None:
         self.pinned.remove(place)
-        room.fill(SPOILED)
-        self._gone.append((room.ctypes.data, room))
+        buffer.fill(POISON)
+        self._gone.append((buffer.ctypes.data, buffer))
 
     def is_gone(self, address: int) -> bool:
         """Return whether the address points into freed memory."""
@@ -264,7 +264,7 @@ class Memory:
     def __init__(self, size: int, device: int) -> None:
         self.device = device
         # Align as CUDA does, because the codecs read 16 bytes at a time.
-        room = np.empty(size + 512, np.uint8)
-        start = -room.ctypes.data % 512
-        self.bytes = room[start : start + size]
-        self.bytes.fill(SPOILED)
+        buffer = np.empty(size + 512, np.uint8)
+        start = -buffer.ctypes.data % 512
+        self.bytes = buffer[start : start + size]
+        self.bytes.fill(POISON)
