@@ -63,9 +63,9 @@ def test_metrics_report_training_and_cluster_state(cluster: Cluster) -> None:
 
     def total(name: str, **labels: str) -> float:
         wanted = set(labels.items())
-        return sum(
-            value for one in nodes for (found, has), value in one.items() if found == name and wanted <= set(has)
-        )
+        values = [value for one in nodes for (found, has), value in one.items() if found == name and wanted <= set(has)]
+        assert values, f"no node exports {name} with labels {labels}"
+        return sum(values)
 
     for one in nodes:
         assert one["paramserver_model_steps_total", (("model", MODEL),)] == STEPS

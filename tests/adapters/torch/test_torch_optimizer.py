@@ -27,9 +27,9 @@ def test_gradients_wait_for_step_if_the_servers_cannot_hold_sums() -> None:
     net = net_of()
     with client_of(cluster) as client, optimizer_of(client, net) as optimizer:
         standard_step(net, optimizer, 0)
+        before = values(net)
         loss_of(net, 1).backward()
         assert optimizer._participant.gradients.open is None
-        before = values(net)
         assert all(torch.equal(parameter, before[name]) for name, parameter in net.named_parameters())
         optimizer.step()
         assert not torch.equal(net[0].weight, before["0.weight"]), "step() must update the weights"
