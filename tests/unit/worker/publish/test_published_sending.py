@@ -72,10 +72,10 @@ class Sending(Publishing):
         self._lease, self._model = lease, None  # type: ignore[assignment]
         self.sent: list[tuple[int, int, int]] = []
         self.ended = ended
-        self.rollbacks = 0
+        self.went_back = 0
 
     async def _describe(self, _: object) -> Any:
-        return SimpleNamespace(published=self.kept, rollbacks=self.rollbacks)
+        return SimpleNamespace(published=self.kept, rollbacks=self.went_back)
 
     async def _send(
         self, contents: Packed, version: int, _: int, published: tuple[PublishedVersion, ...], lease_epoch: int
@@ -145,7 +145,7 @@ def test_publisher_that_missed_a_rollback_sends_nothing() -> None:
     async def scenario() -> None:
         publishing = Sending(Lease(), set())
         await publishing.value(1, 1)
-        publishing.rollbacks = 1
+        publishing.went_back = 1
         await publishing._lease.reclaim(1)
         with pytest.raises(errors.FailedPrecondition, match=r"rolled back to version 1 .* call rollback\(to=1\)"):
             await publishing.value(3, 3)
