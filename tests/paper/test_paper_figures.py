@@ -87,24 +87,26 @@ def leader_messages(*terms: int) -> list[object]:
         host.tick(10)
     for pre in (True, False):
         host.persist()
-        left = host.step(host.message(VoteResponse, sender=2, term=host.term + pre, pre=pre, granted=True))
+        sent = host.step(host.message(VoteResponse, sender=2, term=host.term + pre, pre=pre, granted=True))
     assert host.role is Role.LEADER
-    return list(left)
+    return list(sent)
 
 
 # --- figure 2, AppendEntries and RequestVote --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("entries", "told", "commit"), [(1, 9, 2), (1, 1, 1), (0, 9, 1), (3, 3, 3)], ids=["more", "less", "none", "within"]
+    ("entries", "leader_commit", "commit"),
+    [(1, 9, 2), (1, 1, 1), (0, 9, 1), (3, 3, 3)],
+    ids=["more", "less", "none", "within"],
 )
-def test_figure_2_append_5_commit_stops_at_the_last_new_entry(entries: int, told: int, commit: int) -> None:
+def test_figure_2_append_5_commit_stops_at_the_last_new_entry(entries: int, leader_commit: int, commit: int) -> None:
     """A follower with four entries commits only up to the end of the request, because later entries are unverified.
 
     "If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last new entry)."
     """
     host = follower(1, 1, 1, 1)
-    host.append(*log_of(1, 1, 1, 1)[1 : 1 + entries], after=(1, 1), commit=told)
+    host.append(*log_of(1, 1, 1, 1)[1 : 1 + entries], after=(1, 1), commit=leader_commit)
     host.persist()
     assert host.core.status().commit_index == commit
 
@@ -122,8 +124,8 @@ def test_figure_2_vote_1_stale_candidate_is_rejected_with_the_current_term() -> 
     "Reply false if term < currentTerm", with "currentTerm, for candidate to update itself".
     """
     host = follower(1, term=4)
-    (answer,) = request_vote(host, term=3, last=(3, 9))
-    assert (answer.granted, answer.term) == (False, 4)
+    (response,) = request_vote(host, term=3, last=(3, 9))
+    assert (response.granted, response.term) == (False, 4)
 
 
 def test_figure_2_vote_2_the_same_candidate_gets_its_vote_again() -> None:
@@ -133,8 +135,8 @@ def test_figure_2_vote_2_the_same_candidate_gets_its_vote_again() -> None:
     """
     host = follower(1)
     for _ in range(2):
-        left = request_vote(host)
-        assert only(VoteResponse, [*left, *host.persist()]).granted
+        sent = request_vote(host)
+        assert only(VoteResponse, [*sent, *host.persist()]).granted
 
 
 # --- figure 2, rules for servers --------------------------------------------------------------------------------------

@@ -54,7 +54,7 @@ def active_configuration(host: Host) -> Configuration | None:
 def grants_vote(host: Host, sender: int, *, term: int, pre: bool = False) -> bool:
     """Return whether `host` votes for `sender`, whose log is up to date."""
     request = host.message(VoteRequest, sender=sender, term=term, pre=pre, last_index=99, last_term=term - 1)
-    return any(answer.granted for answer in of(VoteResponse, host.step(request) + host.persist()))
+    return any(response.granted for response in of(VoteResponse, host.step(request) + host.persist()))
 
 
 # --- Raft section 6 -------------------------------------------------------------------------------------------------
@@ -214,10 +214,10 @@ def test_6_removed_servers_do_not_disrupt_the_cluster() -> None:
 def test_dissertation_4_1_server_accepts_entries_from_a_leader_outside_its_configuration() -> None:
     """A server that knows only voters 1 to 3 appends an entry from replica 7 and follows that replica."""
     host = Host(9, Configuration((1, 2, 3)))
-    left = host.append(entry(1, 1), term=1, sender=7) + host.persist()
+    sent = host.append(entry(1, 1), term=1, sender=7) + host.persist()
     assert host.core.status().leader == 7
     assert host.core.status().last_index == 1
-    assert left
+    assert sent
 
 
 def test_dissertation_4_1_server_votes_for_a_candidate_outside_its_configuration() -> None:

@@ -75,8 +75,8 @@ def test_5_1_requests_with_a_stale_term_are_rejected() -> None:
     "If a server receives a request with a stale term number, it rejects the request."
     """
     host = follower(1, term=4)
-    answer = only(AppendResponse, host.append(entry(1, 2), after=(1, 1), term=3))
-    assert (answer.rejected, answer.term, host.terms()) == (True, 4, [1])
+    response = only(AppendResponse, host.append(entry(1, 2), after=(1, 1), term=3))
+    assert (response.rejected, response.term, host.terms()) == (True, 4, [1])
 
 
 def test_5_1_current_term_is_durable() -> None:
@@ -121,8 +121,8 @@ def test_5_2_election_timeout_starts_an_election() -> None:
     """
     host = candidate(1)
     assert (host.role, host.term, host.core.status().vote) == (Role.CANDIDATE, 2, 1)
-    asked = [one for one in of(VoteRequest, host.sent) if not one.pre]
-    assert [(one.to, one.term, one.last_term, one.last_index) for one in asked] == [(2, 2, 1, 1), (3, 2, 1, 1)]
+    requests = [one for one in of(VoteRequest, host.sent) if not one.pre]
+    assert [(one.to, one.term, one.last_term, one.last_index) for one in requests] == [(2, 2, 1, 1), (3, 2, 1, 1)]
 
 
 @pytest.mark.parametrize(
@@ -199,14 +199,14 @@ def test_5_3_a_leader_appends_then_replicates() -> None:
 
 
 @pytest.mark.parametrize(
-    ("size", "answers", "committed"), [(1, 0, True), (3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True)]
+    ("size", "responses", "committed"), [(1, 0, True), (3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True)]
 )
-def test_5_3_an_entry_commits_once_a_majority_holds_it(size: int, answers: int, committed: bool) -> None:
+def test_5_3_an_entry_commits_once_a_majority_holds_it(size: int, responses: int, committed: bool) -> None:
     """In groups of one, three and five, an entry commits only when a majority, counting the leader, has stored it."""
     host = Host(1, Configuration(tuple(range(1, size + 1)))).lead()
     host.propose(b"x")
     host.persist()
-    for peer in range(2, 2 + answers):
+    for peer in range(2, 2 + responses):
         host.match(peer, 2)
     assert (host.core.status().commit_index == 2) is committed
 
@@ -240,12 +240,12 @@ def test_5_3_follower_rejects_an_append_unless_the_previous_entry_matches(
     """
     host = follower(1, 2)
     host.append(after=after, sender=1)
-    answer = only(AppendResponse, host.persist() + host.sent)
-    assert answer.rejected is not accepted
+    response = only(AppendResponse, host.persist() + host.sent)
+    assert response.rejected is not accepted
 
 
 @pytest.mark.parametrize(
-    ("after", "sent", "left"),
+    ("after", "sent", "messages"),
     [
         ((2, 2), (3,), (1, 2, 3)),
         ((1, 1), (3, 4), (1, 3, 4)),
@@ -255,7 +255,7 @@ def test_5_3_follower_rejects_an_append_unless_the_previous_entry_matches(
     ],
 )
 def test_5_3_follower_truncates_its_log_only_at_a_conflict(
-    after: tuple[int, int], sent: tuple[int, ...], left: tuple[int, ...]
+    after: tuple[int, int], sent: tuple[int, ...], messages: tuple[int, ...]
 ) -> None:
     """A conflicting append replaces the follower's suffix. A matching append deletes nothing.
 
@@ -264,7 +264,7 @@ def test_5_3_follower_truncates_its_log_only_at_a_conflict(
     """
     host = follower(1, 2, 2, term=4)
     host.append(*(entry(term, after[1] + 1 + k) for k, term in enumerate(sent)), after=after)
-    assert host.terms() == list(left)
+    assert host.terms() == list(messages)
 
 
 @pytest.mark.parametrize(
@@ -357,9 +357,9 @@ def test_5_4_2_figure_8_entry_that_can_be_overwritten_is_not_applied() -> None:
     replica, so no replica may have applied that entry.
     """
     logs = {1: (1, 2), 2: (1, 2), 3: (1,), 4: (1,), 5: (1, 3)}
-    everybody = Configuration((1, 2, 3, 4, 5))
+    all_replicas = Configuration((1, 2, 3, 4, 5))
     cluster = Cluster(
-        *(follower(*log, replica=k, term=3, commit=1, configuration=everybody) for k, log in logs.items())
+        *(follower(*log, replica=k, term=3, commit=1, configuration=all_replicas) for k, log in logs.items())
     )
     first = cluster.hosts[1].lead()
     assert first.term == 4

@@ -28,7 +28,7 @@ def test_6_4_reads_bypass_the_log() -> None:
     """
     host = serving_leader()
     host.core.read(1)
-    host.answer_round(2, latest_heartbeat_round(host))
+    host.respond_to_round(2, latest_heartbeat_round(host))
     assert (host.reads, host.writing, host.core.status().last_index) == ([ReadResult(1, 2)], [], 2)
 
 
@@ -40,10 +40,10 @@ def test_6_4_step_1_the_leader_waits_until_an_entry_of_its_term_is_committed() -
     host = leader(1)
     host.core.read(1)
     for beat in of(Heartbeat, host.tick(200), to=2):
-        host.answer_round(2, beat.round)
+        host.respond_to_round(2, beat.round)
     assert host.reads == []
     host.match(2, 2)
-    host.answer_round(2, latest_heartbeat_round(host))
+    host.respond_to_round(2, latest_heartbeat_round(host))
     assert host.reads == [ReadResult(1, 2)]
 
 
@@ -60,7 +60,7 @@ def test_6_4_step_2_read_index_is_the_commit_index_at_request_time() -> None:
     host.match(2, 3)
     host.match(3, 3)
     assert host.core.status().commit_index == 3
-    host.answer_round(2, number)
+    host.respond_to_round(2, number)
     assert host.reads == [ReadResult(1, 2)]
 
 
@@ -89,8 +89,8 @@ def test_6_4_step_3_earlier_heartbeats_do_not_confirm_a_read() -> None:
     before = max(one.round for one in of(Heartbeat, host.tick(50), to=2))
     host.core.read(1)
     host.drain()
-    host.answer_round(2, before)
-    host.answer_round(3, before)
+    host.respond_to_round(2, before)
+    host.respond_to_round(3, before)
     assert host.reads == []
 
 
@@ -104,7 +104,7 @@ def test_6_4_step_4_read_index_can_exceed_the_applied_index() -> None:
     host.match(2, 3)
     host.match(3, 3)
     host.core.read(1)
-    host.answer_round(2, latest_heartbeat_round(host))
+    host.respond_to_round(2, latest_heartbeat_round(host))
     assert host.reads == [ReadResult(1, 3)]
     assert host.core.status().applied_index == 2  # The leader's own write is still pending.
 
@@ -119,7 +119,7 @@ def test_6_4_queries_share_a_round() -> None:
     for token in range(1, 101):
         host.core.read(token)
     (beat,) = of(Heartbeat, host.drain(), to=2)
-    host.answer_round(3, beat.round)
+    host.respond_to_round(3, beat.round)
     assert len(host.reads) == 100
 
 
@@ -133,8 +133,8 @@ def test_6_4_follower_gets_a_read_index_from_the_leader() -> None:
     reader.heartbeat(sender=1)
     reader.core.read(9)
     host.step(only(ReadRequest, reader.drain()))
-    left = host.answer_round(2, latest_heartbeat_round(host))
-    reader.step(only(ReadResponse, left))
+    sent = host.respond_to_round(2, latest_heartbeat_round(host))
+    reader.step(only(ReadResponse, sent))
     assert reader.reads == [ReadResult(9, 2)]
 
 

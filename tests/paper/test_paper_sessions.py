@@ -36,12 +36,12 @@ def open_session_command(name: str = "anna") -> bytes:
 
 
 class Replicated:
-    """A state machine replicated on three cores. `answers` maps each replica to its command results, in log order."""
+    """A state machine replicated on three cores. `responses` maps each replica to its command results, in log order."""
 
     def __init__(self, machine: Callable[[], CatalogueMachine | ShardMachine]) -> None:
         self.cluster = Cluster.of_size(3)
         self.make = machine
-        self.answers: dict[int, list[object]] = {}
+        self.responses: dict[int, list[object]] = {}
         self.cluster.elect()
 
     def propose(self, *payloads: bytes | memoryview, at: Host | None = None, settle: bool = True) -> Host:
@@ -57,15 +57,15 @@ class Replicated:
         for host in self.cluster.up():
             machine = self.make()
             applied = [one for one in host.applied if one.kind is EntryKind.NORMAL]
-            self.answers[host.replica] = [machine.apply(one) for one in applied]
+            self.responses[host.replica] = [machine.apply(one) for one in applied]
             yield machine
 
-    def lose_the_leader_before_it_answers(self, payload: bytes | memoryview) -> None:
+    def crash_leader_before_response(self, payload: bytes | memoryview) -> None:
         """Replicate the command to one follower, crash the leader before it responds, and elect a new leader."""
         leader = self.cluster.leader()
         receiver = next(host for host in self.cluster.up() if host is not leader)
-        left = self.propose(payload, at=leader, settle=False).drain()
-        for message in left:
+        sent = self.propose(payload, at=leader, settle=False).drain()
+        for message in sent:
             if isinstance(message, AppendRequest) and message.to == receiver.replica:
                 self.cluster.deliver(message)
         receiver.persist()
@@ -87,14 +87,14 @@ def test_6_3_a_command_in_the_log_twice_is_executed_once() -> None:
     """
     group = Replicated(catalogue)
     group.propose(open_session_command(), request(CreateModel(spec()), 1))
-    group.lose_the_leader_before_it_answers(request(CLAIM, 2))
+    group.crash_leader_before_response(request(CLAIM, 2))
     group.propose(request(CLAIM, 2))
     for machine in group.machines():
         assert isinstance(machine, CatalogueMachine)
         assert machine.models[1].leases[0].epoch == 1
         assert machine.models[1].view.number == 2
-    for answers in group.answers.values():
-        assert len(answers) == 4, "the claim must be in the log twice"
+    for responses in group.responses.values():
+        assert len(responses) == 4, "the claim must be in the log twice"
 
 
 def test_6_3_retried_command_returns_the_stored_response() -> None:
@@ -111,8 +111,8 @@ def test_6_3_retried_command_returns_the_stored_response() -> None:
     for machine in group.machines():
         assert isinstance(machine, CatalogueMachine)
         assert machine.models[1].leases[0].epoch == 2
-    for answers in group.answers.values():
-        _, _, first, second, again = answers
+    for responses in group.responses.values():
+        _, _, first, second, again = responses
         assert again == first
         assert again != second
 
@@ -125,8 +125,8 @@ def test_6_3_client_may_have_several_commands_in_flight() -> None:
     late = driver.client("anna", session, CreateModel(spec("b")), 3)
     overtaken = driver.client("anna", session, CreateModel(spec("c")), 2)
     assert overtaken.ok
-    for command, sequence, answer in ((spec("b"), 3, late), (spec("c"), 2, overtaken)):
-        assert driver.client("anna", session, CreateModel(command), sequence) == answer
+    for command, sequence, response in ((spec("b"), 3, late), (spec("c"), 2, overtaken)):
+        assert driver.client("anna", session, CreateModel(command), sequence) == response
     assert sorted(model.spec.name for model in driver.machine.models.values()) == ["a", "b", "c"]
 
 
@@ -150,8 +150,8 @@ def test_6_3_all_replicas_assign_the_same_session_ids() -> None:
     group = Replicated(catalogue)
     group.propose(open_session_command("anna"), open_session_command("bert"), open_session_command("anna"))
     list(group.machines())
-    for answers in group.answers.values():
-        assert [answer.value for answer in answers if isinstance(answer, CommandResult)] == [1, 2, 1]
+    for responses in group.responses.values():
+        assert [response.value for response in responses if isinstance(response, CommandResult)] == [1, 2, 1]
 
 
 def test_6_3_servers_agree_on_when_to_expire_a_session() -> None:
@@ -173,7 +173,7 @@ def test_6_3_servers_agree_on_when_to_expire_a_session() -> None:
     for machine in group.machines():
         assert isinstance(machine, CatalogueMachine)
         kept.append([one.name for one in machine._sessions])
-    assert kept == [["anna", "carl"]] * 3, "bert's was used least recently"
+    assert kept == [["anna", "carl"]] * 3, "the least recently used session must be evicted"
 
 
 def test_6_3_command_from_an_expired_session_is_rejected() -> None:
@@ -184,8 +184,8 @@ def test_6_3_command_from_an_expired_session_is_rejected() -> None:
     anna = driver.session("anna")
     driver.client("anna", anna, CreateModel(spec()), 1)
     bert = driver.session("bert")
-    answer = driver.client("anna", anna, CLAIM, 2)
-    assert answer.reason == Reason.UNKNOWN_SESSION
+    response = driver.client("anna", anna, CLAIM, 2)
+    assert response.reason == Reason.UNKNOWN_SESSION
     assert not machine.models[1].leases[0].held
     assert bert != anna
     assert driver.session("anna") not in (anna, bert), "session IDs must not be reused"
@@ -201,7 +201,7 @@ def test_6_3_a_snapshot_holds_the_sessions() -> None:
     copy.restore(memoryview(bytes(chunk)) for chunk in machine.snapshot())
     for one in (machine, copy):
         driver = Driver(one)
-        assert driver.client("anna", 1, CLAIM, 2) == group.answers[1][2]
+        assert driver.client("anna", 1, CLAIM, 2) == group.responses[1][2]
         assert one.models[1].leases[0].epoch == 1
 
 
@@ -210,13 +210,13 @@ MODEL = model_spec(blocks=1)
 
 @pytest.mark.parametrize("retries", [1, 3])
 def test_6_3_step_logged_twice_updates_the_weights_once(retries: int) -> None:
-    """A push is retried after a failover. The block's version identifies each retry as a duplicate (S1
-    exactly-once).
+    """A push is retried after a failover. The block's version identifies each retry as a duplicate
+    (S1 exactly-once).
     """
     group = Replicated(lambda: ShardMachine(1))
     group.propose(*(as_entry(command).payload for command in opening_commands(MODEL)))
     push = as_entry(update_command(MODEL, 0, 0)).payload
-    group.lose_the_leader_before_it_answers(push)
+    group.crash_leader_before_response(push)
     for _ in range(retries):
         group.propose(push)
     published = []
@@ -227,6 +227,6 @@ def test_6_3_step_logged_twice_updates_the_weights_once(retries: int) -> None:
         published.append((shard.published[0].version, shard.published[0].weights.tobytes()))
     assert [version for version, _ in published] == [1, 1]
     assert len(set(published)) == 1
-    for answers in group.answers.values():
-        kinds = [type(answer) for answer in answers[-1 - retries :]]
+    for responses in group.responses.values():
+        kinds = [type(response) for response in responses[-1 - retries :]]
         assert kinds == [Updated] + [Duplicate] * retries

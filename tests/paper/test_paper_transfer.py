@@ -42,8 +42,8 @@ def test_3_10_the_prior_leader_fully_updates_the_targets_log() -> None:
     host = leader(1)
     host.propose(b"a", b"b")
     host.core.transfer(3)
-    left = host.match(3, 1)
-    assert [entry.payload for one in of(AppendRequest, left, to=3) for entry in one.entries] == [b"a", b"b"]
+    sent = host.match(3, 1)
+    assert [entry.payload for one in of(AppendRequest, sent, to=3) for entry in one.entries] == [b"a", b"b"]
     assert of(CampaignNow, host.persist()) == []
 
 
@@ -92,8 +92,8 @@ def test_3_10_the_targets_next_message_makes_the_prior_leader_step_down() -> Non
     request = host.message(
         VoteRequest, sender=3, term=host.term + 1, pre=False, last_term=2, last_index=2, transfer=True
     )
-    answer = only(VoteResponse, host.step(request) + host.persist())
-    assert (host.role, answer.granted) == (Role.FOLLOWER, True)
+    response = only(VoteResponse, host.step(request) + host.persist())
+    assert (host.role, response.granted) == (Role.FOLLOWER, True)
     assert host.core.status().transferee == 0
 
 

@@ -15,24 +15,24 @@ def test_a_busy_loop_polls_once_per_batch_and_still_reads_its_sockets(monkeypatc
     """In 100 iterations, a busy loop polls at most 12 times, but it still serves a readable socket about every tenth
     iteration.
     """
-    turns, polls, heard = 0, itertools.count(), list[int]()
+    iterations, polls, read_at = 0, itertools.count(), list[int]()
     select = selectors.DefaultSelector.select
     monkeypatch.setattr(selectors.DefaultSelector, "select", lambda *given: (next(polls), select(*given))[1])
-    monkeypatch.setattr(polling, "time", SimpleNamespace(monotonic=lambda: 1 + turns * polling.BATCH_S / 9.5))
+    monkeypatch.setattr(polling, "time", SimpleNamespace(monotonic=lambda: 1 + iterations * polling.BATCH_S / 9.5))
 
     async def main() -> None:
-        nonlocal turns
+        nonlocal iterations
         one, other = socket.socketpair()
         with one, other:
-            asyncio.get_running_loop().add_reader(one, lambda: heard.append(turns))
+            asyncio.get_running_loop().add_reader(one, lambda: read_at.append(iterations))
             other.send(b"x")
-            while turns < 100:
-                turns += 1
+            while iterations < 100:
+                iterations += 1
                 await asyncio.sleep(0)
             asyncio.get_running_loop().remove_reader(one)
 
     with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(polling.BatchingSelector())) as runner:
         runner.run(main())
         assert next(polls) <= 12
-    assert len(heard) >= 9
-    assert heard[0] <= 11
+    assert len(read_at) >= 9
+    assert read_at[0] <= 11

@@ -15,7 +15,7 @@ import yaml
 
 from paramserver.cli import launch
 from paramserver.cli.entry import run
-from tests.unit.server.observe.metrics_helpers import everything
+from tests.unit.server.observe.metrics_helpers import full_scrape
 from tools import chart
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
@@ -63,7 +63,7 @@ def test_the_job_is_valid_and_its_launcher_lists_its_pods(monkeypatch: pytest.Mo
 
 def test_dashboard_alerts_and_manual_match_the_exported_metrics() -> None:
     """The dashboard and alerts query only exported metrics, and the manual lists every paramserver metric."""
-    exported = set(re.findall(r"^(?:paramserver|process)_\w+", everything(), re.MULTILINE))
+    exported = set(re.findall(r"^(?:paramserver|process)_\w+", full_scrape(), re.MULTILINE))
     rules = yaml.safe_load((DEPLOY / "prometheus" / "alerts.yml").read_text())
     board = json.loads((DEPLOY / "grafana" / "paramserver.json").read_text())
     queries = [rule["expr"] for group in rules["groups"] for rule in group["rules"]]
@@ -76,4 +76,4 @@ def test_dashboard_alerts_and_manual_match_the_exported_metrics() -> None:
         f"paramserver_{name}" for name in re.findall(r"`([a-z_]+)(?:\{[a-z,]+\})?`", page.split("## Metrics")[1])
     }
     bare = {re.sub(r"_(bucket|count|sum)$", "", name) for name in exported if name.startswith("paramserver_")}
-    assert bare - documented == set(), "a series that the manual lacks"
+    assert bare - documented == set(), "these metrics are missing from the manual"

@@ -129,7 +129,7 @@ def test_many_tensors_are_flattened_and_restored_exactly(count: int) -> None:
     assert flat.tobytes() == reference_flatten(place, named).tobytes()
     shuffled = dict(sorted(named.items(), key=lambda item: hash(item[0])))
     out = np.full(place.elements, np.nan, np.float32)
-    assert place.flatten(shuffled, out).tobytes() == flat.tobytes(), "by name, whatever their order"
+    assert place.flatten(shuffled, out).tobytes() == flat.tobytes(), "tensors must be matched by name, not by order"
     back = place.unflatten(flat)
     assert list(back) == list(named)
     assert all(

@@ -32,9 +32,9 @@ class MockDnsServer:
             if not query:
                 return
             end = query.index(b"\0", 12) + 5
-            question, is_a = query[12:end], query[end - 4 : end - 2] == b"\0\1"
-            record = b"\xc0\x0c\0\1\0\1\0\0\0\0\0\4" + socket.inet_aton(self.address) if is_a else b""
-            head = query[:2] + b"\x81\x80\0\1" + (b"\0\1" if is_a else b"\0\0") + b"\0\0\0\0"
+            question, is_a_record = query[12:end], query[end - 4 : end - 2] == b"\0\1"
+            record = b"\xc0\x0c\0\1\0\1\0\0\0\0\0\4" + socket.inet_aton(self.address) if is_a_record else b""
+            head = query[:2] + b"\x81\x80\0\1" + (b"\0\1" if is_a_record else b"\0\0") + b"\0\0\0\0"
             self._socket.sendto(head + question + record, sender)
 
     def close(self) -> None:
@@ -44,14 +44,14 @@ class MockDnsServer:
 
 
 @pytest.fixture
-def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[MockDnsServer]:
+def dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[MockDnsServer]:
     found = MockDnsServer()
     monkeypatch.setattr(channels, "target", lambda address: f"dns://127.0.0.1:{found.port}/{address}")
     yield found
     found.close()
 
 
-def test_channel_follows_a_host_name_to_its_new_address(names: MockDnsServer) -> None:
+def test_channel_follows_a_host_name_to_its_new_address(dns: MockDnsServer) -> None:
     """A server restarts on another IP address, and its DNS record changes later. The open channel reaches it within
     15 s.
     """
@@ -72,6 +72,6 @@ def test_channel_follows_a_host_name_to_its_new_address(names: MockDnsServer) ->
             server.stop(None).wait()
             server, _ = serve(f"127.0.0.2:{port}")
             time.sleep(0.7)  # the channel has looked up the old address again by now
-            names.address = "127.0.0.2"
+            dns.address = "127.0.0.2"
             assert ask(b"", timeout=FOUND_WITHIN_S, wait_for_ready=True) == b"127.0.0.2"
             server.stop(None).wait()

@@ -22,12 +22,12 @@ ROUND_TRIP_S = 0.0002
 def rates(windows, link, *, rounds, foreign_bytes=0):
     """Connections share a link in proportion to their windows. Returns their last rates, and the bytes in the queue."""
     for _ in range(rounds):
-        flying = sum(window.size for window in windows) + foreign_bytes
-        delay_s = max(ROUND_TRIP_S, flying / link)
+        in_flight_bytes = sum(window.size for window in windows) + foreign_bytes
+        delay_s = max(ROUND_TRIP_S, in_flight_bytes / link)
         found = [window.size / delay_s for window in windows]
         for window, rate in zip(windows, found, strict=True):
             window.update(rate, ROUND_TRIP_S)
-    return found, flying - link * ROUND_TRIP_S
+    return found, in_flight_bytes - link * ROUND_TRIP_S
 
 
 @pytest.mark.parametrize("mbit", [10, 1000, 25_000, 100_000])
@@ -55,9 +55,9 @@ def test_connection_is_not_starved_by_other_traffic():
     previous size afterwards.
     """
     windows, link = [Window(LANE_BYTES) for _ in range(4)], 250 * MBIT
-    usual, size = rates(windows, link, rounds=50)[0][0], windows[0].size
+    baseline, size = rates(windows, link, rounds=50)[0][0], windows[0].size
     rates(windows, link, rounds=10, foreign_bytes=1 << 20)
-    assert min(rates(windows, link, rounds=1, foreign_bytes=1 << 20)[0][0] for _ in range(500)) > usual / 3
+    assert min(rates(windows, link, rounds=1, foreign_bytes=1 << 20)[0][0] for _ in range(500)) > baseline / 3
     rates(windows, link, rounds=30)
     assert windows[0].size == pytest.approx(size, rel=0.01)
 

@@ -26,7 +26,7 @@ from tests.unit.seeded import SEEDED
 
 LOSSY = (Codec.BF16, Codec.FP16)
 SHAPES = {Codec.BF16: (8, -126, 127), Codec.FP16: (11, -14, 15)}
-"""Bits of the significand, least and greatest exponent of a normal number."""
+"""Each format's significand bits, and the minimum and maximum exponent of its normal numbers."""
 NAN = {Codec.BF16: 0x7FC0, Codec.FP16: 0x7E00}
 INFINITE = {Codec.BF16: 0x7F80, Codec.FP16: 0x7C00}
 ALL_SHORTS = np.arange(1 << 16, dtype=np.uint16)
@@ -40,17 +40,17 @@ def from_bits(*bits: int) -> np.ndarray:
     return np.array(bits, np.uint32).view(np.float32)
 
 
-def shorts(codec: Codec, values: np.ndarray) -> list[int]:
+def encoded_bits(codec: Codec, values: np.ndarray) -> list[int]:
     return np.frombuffer(encode(codec, values), np.uint16).tolist()
 
 
 def value_of(codec: Codec, short: int) -> Fraction:
     """Return the exact value of a finite 16-bit encoding, computed from the format's definition."""
-    digits, least, _ = SHAPES[codec]
+    digits, exponent_min, _ = SHAPES[codec]
     exponent, significand = (short & 0x7FFF) >> (digits - 1), short & ((1 << (digits - 1)) - 1)
     if exponent:
         significand |= 1 << (digits - 1)
-    number = Fraction(significand) * Fraction(2) ** (max(exponent, 1) - 1 + least - (digits - 1))
+    number = Fraction(significand) * Fraction(2) ** (max(exponent, 1) - 1 + exponent_min - (digits - 1))
     return -number if short & 0x8000 else number
 
 
@@ -117,7 +117,7 @@ def rounded(codec: Codec, value: float) -> int:
     ],
 )
 def test_boundary_values_have_the_expected_encoding(codec: Codec, number: float, expected: int) -> None:
-    assert shorts(codec, floats(number)) == [expected]
+    assert encoded_bits(codec, floats(number)) == [expected]
 
 
 @pytest.mark.parametrize("codec", LOSSY)
@@ -143,11 +143,11 @@ def test_every_nan_encodes_to_the_canonical_nan(codec: Codec) -> None:
     """Naive rounding would turn the smallest NaN payloads into infinity, and overflow on the largest."""
     nans = from_bits(0x7F800001, 0xFF800001, 0x7FC00000, 0xFFC00000, 0x7FFFFFFF, 0xFFFFFFFF, 0x7F80FFFF, 0x7F808000)
     assert np.isnan(nans).all()
-    assert shorts(codec, nans) == [NAN[codec]] * 8
-    among = floats(1.0, 2.0, 3.0, 4.0)
-    among[2] = nans[0]
-    assert shorts(codec, among)[2] == NAN[codec]
-    assert shorts(codec, among)[:2] == shorts(codec, floats(1.0, 2.0))
+    assert encoded_bits(codec, nans) == [NAN[codec]] * 8
+    mixed = floats(1.0, 2.0, 3.0, 4.0)
+    mixed[2] = nans[0]
+    assert encoded_bits(codec, mixed)[2] == NAN[codec]
+    assert encoded_bits(codec, mixed)[:2] == encoded_bits(codec, floats(1.0, 2.0))
 
 
 # --- against exact arithmetic ---------------------------------------------------------------------------------------
@@ -163,13 +163,13 @@ def bits32() -> Any:
     tied = st.builds(
         lambda high, low: high << 16 | low, st.integers(0, 0xFFFF), st.sampled_from((0, 0x7FFF, 0x8000, 0x8001))
     )
-    of_halfs = st.builds(
+    in_fp16_range = st.builds(
         lambda sign, exponent, rest: sign << 31 | exponent << 23 | rest,
         st.integers(0, 1),
         st.integers(100, 145),
         st.integers(0, (1 << 23) - 1),
     )
-    return st.one_of(st.integers(0, (1 << 32) - 1), close, tied, of_halfs)
+    return st.one_of(st.integers(0, (1 << 32) - 1), close, tied, in_fp16_range)
 
 
 @pytest.mark.parametrize("codec", LOSSY)
@@ -180,7 +180,7 @@ def test_encoding_rounds_to_nearest_even(codec: Codec, bits: list[int]) -> None:
     canonical.
     """
     values = from_bits(*bits)
-    found = shorts(codec, values)
+    found = encoded_bits(codec, values)
     for value, short in zip(values.tolist(), found, strict=True):
         if np.isnan(value):
             assert short == NAN[codec]
@@ -322,9 +322,9 @@ def test_sums_are_not_rounded_to_the_codec() -> None:
 
 
 @pytest.mark.parametrize(("codec", "width"), [(Codec.FP32, 4), (Codec.BF16, 2), (Codec.FP16, 2)])
-@pytest.mark.parametrize("off", [-1, 1, -1000])
-def test_wrong_payload_size_is_rejected_with_both_sizes(codec: Codec, width: int, off: int) -> None:
-    size = 1000 * width + off
+@pytest.mark.parametrize("size_error", [-1, 1, -1000])
+def test_wrong_payload_size_is_rejected_with_both_sizes(codec: Codec, width: int, size_error: int) -> None:
+    size = 1000 * width + size_error
     with pytest.raises(Refusal) as caught:
         decode(codec, bytes(size), 1000)
     assert (caught.value.code, caught.value.field) == ("INVALID_ARGUMENT", "payload")
@@ -345,10 +345,10 @@ def test_unknown_codec_error_lists_the_valid_codecs(codec: int) -> None:
 
 @pytest.mark.parametrize("codec", tuple(Codec))
 def test_oversized_payload_is_rejected_before_decoding(codec: Codec) -> None:
-    most = codecs.payload_bytes(codec, BLOCK_BYTES_MAX // 4)
-    check_bound(codec, most)
+    bytes_max = codecs.payload_bytes(codec, BLOCK_BYTES_MAX // 4)
+    check_bound(codec, bytes_max)
     with pytest.raises(Refusal) as caught:
-        check_bound(codec, most + 1)
+        check_bound(codec, bytes_max + 1)
     assert (caught.value.reason, caught.value.code) == (Reason.TOO_LARGE, "RESOURCE_EXHAUSTED")
     assert codec.name in caught.value.message
 

@@ -107,22 +107,22 @@ def test_non_finite_value_stays_detectable_and_affects_only_its_group(codec: Gra
 
 
 @pytest.mark.parametrize("codec", BOTH)
-@pytest.mark.parametrize("off", [-1, 1, -4, 4, -1000])
-def test_wrong_payload_size_is_rejected_with_both_sizes(codec: GradientCodec, off: int) -> None:
+@pytest.mark.parametrize("size_error", [-1, 1, -4, 4, -1000])
+def test_wrong_payload_size_is_rejected_with_both_sizes(codec: GradientCodec, size_error: int) -> None:
     size = payload_bytes(codec, 100_000)
     with pytest.raises(Refusal) as caught:
-        received(codec, bytes(size + off), 100_000)
+        received(codec, bytes(size + size_error), 100_000)
     assert (caught.value.code, caught.value.field) == ("INVALID_ARGUMENT", "payload")
     assert f"{size} bytes" in caught.value.message
-    assert f"{size + off} bytes" in caught.value.message
+    assert f"{size + size_error} bytes" in caught.value.message
 
 
 @pytest.mark.parametrize("codec", [*Codec, *BOTH])
 def test_oversized_payload_is_rejected_before_decoding(codec: Codec | GradientCodec) -> None:
-    most = payload_bytes(codec, BLOCK_BYTES_MAX // 4)
-    check_bound(codec, most)
+    bytes_max = payload_bytes(codec, BLOCK_BYTES_MAX // 4)
+    check_bound(codec, bytes_max)
     with pytest.raises(Refusal) as caught:
-        check_bound(codec, most + 1)
+        check_bound(codec, bytes_max + 1)
     assert caught.value.reason is Reason.TOO_LARGE
 
 

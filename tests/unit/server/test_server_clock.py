@@ -54,7 +54,7 @@ def test_expiry_is_retryable_before_clocks_have_been_compared() -> None:
 def test_running_calls_deadline_follows_a_clock_correction() -> None:
     """A fast local clock leaves a token 100 s. Once the peers' clocks are known, the call's deadline is extended."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         tokens = tokens_at(NOW_S + 3500)
         caller, loop = tokens.holder(AUTHORIZATION, "host"), asyncio.get_running_loop()
         async with asyncio.timeout(None) as until:
@@ -66,4 +66,4 @@ def test_running_calls_deadline_follows_a_clock_correction() -> None:
                 assert (until.when() or 0) - loop.time() > 3000
         assert tokens.why_ended(caller).retryable
 
-    asyncio.run(story())
+    asyncio.run(scenario())

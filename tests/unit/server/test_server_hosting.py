@@ -34,17 +34,17 @@ class SlowRuntime:
 
     creations: dict[int, Any] = field(default_factory=dict)
     groups: dict[int, Any] = field(default_factory=dict)
-    asked: list[tuple[str, int, int]] = field(default_factory=list)
+    requests: list[tuple[str, int, int]] = field(default_factory=list)
     waiting: list[Callable[[Any], None]] = field(default_factory=list)
     avoided: tuple[int, ...] = ()
 
     def create_replica(self, *, group: int, replica: int, done: Callable[[Any], None], **_: Any) -> None:
-        self.asked.append(("create", group, replica))
+        self.requests.append(("create", group, replica))
         self.groups[group] = SimpleNamespace(problem="")
         self.waiting.append(done)
 
     def delete_replica(self, group: int, replica: int, done: Callable[[Any], None]) -> None:
-        self.asked.append(("delete", group, replica))
+        self.requests.append(("delete", group, replica))
         self.waiting.append(done)
 
     def avoid(self, nodes: Any) -> None:
@@ -70,9 +70,9 @@ class Joined:
 @dataclass
 class Harness:
     runtime: SlowRuntime = field(default_factory=SlowRuntime)
-    made: list[tuple[int, int]] = field(default_factory=list)
-    gone: list[int] = field(default_factory=list)
-    save: Callable[[pb.Directory], None] = lambda told: None
+    created: list[tuple[int, int]] = field(default_factory=list)
+    removed_groups: list[int] = field(default_factory=list)
+    save: Callable[[pb.Directory], None] = lambda directory: None
 
     def __post_init__(self) -> None:
         self.groups = Groups(node=4, addresses={**MEMBERS, 4: "h:4"}, layout=layout(MEMBERS))
@@ -84,12 +84,12 @@ class Harness:
             folder=Joined(),
             new_replica=self._new_replica,
             save=self.save,
-            replica_gone=self.gone.append,
+            replica_gone=self.removed_groups.append,
             changed=lambda version: None,
         )
 
     def _new_replica(self, group: int, replica: int) -> Any:
-        self.made.append((group, replica))
+        self.created.append((group, replica))
         return object(), object()
 
 
@@ -102,21 +102,21 @@ def test_cancelled_create_still_completes_exactly_once() -> None:
     """The caller cancels and retries. One replica is created and registered, so none runs untracked."""
 
     async def scenario() -> None:
-        bench = Harness()
-        bench.hosting.begin()
-        first = asyncio.ensure_future(bench.hosting.create(1, NEW, LEARNER))
+        harness = Harness()
+        harness.hosting.begin()
+        first = asyncio.ensure_future(harness.hosting.create(1, NEW, LEARNER))
         await run_pending_tasks()
         first.cancel()
-        again = asyncio.ensure_future(bench.hosting.create(1, NEW, LEARNER))
+        again = asyncio.ensure_future(harness.hosting.create(1, NEW, LEARNER))
         await run_pending_tasks()
-        assert bench.runtime.asked == [("create", 1, NEW)]
-        assert bench.made == [(1, NEW)]
-        bench.runtime.waiting.pop()("made")
+        assert harness.runtime.requests == [("create", 1, NEW)]
+        assert harness.created == [(1, NEW)]
+        harness.runtime.waiting.pop()("made")
         await again
-        assert bench.groups.hosted[1].replica == NEW
-        assert bench.gone == []
-        await bench.hosting.create(1, NEW, LEARNER)  # The replica already exists.
-        assert len(bench.runtime.asked) == 1
+        assert harness.groups.hosted[1].replica == NEW
+        assert harness.removed_groups == []
+        await harness.hosting.create(1, NEW, LEARNER)  # The replica already exists.
+        assert len(harness.runtime.requests) == 1
 
     asyncio.run(scenario())
 
@@ -127,20 +127,20 @@ def test_concurrent_request_for_the_same_group_is_rejected() -> None:
     """
 
     async def scenario() -> None:
-        bench = Harness()
-        bench.hosting.begin()
-        first = asyncio.ensure_future(bench.hosting.create(1, NEW, LEARNER))
+        harness = Harness()
+        harness.hosting.begin()
+        first = asyncio.ensure_future(harness.hosting.create(1, NEW, LEARNER))
         await run_pending_tasks()
         with pytest.raises(Refusal, match="another replica") as caught:
-            await bench.hosting.create(1, NEW + 1, LEARNER)
+            await harness.hosting.create(1, NEW + 1, LEARNER)
         assert caught.value.retryable
         with pytest.raises(Refusal, match="another replica"):
-            await bench.hosting.delete(1, NEW)
-        bench.runtime.waiting.pop()(Refused(0, 0, busy=True, reason="not now"))
+            await harness.hosting.delete(1, NEW)
+        harness.runtime.waiting.pop()(Refused(0, 0, busy=True, reason="not now"))
         with pytest.raises(Refusal, match="not now"):
             await first
-        assert bench.gone == [1]
-        assert bench.groups.hosted == {}
+        assert harness.removed_groups == [1]
+        assert harness.groups.hosted == {}
 
     asyncio.run(scenario())
 
@@ -149,29 +149,29 @@ def test_cancelled_delete_still_removes_the_replica() -> None:
     """The caller cancels before the runtime has finished the deletion. The node still unregisters the replica."""
 
     async def scenario() -> None:
-        bench = Harness()
-        bench.hosting.begin()
-        made = asyncio.ensure_future(bench.hosting.create(1, NEW, LEARNER))
+        harness = Harness()
+        harness.hosting.begin()
+        creation = asyncio.ensure_future(harness.hosting.create(1, NEW, LEARNER))
         await run_pending_tasks()
-        bench.runtime.waiting.pop()("made")
-        await made
-        deletion = asyncio.ensure_future(bench.hosting.delete(1, NEW))
+        harness.runtime.waiting.pop()("made")
+        await creation
+        deletion = asyncio.ensure_future(harness.hosting.delete(1, NEW))
         await run_pending_tasks()
         deletion.cancel()
         await run_pending_tasks()
-        bench.runtime.waiting.pop()("deleted")
+        harness.runtime.waiting.pop()("deleted")
         await run_pending_tasks()
-        assert bench.gone == [1]
-        assert bench.groups.hosted == {}
+        assert harness.removed_groups == [1]
+        assert harness.groups.hosted == {}
 
     asyncio.run(scenario())
 
 
 def test_starting_node_rejects_create_with_a_retryable_error() -> None:
     async def scenario() -> None:
-        bench = Harness()
+        harness = Harness()
         with pytest.raises(Refusal, match="node 4 is starting") as caught:
-            await bench.hosting.create(1, NEW, LEARNER)
+            await harness.hosting.create(1, NEW, LEARNER)
         assert caught.value.retryable
 
     asyncio.run(scenario())
@@ -185,25 +185,25 @@ def test_nodes_marked_no_leaders_are_avoided_as_leaders() -> None:
     """A node directory update marks nodes 2 and 3. The consensus runtime receives exactly those as nodes to avoid."""
 
     async def scenario() -> None:
-        bench = Harness()
+        harness = Harness()
         states = (
             (1, NodeState.ACTIVE),
             (2, NodeState.NO_LEADERS),
             (3, NodeState.NO_LEADERS),
             (4, NodeState.ACTIVE),
         )
-        await bench.hosting.directory(2, nodes(*states), {})
-        assert bench.runtime.avoided == (2, 3)
+        await harness.hosting.directory(2, nodes(*states), {})
+        assert harness.runtime.avoided == (2, 3)
 
     asyncio.run(scenario())
 
 
 def test_node_remembers_that_it_was_removed() -> None:
     async def scenario() -> None:
-        bench = Harness()
+        harness = Harness()
         node = pb.NodeDescription(node=4, address="h:4", node_uuid=b"u" * 16, state=pb.NODE_REMOVED)
-        await bench.hosting.remember(pb.Directory(version=3, nodes=[node]))
-        assert bench.hosting.removed
+        await harness.hosting.remember(pb.Directory(version=3, nodes=[node]))
+        assert harness.hosting.removed
 
     asyncio.run(scenario())
 
@@ -213,17 +213,17 @@ def test_node_directory_update_is_applied_despite_a_full_disk(caplog: pytest.Log
     full disk.
     """
 
-    def no_space(told: pb.Directory) -> None:
+    def no_space(directory: pb.Directory) -> None:
         raise StorageFull("no space for data/directory")
 
     async def scenario() -> None:
-        bench = Harness(save=no_space)
-        bench.hosting.begin()
+        harness = Harness(save=no_space)
+        harness.hosting.begin()
         nodes = tuple(NodeRecord(node, f"h:{node}", b"u" * 16) for node in (1, 2, 3))
         me = NodeRecord(4, "h:4", b"u" * 16, NodeState.DRAINING)
-        await bench.hosting.directory(7, (*nodes, me), {})
-        assert bench.groups.directory == 7
-        assert bench.runtime.avoided == (4,)
+        await harness.hosting.directory(7, (*nodes, me), {})
+        assert harness.groups.directory == 7
+        assert harness.runtime.avoided == (4,)
 
     asyncio.run(scenario())
     assert "no space for data/directory" in caplog.text
@@ -237,9 +237,9 @@ def test_node_persists_that_the_leader_sends_periodic_updates() -> None:
     saved: list[pb.Directory] = []
 
     async def scenario() -> None:
-        bench = Harness(save=saved.append)
+        harness = Harness(save=saved.append)
         for repeats in (False, True, True):
-            await bench.hosting.directory(2, nodes((4, NodeState.ACTIVE)), {}, repeats=repeats)
+            await harness.hosting.directory(2, nodes((4, NodeState.ACTIVE)), {}, repeats=repeats)
 
     asyncio.run(scenario())
     assert [one.repeats for one in saved] == [False, True]

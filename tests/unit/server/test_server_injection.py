@@ -205,18 +205,18 @@ def test_stall_pauses_the_interpreter_or_the_event_loop(injection: Injection, tm
         gap_s, seen_s = max(gap_s, now_s - seen_s), now_s
     assert gap_s >= 0.15
 
-    async def how_long_it_takes() -> float:
+    async def measure_duration() -> float:
         injection.watch(asyncio.get_running_loop())
         started_s = time.monotonic()
         await asyncio.to_thread(faults.stall, 0.2, loop_only=True)
         await asyncio.sleep(0.05)
         return time.monotonic() - started_s
 
-    assert asyncio.run(how_long_it_takes()) >= 0.2
+    assert asyncio.run(measure_duration()) >= 0.2
 
 
 @pytest.mark.parametrize(
-    ("request_", "words"),
+    ("request_", "expected_text"),
     [
         ({"op": "melt"}, "op is 'melt'; expected disk, clock, stall, lanes, heal or state"),
         ({"op": "lanes", "how": "melt"}, "how is 'melt'; expected 'cut', 'dead' or 'trickle'"),
@@ -232,12 +232,12 @@ def test_stall_pauses_the_interpreter_or_the_event_loop(injection: Injection, tm
     ],
 )
 def test_invalid_fault_request_is_rejected(
-    injection: Injection, tmp_path: Path, request_: dict[str, object], words: str
+    injection: Injection, tmp_path: Path, request_: dict[str, object], expected_text: str
 ) -> None:
     faults = NodeFaults(1, str(tmp_path / "faults.socket"))
     with pytest.raises(ProcessError) as caught:
         faults._client.ask(request_)
-    assert words in str(caught.value)
+    assert expected_text in str(caught.value)
     assert faults.state().slow_ms == 0
 
 

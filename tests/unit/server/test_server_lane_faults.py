@@ -37,14 +37,14 @@ def connect(faults: LaneFaults) -> Iterator[Connect]:
     """Provide a function that returns the worker's and the server's end of a new lane."""
     with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as stack:
 
-        def both() -> tuple[Lane, Lane]:
+        def open_lane() -> tuple[Lane, Lane]:
             worker = stack.enter_context(closing(Lane(socket.create_connection(listener.getsockname()))))
             return worker, stack.enter_context(closing(Lane(faults.wrap(listener.accept()[0]))))
 
-        yield both
+        yield open_lane
 
 
-def passes(sender: Lane, receiver: Lane, payload: bytes = BLOCK) -> bool:
+def is_delivered(sender: Lane, receiver: Lane, payload: bytes = BLOCK) -> bool:
     sender.send(b"header", payload)
     return receiver.receive() == (b"header", memoryview(payload))
 
@@ -52,7 +52,7 @@ def passes(sender: Lane, receiver: Lane, payload: bytes = BLOCK) -> bool:
 def active_lane(connect: Connect, direction: str) -> tuple[Lane, Lane]:
     """Open a lane and send one block over it. Return the sender and the receiver for `direction`."""
     worker, server = connect()
-    assert passes(worker, server)
+    assert is_delivered(worker, server)
     return (worker, server) if direction == TO_SERVER else (server, worker)
 
 
@@ -65,8 +65,8 @@ def test_cut_breaks_the_lane_in_the_middle_of_the_next_block(
     """
     sender, receiver = active_lane(connect, direction)
     assert faults.set(how=CUT, direction=direction) == 1
-    assert passes(receiver, sender)
-    assert passes(sender, receiver, b"")
+    assert is_delivered(receiver, sender)
+    assert is_delivered(sender, receiver, b"")
     assert faults.state()["lanes_struck"] == 0
     if direction == TO_SERVER:
         sender.send(b"header", BLOCK)
@@ -84,7 +84,7 @@ def test_dead_lane_drops_data_in_one_direction_only(faults: LaneFaults, connect:
     worker.send(b"header", BLOCK)
     worker.finish()
     assert server.receive() is None
-    assert passes(server, worker)
+    assert is_delivered(server, worker)
     assert faults.state()["lanes_struck"] == 1
 
 
@@ -92,11 +92,11 @@ def test_healing_closes_only_lanes_that_lost_data(faults: LaneFaults, connect: C
     (server, worker), idle = active_lane(connect, TO_WORKER), active_lane(connect, TO_WORKER)
     assert faults.set(how=DEAD, direction=TO_WORKER) == 2
     server.send(b"header", BLOCK)
-    assert passes(worker, server)
+    assert is_delivered(worker, server)
     assert faults.state()["lanes_struck"] == 1
     faults.heal()
     assert worker.receive() is None
-    assert passes(*idle)
+    assert is_delivered(*idle)
 
 
 @pytest.mark.parametrize("direction", [TO_SERVER, TO_WORKER])
@@ -111,10 +111,10 @@ def test_trickle_limits_the_rate_without_losing_data(
     faults.set(how=TRICKLE, direction=direction, bytes_per_s=1000)
     assert faults._fault is not None
     monkeypatch.setattr(faults._fault.healed, "wait", waits.append)
-    assert passes(*ends)
+    assert is_delivered(*ends)
     assert faults.state()["lanes_struck"] == 1
     faults.heal()
-    assert passes(*ends)
+    assert is_delivered(*ends)
     assert sum(waits) * 1000 == pytest.approx(len(BLOCK), abs=PIECE_BYTES)
 
 
@@ -122,5 +122,5 @@ def test_fault_skips_closed_unused_and_newer_lanes(faults: LaneFaults, connect: 
     active_lane(connect, TO_SERVER)[1].close()
     unused = connect()
     assert faults.set(how=CUT, direction=TO_SERVER) == 0
-    assert passes(*unused)
-    assert passes(*active_lane(connect, TO_SERVER))
+    assert is_delivered(*unused)
+    assert is_delivered(*active_lane(connect, TO_SERVER))

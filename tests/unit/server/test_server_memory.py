@@ -15,7 +15,7 @@ from paramserver.server.config import NodeConfig
 MIB = 1 << 20
 DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "operate" / "limits.md"
 CONFIG = NodeConfig(node=1, members={1: "127.0.0.1:7001"}, data_dir="data")
-USUAL: dict[str, Any] = {
+DEFAULTS: dict[str, Any] = {
     "states": [1 << 29, 1 << 28, 1 << 28, 0],
     "groups": 4,
     "shards": 3,
@@ -31,7 +31,7 @@ USUAL: dict[str, Any] = {
 def test_documented_terms_match_the_formula() -> None:
     text = DOCUMENT.read_text().partition("## Memory")[2]
     rows = re.findall(r"^\| (\w+) \|", text, re.MULTILINE)
-    assert rows[1:] == list(memory.bound(CONFIG, **USUAL))
+    assert rows[1:] == list(memory.bound(CONFIG, **DEFAULTS))
 
 
 @pytest.mark.parametrize(
@@ -45,16 +45,16 @@ def test_documented_terms_match_the_formula() -> None:
     ],
 )
 def test_each_buffer_option_lowers_its_term_and_is_validated(option: str, term: str) -> None:
-    usual = memory.bound(CONFIG, **USUAL)
-    smaller = memory.bound(replace(CONFIG, **{option: MIB}), **USUAL)
-    assert smaller[term] < usual[term]
+    baseline = memory.bound(CONFIG, **DEFAULTS)
+    smaller = memory.bound(replace(CONFIG, **{option: MIB}), **DEFAULTS)
+    assert smaller[term] < baseline[term]
     problems = replace(CONFIG, **{option: 1}).validate()
     assert [problem for problem in problems if problem.startswith(option)] == problems
     assert len(problems) == 1
 
 
 def test_stream_count_affects_only_the_streams_term() -> None:
-    few, many = (memory.bound(CONFIG, **{**USUAL, "streams": count}) for count in (8, 64))
+    few, many = (memory.bound(CONFIG, **{**DEFAULTS, "streams": count}) for count in (8, 64))
     assert {term for term in few if few[term] != many[term]} == {"streams"}
     assert many["streams"] == 64 * (4 * MIB + 4 * MIB)
 
@@ -63,7 +63,7 @@ def test_documented_default_overhead_matches_the_formula() -> None:
     """With three data groups and eight workers, the memory other than state and log is within 0.1 GB below the
     documented figure.
     """
-    terms = memory.bound(CONFIG, **{**USUAL, "streams": 24})
+    terms = memory.bound(CONFIG, **{**DEFAULTS, "streams": 24})
     overhead_bytes = sum(bytes_ for term, bytes_ in terms.items() if term not in ("state", "log"))
     (documented_gb,) = re.findall(r"below ([\d.]+) GB", DOCUMENT.read_text())
     assert float(documented_gb) - 0.1 < overhead_bytes / 1e9 < float(documented_gb)

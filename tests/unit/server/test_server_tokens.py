@@ -33,9 +33,9 @@ def test_guesses_are_limited_by_host_and_token() -> None:
     for number in range(tokens.GUESSES_MAX):
         with pytest.raises(Refusal, match="is unknown"):
             checker.holder(f"Bearer pst_3f2a9c01_{number}", "a")
-    with pytest.raises(Refusal, match="a sent 10 wrong secrets for token 3f2a9c01; it may try again in 60 s") as why:
+    with pytest.raises(Refusal, match="a sent 10 wrong secrets for token 3f2a9c01; it may try again in 60 s") as caught:
         checker.holder(GOOD, "a")
-    assert why.value.reason is Reason.UNTRUSTED
+    assert caught.value.reason is Reason.UNTRUSTED
     assert checker.holder(GOOD, "b").token == KNOWN.token
     now_s[0] += tokens.GUESSES_S
     assert checker.holder(GOOD, "a").token == KNOWN.token
@@ -46,7 +46,7 @@ def test_tokens_are_trusted_for_a_limited_time_during_a_partition() -> None:
     metadata group's last update.
     """
 
-    async def story() -> None:
+    async def scenario() -> None:
         now_s = [100.0]
         checker = tokens.Tokens(lambda: now_s[0], trust_s=60.0)
         checker.told([KNOWN])
@@ -60,14 +60,14 @@ def test_tokens_are_trusted_for_a_limited_time_during_a_partition() -> None:
                 checker.told([KNOWN])
                 assert (until.when() or 0.0) - asyncio.get_running_loop().time() > 30
         now_s[0] += 60.0
-        with pytest.raises(Refusal, match="has not heard from group 0 for 60 s") as why:
+        with pytest.raises(Refusal, match="has not heard from group 0 for 60 s") as caught:
             checker.holder(GOOD, "a")
-        assert why.value.retryable, "another server may be up to date"
+        assert caught.value.retryable, "another server may be up to date"
         checker.told([KNOWN], repeats=False)
         now_s[0] += 1e6
         assert checker.holder(GOOD, "a").token == KNOWN.token, "an older leader sends no periodic updates"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_failed_attempt_tracking_is_limited() -> None:
@@ -134,7 +134,7 @@ def test_expired_token_is_evicted_when_the_token_limit_is_reached() -> None:
 def test_revocation_ends_other_calls_while_one_is_timing_out() -> None:
     """Two calls share a token, and one has already timed out. Revoking the token still sets a deadline on the other."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         checker = tokens.Tokens()
         checker.told([KNOWN])
         caller = checker.holder(GOOD, "a")
@@ -145,4 +145,4 @@ def test_revocation_ends_other_calls_while_one_is_timing_out() -> None:
                 checker.told([])
                 assert other.when() is not None
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -154,14 +154,14 @@ def test_server_logs_once_and_recovers_when_out_of_file_descriptors(
 ) -> None:
     """Accepting a connection fails with EMFILE. The server logs one message, retries and serves the request."""
 
-    def none_left(_: socket.socket) -> None:
+    def raise_emfile(_: socket.socket) -> None:
         asyncio.get_running_loop().call_soon(monkeypatch.undo)
         raise OSError(errno.EMFILE, "Too many open files")
 
     async def work() -> None:
         async with serving() as (_, port):
             monkeypatch.setattr(http, "ACCEPT_PAUSE_S", 0.01, raising=False)
-            monkeypatch.setattr(socket.socket, "accept", none_left)
+            monkeypatch.setattr(socket.socket, "accept", raise_emfile)
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET /healthz HTTP/1.1\r\n\r\n")
             assert (await read_response(reader))[0] == 200

@@ -34,5 +34,5 @@ def test_version_is_unusable_if_its_predictor_exits_while_loading() -> None:
 def test_request_gets_500_if_the_predictor_exits() -> None:
     service, _ = service_of(lambda _: call_exit, weights(4))
     service._server.close()
-    answer = service._answer(b"1", None)
-    assert (answer.status, b"the predictor failed with SystemExit" in answer.body) == (500, True)
+    response = service._answer(b"1", None)
+    assert (response.status, b"the predictor failed with SystemExit" in response.body) == (500, True)

@@ -32,9 +32,9 @@ def served() -> Iterator[tuple[Service, LoadedVersions]]:
 
 
 def version_for(service: Service, body: bytes) -> int:
-    answer = service._answer(body, None)
-    assert answer.status == 200, answer.body
-    return int(json.loads(answer.body)["version"])
+    response = service._answer(body, None)
+    assert response.status == 200, response.body
+    return int(json.loads(response.body)["version"])
 
 
 @pytest.mark.parametrize("bad", [weights(2, name="_orig_mod.w"), weights(2, size=3)], ids=["name", "shape"])

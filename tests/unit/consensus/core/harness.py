@@ -80,14 +80,14 @@ class Disk:
         """Return whether the entry was ever durable here, and so may have been acknowledged."""
         return self.holds(one) or (one.index, one.term) in self.lost or one.index <= self.lost_snapshot
 
-    def damage(self, *, left: int = 0) -> None:
-        """Lose the snapshot and all entries above index `left`, and mark the replica forgetful
+    def corrupt(self, *, keep_up_to: int = 0) -> None:
+        """Lose the snapshot and all entries above index `keep_up_to`, and mark the replica forgetful
         (W7 forgetful-replicas).
         """
         self.lost = {*self.lost, *((old.index, old.term) for old in self.entries)}
         self.lost_snapshot = max(self.lost_snapshot, self.snapshot.index if self.snapshot else 0)
         self.snapshot = None
-        self.entries = [old for old in self.entries if old.index <= left]
+        self.entries = [old for old in self.entries if old.index <= keep_up_to]
         if self.entries and self.entries[0].index != 1:
             self.entries = []
         self.forgetful = True
@@ -158,7 +158,7 @@ class Host:
         self.writing: list[Ready] = []
         self.sent: list[AnyMessage] = []
         self.applied: list[Entry] = []
-        self.snapshots_asked: list[int] = []
+        self.snapshot_requests: list[int] = []
         self.reads: list[ReadResult] = []
         self.core = CORES[self.protocol](
             group=1,
@@ -177,18 +177,20 @@ class Host:
 
     def drain(self) -> list[AnyMessage]:
         """Process all pending output of the core, and return the messages that it sent."""
-        left: list[AnyMessage] = []
+        outgoing_messages: list[AnyMessage] = []
         while (ready := self.core.ready()) is not None:
-            left.extend(whole for message in ready.messages if (whole := self.disk.whole(message)) is not None)
+            outgoing_messages.extend(
+                loaded for message in ready.messages if (loaded := self.disk.whole(message)) is not None
+            )
             if ready.persist_number:
                 self.writing.append(ready)
             for done in ready.committed:
                 self.applied.append(self.disk.load(done) or done)
                 self.core.applied(done.index)
-            self.snapshots_asked.extend(ready.send_snapshot)
+            self.snapshot_requests.extend(ready.send_snapshot)
             self.reads.extend(ready.reads)
-        self.sent.extend(left)
-        return left
+        self.sent.extend(outgoing_messages)
+        return outgoing_messages
 
     def entry(self, index: int) -> Entry | None:
         """Return a log entry, loading its payload from disk if necessary."""
@@ -215,10 +217,10 @@ class Host:
 
     def persist(self) -> list[AnyMessage]:
         """Make batches durable until the core produces no more."""
-        left = self.drain()
+        outgoing_messages = self.drain()
         while self.writing:
-            left += self.persist_one()
-        return left
+            outgoing_messages += self.persist_one()
+        return outgoing_messages
 
     def step(self, *messages: AnyMessage) -> list[AnyMessage]:
         for message in messages:
@@ -226,11 +228,11 @@ class Host:
         return self.drain()
 
     def tick(self, elapsed_ms: int, *, step_ms: int = 10) -> list[AnyMessage]:
-        left = []
+        outgoing_messages = []
         for _ in range(elapsed_ms // step_ms):
             self.core.tick(step_ms)
-            left += self.drain()
-        return left
+            outgoing_messages += self.drain()
+        return outgoing_messages
 
     def propose(self, *payloads: bytes) -> list[AnyMessage]:
         for payload in payloads:
@@ -312,7 +314,9 @@ class Host:
             self.message(Heartbeat, sender=sender, term=term, commit=commit, round=number, quiesce=quiesce)
         )
 
-    def answer_round(self, replica: int, number: int, *, term: int | None = None, match: int = 0) -> list[AnyMessage]:
+    def respond_to_round(
+        self, replica: int, number: int, *, term: int | None = None, match: int = 0
+    ) -> list[AnyMessage]:
         """Deliver a peer's response to heartbeat round `number`."""
         return self.step(self.message(HeartbeatResponse, sender=replica, term=term, round=number, match_index=match))
 

@@ -21,7 +21,7 @@ CONFIG = replace(
 EVENTS = 900
 
 
-class Everything(Churn):
+class CombinedFaults(Churn):
     """A group with all random faults enabled.
 
     Like the real runtime, it wakes quiescent replicas some time after a peer crashes, pauses or disconnects.
@@ -31,35 +31,35 @@ class Everything(Churn):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, 1 + seed % 5)
-        source = self.random
-        self.loss = source.choice([0, 0, 0.05, 0.3])
-        self.double = source.choice([0, 0.1, 0.5])
-        self.reach = source.choice([1, 4, 30])
+        rng = self.random
+        self.loss = rng.choice([0, 0, 0.05, 0.3])
+        self.duplication = rng.choice([0, 0.1, 0.5])
+        self.reorder_window = rng.choice([1, 4, 30])
         """The reordering window: the next message is chosen from this many queued messages."""
-        self.hurry = source.choice([1, 3])
-        self.asleep_for = source.choice([0, 0, 15, 40])
+        self.hurry = rng.choice([1, 3])
+        self.idle_events = rng.choice([0, 0, 15, 40])
         """The length of an idle period, in events. Time passes in it, but no requests arrive."""
         self.idle = 0
         self.stalled: set[int] = set()
         self.paused: set[int] = set()
-        self.unsure: set[int] = set()
+        self.unnoticed: set[int] = set()
         """The replicas whose failure or recovery their peers have not noticed yet."""
         self.token = 0
-        self.open: dict[int, tuple[int, int, int]] = {}
+        self.pending_reads: dict[int, tuple[int, int, int]] = {}
         """Pending reads: token -> (replica, incarnation, highest commit index when the read started)."""
         self.seen: Counter[str] = Counter()
 
     # --- events -----------------------------------------------------------------------------------------------------
 
     def event(self) -> None:
-        source = self.random
-        if self.asleep_for and source.random() < 0.01:
-            self.idle = self.asleep_for
+        rng = self.random
+        if self.idle_events and rng.random() < 0.01:
+            self.idle = self.idle_events
         if self.idle:
             self.idle -= 1
-            self.calm()
+            self.run_idle()
             return
-        kind = source.random()
+        kind = rng.random()
         if kind < 0.04:
             self.read(self.pick())
         elif kind < 0.07:
@@ -67,9 +67,9 @@ class Everything(Churn):
         elif kind < 0.10:
             self.pause()
         elif kind < 0.13:
-            self.notice()
+            self.notify_peers()
         elif kind < 0.135:
-            self.unsure.add(self.pick().replica)
+            self.unnoticed.add(self.pick().replica)
         elif kind < 0.145:
             self.transfer(self.pick_leader())
         elif kind < 0.18:
@@ -78,22 +78,22 @@ class Everything(Churn):
             before = {replica: one.disk.incarnation for replica, one in self.hosts.items()}
             cut = set(self.cut)
             super().event()
-            self.unsure |= {
+            self.unnoticed |= {
                 one for one, incarnation in before.items() if self.hosts[one].disk.incarnation != incarnation
             }
-            self.unsure |= self.cut ^ cut
+            self.unnoticed |= self.cut ^ cut
         self.seen["asleep"] += any(one.core.status().quiesced for one in self.hosts.values())
 
     def pick(self) -> Host:
         awake = [replica for replica in self.active if replica not in self.paused]
-        return self.hosts[self.random.choice(awake)] if awake else self.go_on(self.active[0])
+        return self.hosts[self.random.choice(awake)] if awake else self.resume(self.active[0])
 
     def pick_leader(self) -> Host:
         """Choose one of the current leaders, or any host if there is no leader."""
-        leading = [host for host in self.living() if host.role is Role.LEADER]
+        leading = [host for host in self.running_hosts() if host.role is Role.LEADER]
         return self.random.choice(leading) if leading else self.pick()
 
-    def go_on(self, replica: int) -> Host:
+    def resume(self, replica: int) -> Host:
         """Resume a paused process, possibly with a jump of its clock."""
         self.paused.discard(replica)
         host = self.hosts[replica]
@@ -105,10 +105,10 @@ class Everything(Churn):
         if host.replica not in self.stalled:
             super().persist(host)
 
-    def calm(self) -> None:
+    def run_idle(self) -> None:
         """Advance time and deliver pending messages, without new requests."""
         for _ in range(2):
-            for host in self.living():
+            for host in self.running_hosts():
                 if host.replica not in self.stalled:
                     host.persist()
                 host.core.tick(10)
@@ -121,7 +121,7 @@ class Everything(Churn):
         self.seen["asleep"] += any(one.core.status().quiesced for one in self.hosts.values())
         self.check()
 
-    def living(self) -> list[Host]:
+    def running_hosts(self) -> list[Host]:
         return [host for replica, host in self.hosts.items() if replica not in self.paused]
 
     def arrives(self, message: AnyMessage) -> bool:
@@ -131,9 +131,9 @@ class Everything(Churn):
     def deliver_one(self, touched: dict[int, Host]) -> None:
         if not self.network:
             return
-        position = self.random.randrange(0, min(len(self.network), self.reach))
+        position = self.random.randrange(0, min(len(self.network), self.reorder_window))
         message = self.network[position]
-        if self.random.random() >= self.double:
+        if self.random.random() >= self.duplication:
             del self.network[position]
         if self.arrives(message):
             self.hosts[message.to].step(message)
@@ -154,29 +154,29 @@ class Everything(Churn):
         else:
             return
         self.collect(host)
-        self.look([host])
+        self.check_hosts([host])
 
     def pause(self) -> None:
         """Pause a process, or resume a paused one."""
         if self.paused:
             replica = self.random.choice(sorted(self.paused))
-            self.go_on(replica)
+            self.resume(replica)
         elif self.random.random() < 0.3:
             replica = self.pick().replica
             self.paused.add(replica)
             self.seen["paused"] += 1
         else:
             return
-        self.unsure.add(replica)
-        self.look([self.hosts[replica]])
+        self.unnoticed.add(replica)
+        self.check_hosts([self.hosts[replica]])
 
-    def notice(self) -> None:
+    def notify_peers(self) -> None:
         """Wake the peers of a replica that failed or recovered. Some of them also see its connection close."""
-        if not self.unsure:
+        if not self.unnoticed:
             return
-        gone = self.random.choice(sorted(self.unsure))
-        self.unsure.discard(gone)
-        for host in self.living():
+        gone = self.random.choice(sorted(self.unnoticed))
+        self.unnoticed.discard(gone)
+        for host in self.running_hosts():
             if host.replica == gone:
                 continue
             if self.random.random() < 0.5:
@@ -189,11 +189,11 @@ class Everything(Churn):
     def read(self, host: Host) -> None:
         for _ in range(self.random.choice((1, 1, 4))):
             self.token += 1
-            self.open[self.token] = (host.replica, host.disk.incarnation, self.furthest())
+            self.pending_reads[self.token] = (host.replica, host.disk.incarnation, self.highest_commit_index())
             host.core.read(self.token)
         self.collect(host)
 
-    def furthest(self) -> int:
+    def highest_commit_index(self) -> int:
         """Return the highest commit index of any replica."""
         return max(one.core.status().commit_index for one in self.hosts.values())
 
@@ -206,47 +206,47 @@ class Everything(Churn):
         if host.replica in self.paused:
             return
         super().collect(host)
-        answers, host.reads = host.reads, []
-        for answer in answers:
-            replica, incarnation, floor = self.open.pop(answer.token, (0, 0, 0))
+        results, host.reads = host.reads, []
+        for result in results:
+            replica, incarnation, floor = self.pending_reads.pop(result.token, (0, 0, 0))
             if (replica, incarnation) != (host.replica, host.disk.incarnation):
                 raise AssertionError(
-                    f"replica {host.replica} completed a duplicate or unknown read {answer.token} (owner {replica})"
+                    f"replica {host.replica} completed a duplicate or unknown read {result.token} (owner {replica})"
                 )
-            if answer.refused:
+            if result.refused:
                 self.seen["refused"] += 1
                 continue
             self.seen["elsewhere" if host.role is not Role.LEADER else "at the leader"] += 1
-            if answer.index < floor:
+            if result.index < floor:
                 raise AssertionError(
-                    f"replica {replica} got index {answer.index} for read {answer.token}; {floor} was committed before"
+                    f"replica {replica} got index {result.index} for read {result.token}; {floor} was committed before"
                 )
 
     # --- recovery ---------------------------------------------------------------------------------------------------
 
     def heal(self) -> Host:
-        self.loss = self.double = 0
+        self.loss = self.duplication = 0
         for replica in sorted(self.paused):
-            self.go_on(replica)
+            self.resume(replica)
         for replica in sorted(self.stalled):
             self.hosts[replica].core.storage(stalled=False)
         self.stalled.clear()
-        self.unsure.clear()
+        self.unnoticed.clear()
         for host in self.hosts.values():
             host.core.wake()
         return super().heal()
 
-    def rest(self) -> list[int]:
+    def unfinished_reads(self) -> list[int]:
         """Return the pending reads of replicas that have not restarted since the read began."""
         return [
             token
-            for token, (replica, incarnation, _) in self.open.items()
+            for token, (replica, incarnation, _) in self.pending_reads.items()
             if self.hosts[replica].disk.incarnation == incarnation
         ]
 
 
-def run_seed(seed: int, events: int = EVENTS) -> Everything:
-    world = Everything(seed)
+def run_seed(seed: int, events: int = EVENTS) -> CombinedFaults:
+    world = CombinedFaults(seed)
     try:
         for _ in range(events):
             world.event()
@@ -258,7 +258,7 @@ def run_seed(seed: int, events: int = EVENTS) -> Everything:
     return world
 
 
-def check_recovery(world: Everything, leader: Host) -> None:
+def check_recovery(world: CombinedFaults, leader: Host) -> None:
     """Check that the healed group converges, both before and after a new command and a membership change."""
     for what in ("", "after a command and a change of members"):
         if what:
@@ -272,7 +272,7 @@ def check_recovery(world: Everything, leader: Host) -> None:
         assert end.configuration is not None
         assert end.commit_index == end.last_index, what
         assert not end.configuration.outgoing, what
-        assert not world.rest(), f"reads without a result: {world.rest()}"
+        assert not world.unfinished_reads(), f"reads without a result: {world.unfinished_reads()}"
         for replica, host in world.hosts.items():
             status = host.core.status()
             if replica in members_of(end.configuration):
@@ -287,7 +287,7 @@ def check_recovery(world: Everything, leader: Host) -> None:
                 assert status.role is not Role.LEADER, f"replica {replica} {what}"
 
 
-def add_learner(world: Everything, leader: Host) -> None:
+def add_learner(world: CombinedFaults, leader: Host) -> None:
     now = leader.core.configuration
     newcomer = world.newcomer(now)
     leader.core.propose_membership(MembershipChange(now.voters, (*now.learners, newcomer)))

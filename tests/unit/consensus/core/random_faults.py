@@ -43,7 +43,7 @@ class Chaos:
         host.drain()
         self.network += host.sent
         host.sent = []
-        for replica in host.snapshots_asked:
+        for replica in host.snapshot_requests:
             # The host streams its newest snapshot; the transfer takes one event and may fail.
             snapshot = host.disk.snapshot
             ok = snapshot is not None and self.random.random() < 0.7 and not {replica, host.replica} & self.cut
@@ -51,12 +51,12 @@ class Chaos:
             donor = host.protocol == "paxos" and host.core.status().vote == replica
             ok = ok and (host.role is Role.LEADER or donor)
             if ok and snapshot is not None:
-                life = host.disk.incarnation
+                incarnation = host.disk.incarnation
                 receiver = self.hosts[replica]
-                receiver.step(offer(receiver, snapshot, sender=host.replica, term=host.term, incarnation=life))
+                receiver.step(offer(receiver, snapshot, sender=host.replica, term=host.term, incarnation=incarnation))
                 self.installed += 1
             host.core.snapshot_sent(replica, snapshot, ok=ok)
-        host.snapshots_asked = []
+        host.snapshot_requests = []
 
     def event(self) -> None:
         host = self.hosts[self.random.choice(list(self.hosts))]

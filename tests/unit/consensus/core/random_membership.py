@@ -12,7 +12,7 @@ from tests.unit.consensus.core.random_faults import Chaos
 VOTERS_MAX = 5
 
 
-def agree(configuration: Configuration, replicas: set[int]) -> bool:
+def is_quorum(configuration: Configuration, replicas: set[int]) -> bool:
     """Return whether `replicas` contains a majority of the voters, and of the outgoing voters if there are any."""
     parts = (configuration.voters, configuration.outgoing)
     return all(not voters or 2 * len(replicas.intersection(voters)) > len(voters) for voters in parts)
@@ -68,7 +68,7 @@ class Churn(Chaos):
         elif kind == "transfer":
             self.transfer(host)
         elif kind == "damage":
-            self.damage(host)
+            self.corrupt(host)
         elif kind == "cut":
             self.cut = set() if self.cut else {self.random.choice(list(self.hosts))}
         else:
@@ -77,7 +77,7 @@ class Churn(Chaos):
             self.collect(one)
             if one.core.status().removed and one.replica in self.active and len(self.active) > 1:
                 self.active.remove(one.replica)
-        self.look(touched.values())
+        self.check_hosts(touched.values())
 
     def pick(self) -> Host:
         """Choose the host for the next event."""
@@ -120,8 +120,8 @@ class Churn(Chaos):
             self.random.shuffle(voters)
         elif kind == "drop" and learners:
             learners.pop()
-        whole = {one.replica for one in self.hosts.values() if not one.disk.forgetful}
-        if not agree(Configuration(tuple(voters)), whole):
+        intact = {one.replica for one in self.hosts.values() if not one.disk.forgetful}
+        if not is_quorum(Configuration(tuple(voters)), intact):
             return  # The new voters would have no intact majority, which no group survives.
         try:
             host.core.propose_membership(MembershipChange(tuple(voters), tuple(learners)))
@@ -129,12 +129,12 @@ class Churn(Chaos):
             kind = "refused"
         self.changes[kind] = self.changes.get(kind, 0) + 1
 
-    def damage(self, host: Host) -> None:
+    def corrupt(self, host: Host) -> None:
         """Corrupt the host's disk, unless that would leave some replica's configuration without an intact majority."""
-        whole = {one.replica for one in self.hosts.values() if not one.disk.forgetful} - {host.replica}
-        if not all(agree(one.core.configuration, whole) for one in self.hosts.values()):
+        intact = {one.replica for one in self.hosts.values() if not one.disk.forgetful} - {host.replica}
+        if not all(is_quorum(one.core.configuration, intact) for one in self.hosts.values()):
             return
-        host.disk.damage(left=self.random.choice([0, host.core.status().commit_index // 2]))
+        host.disk.corrupt(keep_up_to=self.random.choice([0, host.core.status().commit_index // 2]))
         host.start()
         self.changes["damage"] = self.changes.get("damage", 0) + 1
 
@@ -142,10 +142,10 @@ class Churn(Chaos):
         """Create a replica with the most recently applied configuration, and return its ID."""
         replica, self.next_replica = self.next_replica, self.next_replica + 1
         furthest = max(self.hosts.values(), key=lambda one: one.core.status().applied_index)
-        begins_with = furthest.applied_configuration
+        initial = furthest.applied_configuration
         rng = random.Random(self.seed * 1000 + replica)
         self.active.append(replica)
-        self.hosts[replica] = Host(replica, begins_with, config=self.config, random=rng)
+        self.hosts[replica] = Host(replica, initial, config=self.config, random=rng)
         return replica
 
     def compact(self, host: Host) -> None:
@@ -161,9 +161,9 @@ class Churn(Chaos):
     # --- invariants -------------------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        self.look(self.hosts.values())
+        self.check_hosts(self.hosts.values())
 
-    def look(self, hosts: Iterable[Host]) -> None:
+    def check_hosts(self, hosts: Iterable[Host]) -> None:
         """Check the safety properties, and that each newly committed entry was durable on a quorum."""
         self.checker.check([one.core for one in hosts])
         first = max(hosts, key=lambda one: one.core.status().commit_index)
@@ -171,7 +171,7 @@ class Churn(Chaos):
         for index in range(self.committed + 1, status.commit_index + 1):
             done = first.core.entry(index)
             holders = {one.replica for one in self.hosts.values() if done is not None and one.disk.held_once(done)}
-            if done is not None and not agree(first.core.configuration, holders):
+            if done is not None and not is_quorum(first.core.configuration, holders):
                 raise AssertionError(
                     f"entry {index} is committed in {first.core.configuration}, but durable on {holders} only"
                 )

@@ -31,7 +31,7 @@ class World:
         }
         self.loss = self.random.choice((0, 0, 0.1))
         self.late = self.random.choice((0, 0.05, 0.2))
-        self.double = self.random.choice((0, 0.1))
+        self.duplication = self.random.choice((0, 0.1))
         self.now_ms = 0
         self.network: list[tuple[int, int, AnyMessage]] = []
         self.disks: dict[int, list[int]] = {member: [] for member in members}
@@ -43,7 +43,7 @@ class World:
         self.token = 0
         self.floors: dict[int, int] = {}
         """Token -> the highest commit index of any replica when the read started."""
-        self.answers: Counter[int] = Counter()
+        self.result_counts: Counter[int] = Counter()
         self.seen = Counter[str]()
         self.checker = SafetyChecker(1)
 
@@ -72,39 +72,39 @@ class World:
             self.check()
 
     def fault(self) -> None:
-        source = self.random
+        rng = self.random
         leaders = [member for member, host in self.hosts.items() if host.role is Role.LEADER]
-        member = source.choice(leaders if leaders and source.random() < 0.6 else list(self.hosts))
-        kind = source.random()
+        member = rng.choice(leaders if leaders and rng.random() < 0.6 else list(self.hosts))
+        kind = rng.random()
         if kind < 0.015:
-            self.paused[member] = self.now_ms + source.randrange(50, 700)
+            self.paused[member] = self.now_ms + rng.randrange(50, 700)
         elif kind < 0.03:
             for other in self.hosts:
-                links = {(member, other), (other, member)} if source.random() < 0.7 else {(member, other)}
-                self.blocked |= links if source.random() < 0.8 else set()
+                links = {(member, other), (other, member)} if rng.random() < 0.7 else {(member, other)}
+                self.blocked |= links if rng.random() < 0.8 else set()
         elif kind < 0.045:
             self.blocked.clear()
         elif kind < 0.05:
-            self.hosts[member].core.connection(source.choice(list(self.hosts)), closed=source.random() < 0.5)
+            self.hosts[member].core.connection(rng.choice(list(self.hosts)), closed=rng.random() < 0.5)
         elif kind < 0.055:
-            self.stalled[member] = self.now_ms + source.randrange(50, 900)
+            self.stalled[member] = self.now_ms + rng.randrange(50, 900)
             self.hosts[member].core.storage(stalled=True)
         elif kind < 0.06:
             self.hosts[member].core.wake()
 
     def client(self, host: Host) -> None:
-        source = self.random
-        if source.random() < 0.2:
+        rng = self.random
+        if rng.random() < 0.2:
             try:
                 host.core.propose(b"", 0)
             except (NotLeader, Busy):
                 pass
-        if source.random() < 0.08:
-            for _ in range(source.choice((1, 1, 12))):
+        if rng.random() < 0.08:
+            for _ in range(rng.choice((1, 1, 12))):
                 self.read(host)
-        if host.role is Role.LEADER and source.random() < 0.03:
+        if host.role is Role.LEADER and rng.random() < 0.03:
             try:
-                host.core.transfer(source.choice(list(self.hosts)))
+                host.core.transfer(rng.choice(list(self.hosts)))
                 self.seen["transfers"] += 1
             except ConsensusError:
                 pass
@@ -130,20 +130,20 @@ class World:
         while len(due) < len(host.writing):
             due.append(self.now_ms + self.random.choice((0, STEP_MS, 3 * STEP_MS)))
         for message in host.sent:
-            for _ in range(1 + (self.random.random() < self.double)):
+            for _ in range(1 + (self.random.random() < self.duplication)):
                 if self.random.random() >= self.loss and (message.sender, message.to) not in self.blocked:
                     delay = self.random.randrange(0, 800) if self.random.random() < self.late else 0
                     self.sequence += 1
                     heapq.heappush(self.network, (self.now_ms + delay, self.sequence, message))
         host.sent = []
-        for answer in host.reads:
-            self.answers[answer.token] += 1
-            if not answer.refused:
+        for result in host.reads:
+            self.result_counts[result.token] += 1
+            if not result.refused:
                 self.seen["elsewhere" if host.role is not Role.LEADER else "at the leader"] += 1
-                floor = self.floors[answer.token]
-                if answer.index < floor:
+                floor = self.floors[result.token]
+                if result.index < floor:
                     raise AssertionError(
-                        f"at {self.now_ms} ms replica {member} got index {answer.index} for read {answer.token}; "
+                        f"at {self.now_ms} ms replica {member} got index {result.index} for read {result.token}; "
                         f"{floor} was committed before the read started"
                     )
         host.reads = []
@@ -185,7 +185,7 @@ def run_seed(seed: int, elapsed_ms: int = 2000) -> World:
         world.run(1500, faults=False)
     except AssertionError as error:
         raise AssertionError(f"seed {seed}: {error}") from error
-    wrong = {token: world.answers[token] for token in world.floors if world.answers[token] != 1}
+    wrong = {token: world.result_counts[token] for token in world.floors if world.result_counts[token] != 1}
     if wrong:
         raise AssertionError(f"seed {seed}: reads without exactly one result: {wrong}")
     if not any(host.role is Role.LEADER for host in world.hosts.values()):

@@ -46,4 +46,4 @@ def test_combined_random_faults_cover_expected_events() -> None:
         seen["terms"] += max(host.term for host in world.hosts.values())
         seen["installed"] += world.installed
         seen["committed"] += world.committed
-    assert all(seen[name] > least for name, least in COVERAGE_THRESHOLDS.items()), seen
+    assert all(seen[name] > threshold for name, threshold in COVERAGE_THRESHOLDS.items()), seen

@@ -30,9 +30,11 @@ def request_vote(host: Host, *, sender: int, term: int, pre: bool = False, last:
 
 
 def deliver_vote(host: Host, sender: int, *, pre: bool, granted: bool = True, term: int | None = None) -> list:
-    asked = host.term + (pre and granted)
+    response_term = host.term + (pre and granted)
     return host.step(
-        host.message(VoteResponse, sender=sender, term=asked if term is None else term, pre=pre, granted=granted)
+        host.message(
+            VoteResponse, sender=sender, term=response_term if term is None else term, pre=pre, granted=granted
+        )
     )
 
 
@@ -70,8 +72,8 @@ def test_pre_vote_does_not_change_terms() -> None:
     candidate, voter = follower(1, term=1, replica=1), follower(1, term=1, replica=2)
     requests = of(VoteRequest, candidate.tick(300), to=2)
     assert [(one.pre, one.term) for one in requests] == [(True, 2)]
-    answer = only(VoteResponse, voter.step(*requests))
-    assert (answer.pre, answer.granted, answer.term) == (True, True, 2)
+    response = only(VoteResponse, voter.step(*requests))
+    assert (response.pre, response.granted, response.term) == (True, True, 2)
     assert (candidate.term, voter.term) == (1, 1)
     assert (candidate.writing, voter.writing) == ([], [])
 
@@ -85,8 +87,8 @@ def test_candidate_without_a_majority_never_raises_its_term() -> None:
 def test_stale_pre_vote_is_rejected_with_current_term() -> None:
     """A voter in term 7 rejects a pre-vote for term 3 and reports term 7 (bug: pre_vote_refused_without_term)."""
     host = follower(1, term=7)
-    answer = only(VoteResponse, request_vote(host, sender=1, term=3, pre=True))
-    assert (answer.granted, answer.pre, answer.term) == (False, True, 7)
+    response = only(VoteResponse, request_vote(host, sender=1, term=3, pre=True))
+    assert (response.granted, response.pre, response.term) == (False, True, 7)
 
 
 def test_pre_candidate_adopts_higher_term_from_rejection() -> None:
@@ -148,9 +150,9 @@ def test_duplicate_vote_request_also_waits_for_durable_vote() -> None:
 def test_candidate_requests_votes_only_once_own_vote_is_durable() -> None:
     host = follower(1, term=1, replica=1)
     host.tick(300)
-    left = deliver_vote(host, 2, pre=True)
+    sent = deliver_vote(host, 2, pre=True)
     assert host.role is Role.CANDIDATE
-    assert of(VoteRequest, left) == []
+    assert of(VoteRequest, sent) == []
     assert [(one.to, one.term, one.pre) for one in of(VoteRequest, host.persist())] == [(2, 2, False), (3, 2, False)]
 
 
@@ -247,8 +249,8 @@ def test_stale_requests_are_rejected_with_current_term(sender_term: int) -> None
     rejected = only(AppendResponse, host.append(entry(1, 2), after=(1, 1), term=sender_term))
     assert (rejected.rejected, rejected.term) == (True, 3)
     assert only(HeartbeatResponse, host.heartbeat(term=sender_term)).term == 3
-    refused = only(VoteResponse, request_vote(host, sender=1, term=sender_term))
-    assert (refused.granted, refused.term) == (False, 3)
+    rejection = only(VoteResponse, request_vote(host, sender=1, term=sender_term))
+    assert (rejection.granted, rejection.term) == (False, 3)
     assert host.terms() == [1]
 
 
@@ -325,8 +327,8 @@ def test_late_entries_do_not_cancel_closed_connection_hint() -> None:
     assert of(VoteRequest, host.tick(40)) == []
     assert {one.pre for one in of(VoteRequest, host.tick(10))} == {True}
     # The follower keeps accepting entries, and campaigns when they stop arriving.
-    answers = host.append(entry(1, 3), after=(1, 2), sender=1) + host.persist()
-    assert max(answer.match_index for answer in of(AppendResponse, answers)) == 3
+    responses = host.append(entry(1, 3), after=(1, 2), sender=1) + host.persist()
+    assert max(response.match_index for response in of(AppendResponse, responses)) == 3
     assert of(VoteRequest, host.tick(20)) == []
     assert of(VoteRequest, host.tick(10)) != []
 

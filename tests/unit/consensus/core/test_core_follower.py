@@ -28,8 +28,8 @@ def test_entries_are_acknowledged_only_once_durable() -> None:
     host = follower(1, term=1)
     # Entry 1 matches and is already durable, so it is acknowledged immediately.
     assert only(AppendResponse, host.append(entry(1, 2), after=(1, 1))).match_index == 1
-    answer = only(AppendResponse, host.persist())
-    assert (answer.rejected, answer.match_index, answer.to) == (False, 2, 1)
+    response = only(AppendResponse, host.persist())
+    assert (response.rejected, response.match_index, response.to) == (False, 2, 1)
 
 
 def test_duplicate_append_is_not_acknowledged_until_durable() -> None:
@@ -64,8 +64,8 @@ def test_heartbeat_response_omits_entries_unverified_in_this_term() -> None:
 
 def test_unverified_log_suffix_is_not_acknowledged() -> None:
     host = follower(1, 1, 1, term=2)
-    answer = only(AppendResponse, host.append(after=(1, 1)))
-    assert (answer.match_index, answer.last_index) == (1, 3)
+    response = only(AppendResponse, host.append(after=(1, 1)))
+    assert (response.match_index, response.last_index) == (1, 3)
 
 
 def test_short_duplicate_deletes_nothing_acknowledged() -> None:
@@ -86,9 +86,9 @@ def test_conflict_index_stays_above_acknowledged_index() -> None:
     """
     host = follower(1, 1, 1, 1, 1, term=3)
     assert only(AppendResponse, host.append(after=(1, 2))).match_index == 2
-    answer = only(AppendResponse, host.append(entry(2, 5), after=(2, 4)))
-    assert answer.rejected
-    assert answer.conflict_index == 3
+    response = only(AppendResponse, host.append(entry(2, 5), after=(2, 4)))
+    assert response.rejected
+    assert response.conflict_index == 3
 
 
 def test_each_durable_batch_is_acknowledged_separately() -> None:
@@ -111,12 +111,12 @@ def test_overwritten_batch_does_not_acknowledge_restored_entry() -> None:
     # The leader of term 4 has the entry of term 2 and nothing of term 3.
     host.append(entry(2, 2), after=(1, 1), sender=1, term=4)
     assert len(host.writing) == 3
-    left = host.persist_one()
+    sent = host.persist_one()
     # Entry 2 of term 2 is on disk, but the next queued batch will overwrite it.
-    assert all(answer.match_index < 2 for answer in of(AppendResponse, left))
+    assert all(response.match_index < 2 for response in of(AppendResponse, sent))
     assert host.core.status().flushed_index == 1
-    left = host.persist_one()
-    assert all(answer.match_index < 2 for answer in of(AppendResponse, left))
+    sent = host.persist_one()
+    assert all(response.match_index < 2 for response in of(AppendResponse, sent))
     assert only(AppendResponse, host.persist_one()).match_index == 2
 
 
@@ -124,9 +124,9 @@ def test_responses_wait_until_new_term_is_durable() -> None:
     host = follower(1, term=1)
     assert host.append(after=(1, 1), term=5) == []
     assert host.heartbeat(term=5) == []
-    left = host.persist()
-    assert only(AppendResponse, left).term == 5
-    assert only(HeartbeatResponse, left).term == 5
+    sent = host.persist()
+    assert only(AppendResponse, sent).term == 5
+    assert only(HeartbeatResponse, sent).term == 5
 
 
 def test_pending_acknowledgement_is_dropped_when_leader_changes() -> None:
@@ -147,9 +147,9 @@ def test_pending_acknowledgement_is_dropped_when_leader_changes() -> None:
 )
 def test_append_rejection_reports_conflict_index_and_term(terms, after, conflict) -> None:  # type: ignore[no-untyped-def]
     host = follower(*terms, term=3)
-    answer = only(AppendResponse, host.append(entry(3, after[1] + 1), after=after))
-    assert answer.rejected
-    assert (answer.conflict_index, answer.conflict_term) == conflict
+    response = only(AppendResponse, host.append(entry(3, after[1] + 1), after=after))
+    assert response.rejected
+    assert (response.conflict_index, response.conflict_term) == conflict
     assert host.terms() == list(terms)
 
 
@@ -258,9 +258,9 @@ def test_nothing_is_applied_while_a_snapshot_is_being_installed() -> None:
 def test_snapshot_matching_log_only_advances_commit_index() -> None:
     """The log already contains the snapshot's last entry. The follower commits up to it and installs nothing."""
     host = follower(1, 1, 1, term=1)
-    left = host.step(offer(host, meta(2, 1)))
+    sent = host.step(offer(host, meta(2, 1)))
     assert host.writing == []
-    assert only(AppendResponse, left).match_index == 2
+    assert only(AppendResponse, sent).match_index == 2
     assert [one.index for one in host.applied] == [1, 2]
     assert host.terms() == [1, 1, 1]
 

@@ -56,7 +56,7 @@ def serving_leader(configuration: Configuration = LEARNING, *, silent: tuple[int
         sent = of(Heartbeat, host.tick(200))
         for peer in (*configuration.voters, *configuration.learners):
             if peer != 1 and peer not in silent:
-                host.answer_round(peer, sent[-1].round, match=1)
+                host.respond_to_round(peer, sent[-1].round, match=1)
     host.persist()
     assert host.core.status().commit_index == 1
     host.sent.clear()
@@ -386,11 +386,11 @@ def test_removed_leader_without_reachable_successor_steps_down() -> None:
     for peer in (2, 3):
         host.core.connection(peer, closed=True)
     host.match(2, 3)
-    left = host.match(3, 3)
+    sent = host.match(3, 3)
     assert host.role is not Role.LEADER
     assert host.core.status().removed
     # It still sent the final commit index to both voters.
-    assert [one.commit for one in of(Heartbeat, left)] == [3, 3]
+    assert [one.commit for one in of(Heartbeat, sent)] == [3, 3]
 
 
 def test_removed_leader_steps_down_when_transfer_times_out() -> None:
@@ -461,8 +461,8 @@ def test_learner_unaware_of_its_promotion_grants_vote() -> None:
     """
     host = Host(4, LEARNING)
     host.step(host.message(VoteRequest, sender=2, term=3, pre=False, last_index=9, last_term=2))
-    (answer,) = of(VoteResponse, host.persist())
-    assert answer.granted
+    (response,) = of(VoteResponse, host.persist())
+    assert response.granted
 
 
 # --- unknown and removed replicas -----------------------------------------------------------------------------------
@@ -476,8 +476,8 @@ def test_lagging_replica_follows_and_votes_for_unknown_member() -> None:
     assert host.core.status().leader == 7
     host = follower(1, replica=2)
     host.step(host.message(VoteRequest, sender=7, term=2, pre=False, last_index=9, last_term=1))
-    (answer,) = of(VoteResponse, host.persist(), to=7)
-    assert answer.granted
+    (response,) = of(VoteResponse, host.persist(), to=7)
+    assert response.granted
 
 
 def test_follower_campaigns_when_unknown_leader_disconnects() -> None:
@@ -519,18 +519,18 @@ def test_no_removal_notice_is_sent_before_removal_commits() -> None:
     host.append(configuration_entry(1, 2, Configuration((1, 2, 4), next_replica=5)), after=(1, 1))
     host.persist()
     # A departing leader also keeps leading until its removal is committed.
-    left = host.append(entry(1, 3), after=(1, 2), sender=1)
-    assert of(Removed, left) == []
-    left = host.step(host.message(VoteRequest, sender=3, term=9, pre=True, last_index=9, last_term=8))
-    assert of(VoteResponse, left)
+    sent = host.append(entry(1, 3), after=(1, 2), sender=1)
+    assert of(Removed, sent) == []
+    sent = host.step(host.message(VoteRequest, sender=3, term=9, pre=True, last_index=9, last_term=8))
+    assert of(VoteResponse, sent)
 
 
 def test_leader_notifies_removed_replica_on_commit() -> None:
     host = serving_leader()
     host.core.propose_membership(change(1, 2, 3))
     host.persist()
-    left = host.match(2, 2)
-    assert [(one.to, one.index) for one in of(Removed, left)] == [(4, 2)]
+    sent = host.match(2, 2)
+    assert [(one.to, one.index) for one in of(Removed, sent)] == [(4, 2)]
     assert sorted(host.core.status().match) == [2, 3]
 
 

@@ -51,9 +51,9 @@ def replica(number: int, *terms: int, **rest: Any) -> Host:
 
 def prepare(proposer: Host, *acceptors: Host) -> list[AnyMessage]:
     """The proposer times out and passes its pre-vote. Returns the acceptors' promises, not yet delivered."""
-    while not (asked := of(VoteRequest, proposer.tick(10))):
+    while not (requests := of(VoteRequest, proposer.tick(10))):
         pass
-    prepares = relay(relay(asked, *acceptors), proposer)
+    prepares = relay(relay(requests, *acceptors), proposer)
     return relay(prepares, *acceptors)
 
 
@@ -207,7 +207,7 @@ def test_a_compacted_prefix_is_recovered_from_the_donors_snapshot() -> None:
     """
     proposer, donor = replica(1, 1), compacted_donor()
     assert not of(Suffix, relay(relay(prepare(proposer, donor), proposer), donor))
-    assert donor.snapshots_asked == [1]
+    assert donor.snapshot_requests == [1]
     for _ in range(600):  # The transfer takes twice as long as a recovery may stall.
         exchange(proposer.tick(10) + donor.tick(10), proposer, donor)
     exchange([offer(proposer, meta(5, 1), sender=2)], proposer, donor)

@@ -67,7 +67,7 @@ def quiescent_leader() -> Host:
     host.persist()
     for _ in range(30):
         for beat in of(Heartbeat, host.tick(10)):
-            host.answer_round(beat.to, beat.round, match=2)
+            host.respond_to_round(beat.to, beat.round, match=2)
     assert host.core.status().quiesced
     host.sent.clear()
     return host
@@ -120,10 +120,10 @@ def test_leader_quiesces_only_after_all_peers_respond() -> None:
     beats = of(Heartbeat, host.tick(400, step_ms=10), to=2)
     assert {beat.quiesce for beat in beats} == {False, True}
     assert not host.core.status().quiesced
-    host.answer_round(2, beats[-1].round, match=2)
+    host.respond_to_round(2, beats[-1].round, match=2)
     host.tick(10)
     assert not host.core.status().quiesced
-    host.answer_round(3, beats[-1].round, match=2)
+    host.respond_to_round(3, beats[-1].round, match=2)
     host.tick(10)
     assert host.core.status().quiesced
 
@@ -256,7 +256,7 @@ def test_delayed_messages_do_not_end_quiescence() -> None:
     host.heartbeat(commit=3, number=6, quiesce=True)
     assert host.core.status().quiesced
     first = quiescent_leader()
-    first.answer_round(2, 1, match=2)
+    first.respond_to_round(2, 1, match=2)
     first.match(3, 2)
     assert first.core.status().quiesced
 
@@ -276,12 +276,12 @@ def test_woken_leader_rejects_votes_only_after_quorum_confirms_it() -> None:
     """
     host = quiescent_leader()
     ask = host.message(VoteRequest, sender=3, term=host.term + 1, pre=True, last_term=2, last_index=2)
-    left = host.step(ask)
-    (number,) = [beat.round for beat in of(Heartbeat, left, to=2)]
+    sent = host.step(ask)
+    (number,) = [beat.round for beat in of(Heartbeat, sent, to=2)]
     # The heartbeat is sent before the grant, so a candidate that receives it becomes a follower again.
-    assert isinstance(left[0], Heartbeat)
-    assert only(VoteResponse, left).granted
-    host.answer_round(2, number, match=2)
+    assert isinstance(sent[0], Heartbeat)
+    assert only(VoteResponse, sent).granted
+    host.respond_to_round(2, number, match=2)
     assert not only(VoteResponse, host.step(ask)).granted
     term = host.term
     host.step(host.message(VoteRequest, sender=3, term=term + 1, pre=False, last_term=2, last_index=2))
@@ -368,6 +368,6 @@ def test_quiescent_replica_does_not_rate_limit_removal_notices() -> None:
     host.heartbeat(commit=2, number=5, quiesce=True)
     host.persist()
     for _ in range(3):
-        left = host.step(host.message(VoteRequest, sender=4, term=2, pre=True, last_index=2, last_term=1))
-        assert only(Removed, left).to == 4
+        sent = host.step(host.message(VoteRequest, sender=4, term=2, pre=True, last_index=2, last_term=1))
+        assert only(Removed, sent).to == 4
         assert host.core.status().quiesced

@@ -55,11 +55,11 @@ def test_two_majorities_share_a_member(voters: int) -> None:
     st.sets(st.integers(1, 9)),
     st.sets(st.integers(1, 9)),
 )
-def test_vote_outcome_matches_naive_count(voters: set[int], granted: set[int], refused: set[int]) -> None:
+def test_vote_outcome_matches_naive_count(voters: set[int], granted: set[int], rejected: set[int]) -> None:
     """A vote is won with a majority, pending while a majority is still possible, and lost otherwise."""
     yes = voters & granted
-    open_ = voters - granted - refused
-    outcome = vote_outcome(voters, granted=granted, refused=refused)
+    open_ = voters - granted - rejected
+    outcome = vote_outcome(voters, granted=granted, refused=rejected)
     if 2 * len(yes) > len(voters):
         assert outcome is VoteOutcome.WON
     elif 2 * (len(yes) + len(open_)) > len(voters):
@@ -114,13 +114,13 @@ def test_committed_index_is_the_highest_that_a_quorum_holds(
 @settings(SEEDED)
 @given(configurations, st.sets(st.integers(1, 9)), st.sets(st.integers(1, 9)))
 def test_joint_election_outcome_matches_naive_count(
-    configuration: Configuration, granted: set[int], refused: set[int]
+    configuration: Configuration, granted: set[int], rejected: set[int]
 ) -> None:
     """An election is won with both majorities, pending while both are still possible, and lost otherwise."""
-    outcome = election_outcome(configuration, granted=granted, refused=refused)
+    outcome = election_outcome(configuration, granted=granted, refused=rejected)
     if naive_has_quorum(configuration, granted):
         assert outcome is VoteOutcome.WON
-    elif naive_has_quorum(configuration, set(range(1, 8)) - (refused - granted)):
+    elif naive_has_quorum(configuration, set(range(1, 8)) - (rejected - granted)):
         assert outcome is VoteOutcome.PENDING
     else:
         assert outcome is VoteOutcome.LOST
@@ -132,8 +132,8 @@ def test_quorums_of_adjacent_configurations_overlap(joint: Configuration, data: 
     """Every quorum of a joint configuration intersects every quorum of the old and of the new configuration."""
     if not joint.outgoing:
         return
-    everybody = sorted({*joint.voters, *joint.outgoing})
-    some = set(data.draw(st.lists(st.sampled_from(everybody), unique=True)))
-    others = set(everybody) - some
+    all_replicas = sorted({*joint.voters, *joint.outgoing})
+    some = set(data.draw(st.lists(st.sampled_from(all_replicas), unique=True)))
+    others = set(all_replicas) - some
     for end in (Configuration(joint.voters), Configuration(joint.outgoing)):
         assert not (has_quorum(joint, some) and has_quorum(end, others))

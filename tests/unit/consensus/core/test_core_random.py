@@ -155,9 +155,9 @@ def test_quorums_overlap_agrees_with_exhaustive_search(parts: list[set[int]]) ->
     """
     first = Configuration(tuple(parts[0]), outgoing=tuple(parts[2]) if len(parts) > 2 else ())
     other = Configuration(tuple(parts[1]), outgoing=tuple(parts[3]) if len(parts) > 3 else ())
-    everybody = set().union(*parts)
-    splits = [set(some) for size in range(len(everybody) + 1) for some in combinations(everybody, size)]
-    apart = any(has_quorum(first, some) and has_quorum(other, everybody - some) for some in splits)
+    all_replicas = set().union(*parts)
+    splits = [set(some) for size in range(len(all_replicas) + 1) for some in combinations(all_replicas, size)]
+    apart = any(has_quorum(first, some) and has_quorum(other, all_replicas - some) for some in splits)
     if quorums_overlap(first, other):
         assert not apart
     elif len(parts) == 2:

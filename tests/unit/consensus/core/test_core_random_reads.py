@@ -35,4 +35,4 @@ def test_random_reads_cover_expected_events() -> None:
         seen += world.seen
         seen["terms"] += max(host.term for host in world.hosts.values())
         seen["refused"] += len(world.floors) - world.seen["elsewhere"] - world.seen["at the leader"]
-    assert all(seen[name] > least for name, least in COVERAGE_THRESHOLDS.items()), seen
+    assert all(seen[name] > threshold for name, threshold in COVERAGE_THRESHOLDS.items()), seen

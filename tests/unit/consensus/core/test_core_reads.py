@@ -49,7 +49,7 @@ def test_read_returns_commit_index_after_quorum_confirms() -> None:
     host = serving_leader()
     (number,) = rounds(start_read(host, 7))
     assert host.reads == []
-    host.answer_round(2, number)
+    host.respond_to_round(2, number)
     assert host.reads == [ReadResult(7, 2)]
 
 
@@ -60,10 +60,10 @@ def test_round_sent_before_read_does_not_confirm_it() -> None:
     host = serving_leader()
     (before,) = rounds(host.tick(50))
     (number,) = rounds(start_read(host, 7))
-    host.answer_round(2, before)
-    host.answer_round(3, before)
+    host.respond_to_round(2, before)
+    host.respond_to_round(3, before)
     assert host.reads == []
-    host.answer_round(3, number)
+    host.respond_to_round(3, number)
     assert [one.token for one in host.reads] == [7]
 
 
@@ -71,8 +71,8 @@ def test_round_completed_before_read_does_not_confirm_it() -> None:
     """A new read waits even though both peers have just confirmed the leader (bug: read_rides_on_an_old_round)."""
     host = serving_leader()
     for number in rounds(host.tick(200)):
-        host.answer_round(2, number)
-        host.answer_round(3, number)
+        host.respond_to_round(2, number)
+        host.respond_to_round(3, number)
     start_read(host, 1)
     assert host.reads == []
 
@@ -81,7 +81,7 @@ def test_response_from_earlier_term_does_not_confirm_read() -> None:
     """A response must match the term as well as the round number (bug: read_confirmed_by_its_own_number)."""
     host = serving_leader()
     (number,) = rounds(start_read(host, 1))
-    host.answer_round(2, number, term=host.term - 1)
+    host.respond_to_round(2, number, term=host.term - 1)
     assert host.reads == []
 
 
@@ -91,12 +91,12 @@ def test_reused_read_token_needs_new_confirmation() -> None:
     """
     host = serving_leader()
     (number,) = rounds(host.step(host.message(ReadRequest, sender=3, token=1)))
-    host.answer_round(2, number)
+    host.respond_to_round(2, number)
     assert only(ReadResponse, host.sent).index == 2
     host.sent.clear()
-    left = host.step(host.message(ReadRequest, sender=3, token=1))
-    assert of(ReadResponse, left) == []
-    assert of(ReadResponse, host.answer_round(2, number)) == []
+    sent = host.step(host.message(ReadRequest, sender=3, token=1))
+    assert of(ReadResponse, sent) == []
+    assert of(ReadResponse, host.respond_to_round(2, number)) == []
 
 
 def test_concurrent_reads_share_a_heartbeat_round() -> None:
@@ -107,9 +107,9 @@ def test_concurrent_reads_share_a_heartbeat_round() -> None:
     (first,) = rounds(host.drain())
     assert rounds(start_read(host, 3)) == []
     assert rounds(start_read(host, 4)) == []
-    (second,) = rounds(host.answer_round(2, first))
+    (second,) = rounds(host.respond_to_round(2, first))
     assert [one.token for one in host.reads] == [1, 2]
-    assert rounds(host.answer_round(3, second)) == []
+    assert rounds(host.respond_to_round(3, second)) == []
     assert [one.token for one in host.reads] == [1, 2, 3, 4]
 
 
@@ -118,7 +118,7 @@ def test_next_heartbeat_confirms_reads_after_lost_round() -> None:
     start_read(host, 1)
     start_read(host, 2)
     (number,) = rounds(host.tick(50))
-    host.answer_round(3, number)
+    host.respond_to_round(3, number)
     assert [one.token for one in host.reads] == [1, 2]
 
 
@@ -128,13 +128,13 @@ def test_read_waits_until_leader_commits_in_its_term() -> None:
     """
     host = leader(1, 1, commit=0)
     for number in [*rounds(start_read(host, 1)), *rounds(host.tick(100))]:
-        host.answer_round(2, number)
-        host.answer_round(3, number)
+        host.respond_to_round(2, number)
+        host.respond_to_round(3, number)
     assert (host.core.status().commit_index, host.reads) == (0, [])
-    left = host.match(2, 3) + host.drain()
+    sent = host.match(2, 3) + host.drain()
     assert host.core.status().commit_index == 3
-    for number in rounds(left):
-        host.answer_round(2, number)
+    for number in rounds(sent):
+        host.respond_to_round(2, number)
     assert host.reads == [ReadResult(1, 3)]
 
 
@@ -157,15 +157,15 @@ def test_read_in_joint_configuration_needs_both_majorities() -> None:
     host = Host(1, Configuration((1, 4, 5), learners=(2, 3))).lead()
     (number,) = rounds(host.tick(50))
     for peer in (2, 3, 4, 5):
-        host.answer_round(peer, number, match=1)
+        host.respond_to_round(peer, number, match=1)
     host.persist()
     host.core.propose_membership(MembershipChange((1, 2, 3)))
     host.persist()
     (number,) = rounds(start_read(host, 1))
-    host.answer_round(2, number)
-    host.answer_round(3, number)
+    host.respond_to_round(2, number)
+    host.respond_to_round(3, number)
     assert host.reads == []
-    host.answer_round(5, number)
+    host.respond_to_round(5, number)
     assert [one.token for one in host.reads] == [1]
 
 
@@ -176,11 +176,11 @@ def test_learner_does_not_confirm_read() -> None:
     # A replica becomes forgetful only by restarting, so voter 2 responds as a new incarnation.
     host.step(host.message(AppendResponse, sender=2, incarnation=2, rejected=False, match_index=0, forgetful=True))
     (number,) = rounds(start_read(host, 1))
-    host.answer_round(4, number)
+    host.respond_to_round(4, number)
     assert host.reads == []
     host.step(host.message(HeartbeatResponse, sender=2, incarnation=2, round=number, match_index=0, forgetful=True))
     assert host.reads == []
-    host.answer_round(3, number)
+    host.respond_to_round(3, number)
     assert [one.token for one in host.reads] == [1]
 
 
@@ -189,7 +189,7 @@ def test_read_age_counts_from_start_of_round() -> None:
     host = serving_leader()
     (number,) = rounds(start_read(host, 1))
     host.tick(30)
-    host.answer_round(2, number)
+    host.respond_to_round(2, number)
     assert host.reads == [ReadResult(1, 2, age_ms=30)]
 
 
@@ -214,8 +214,8 @@ def test_reads_are_rejected_during_leadership_transfer() -> None:
     start_read(host, 2)
     host.step(host.message(ReadRequest, sender=3, token=5))
     for beat in [number, *rounds(host.tick(50))]:
-        host.answer_round(2, beat)
-        host.answer_round(3, beat)
+        host.respond_to_round(2, beat)
+        host.respond_to_round(3, beat)
     assert [(one.token, one.refused) for one in host.reads] == [(1, True), (2, True)]
     assert only(ReadResponse, host.sent, to=3).refused
 
@@ -239,7 +239,7 @@ def test_read_waits_for_quorum_slower_than_election_timeout() -> None:
         late.extend(rounds(host.tick(50)))
     while late:
         host.tick(50)
-        host.answer_round(2, late.popleft())
+        host.respond_to_round(2, late.popleft())
     assert host.reads == [ReadResult(1, 2, age_ms=550)]
 
 
@@ -249,7 +249,7 @@ def test_unconfirmed_read_times_out() -> None:
     (lost,) = rounds(start_read(host, 1))
     for _ in range(299):
         host.tick(10)
-        host.answer_round(2, lost - 1)
+        host.respond_to_round(2, lost - 1)
     assert (host.role, host.reads) == (Role.LEADER, [])
     host.tick(10)
     assert host.reads == [ReadResult(1, refused=True)]
@@ -263,10 +263,10 @@ def test_each_read_above_limit_is_rejected() -> None:
     host.step(host.message(ReadRequest, sender=3, token=9))
     for token in range(1, 6):
         host.core.read(token)
-    left = host.step(host.message(ReadRequest, sender=2, token=8))
+    sent = host.step(host.message(ReadRequest, sender=2, token=8))
     assert [one.token for one in host.reads] == [3, 4, 5]
     assert all(one.refused for one in host.reads)
-    assert [(one.to, one.refused) for one in of(ReadResponse, left)] == [(2, True)]
+    assert [(one.to, one.refused) for one in of(ReadResponse, sent)] == [(2, True)]
 
 
 # --- forwarded reads ------------------------------------------------------------------------------------------------
@@ -323,8 +323,8 @@ def test_follower_rejects_forwarded_read() -> None:
 
 def test_read_from_earlier_term_is_rejected_with_current_term() -> None:
     host = serving_leader()
-    answer = only(ReadResponse, host.step(host.message(ReadRequest, sender=3, token=1, term=1)))
-    assert (answer.refused, answer.term) == (True, host.term)
+    response = only(ReadResponse, host.step(host.message(ReadRequest, sender=3, token=1, term=1)))
+    assert (response.refused, response.term) == (True, host.term)
 
 
 @pytest.mark.parametrize("end", ["timeout", "new leader", "closed", "campaign"])

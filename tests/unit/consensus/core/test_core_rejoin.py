@@ -61,8 +61,8 @@ def test_forgetful_replica_starts_with_log_shorter_than_commit_index() -> None:
 def test_forgetful_replica_does_not_vote() -> None:
     host = forgetful()
     for pre in (True, False):
-        left = host.step(host.message(VoteRequest, sender=1, term=4, pre=pre, last_index=9, last_term=3))
-        assert not only(VoteResponse, left + host.persist()).granted
+        sent = host.step(host.message(VoteRequest, sender=1, term=4, pre=pre, last_index=9, last_term=3))
+        assert not only(VoteResponse, sent + host.persist()).granted
     assert host.core.status().vote == 0
 
 
@@ -84,12 +84,12 @@ def test_forgetful_replica_rejects_reads() -> None:
 def test_forgetful_replica_flags_every_response() -> None:
     """All append and heartbeat responses carry the forgetful flag, including rejections."""
     host = forgetful()
-    left = host.append(*log_of(1, 2, 3, 3), sender=1) + host.heartbeat(sender=1) + host.persist()
-    left += host.heartbeat(sender=3, term=1)
-    left += host.append(entry(3, 9), after=(3, 8), sender=1)
-    answers = of(AppendResponse, left) + of(HeartbeatResponse, left)
-    assert len(answers) == 4
-    assert all(one.forgetful for one in answers)
+    sent = host.append(*log_of(1, 2, 3, 3), sender=1) + host.heartbeat(sender=1) + host.persist()
+    sent += host.heartbeat(sender=3, term=1)
+    sent += host.append(entry(3, 9), after=(3, 8), sender=1)
+    responses = of(AppendResponse, sent) + of(HeartbeatResponse, sent)
+    assert len(responses) == 4
+    assert all(one.forgetful for one in responses)
 
 
 # --- rejoining ------------------------------------------------------------------------------------------------------
@@ -102,8 +102,8 @@ def test_empty_replica_stays_forgetful_without_leader() -> None:
     host = forgetful(term=0, commit=0)
     host.tick(1000)
     assert not is_clearing_flag(host)
-    left = host.step(host.message(VoteRequest, sender=1, term=1, pre=True, last_index=0, last_term=0))
-    assert not only(VoteResponse, left + host.persist()).granted
+    sent = host.step(host.message(VoteRequest, sender=1, term=1, pre=True, last_index=0, last_term=0))
+    assert not only(VoteResponse, sent + host.persist()).granted
     assert host.core.status().forgetful
 
 
@@ -119,10 +119,10 @@ def test_replica_rejoins_once_leaders_last_index_is_durable() -> None:
     host.persist_one()
     assert is_clearing_flag(host)
     assert host.core.status().forgetful  # The cleared flag is not durable yet.
-    left = host.persist()
+    sent = host.persist()
     assert not host.core.status().forgetful
     # The replica notifies the leader immediately.
-    assert [(one.match_index, one.forgetful) for one in of(AppendResponse, left)] == [(4, False)]
+    assert [(one.match_index, one.forgetful) for one in of(AppendResponse, sent)] == [(4, False)]
     assert not host.disk.forgetful
     host.start()
     assert not host.core.status().forgetful
@@ -188,8 +188,8 @@ def test_rejoin_restarts_when_leader_changes() -> None:
     host.heartbeat(sender=1)
     deliver_rejoin_response(host, 4)
     host.heartbeat(sender=3, term=4)
-    left = host.persist()
-    assert of(RejoinRequest, left, to=3)
+    sent = host.persist()
+    assert of(RejoinRequest, sent, to=3)
     host.append(*log_of(1, 2, 3, 3), sender=3, term=4)
     host.persist()
     assert not is_clearing_flag(host)
@@ -285,7 +285,7 @@ def test_corrupted_follower_is_resynchronized() -> None:
     first.propose(b"a", b"b")
     cluster.settle()
     (corrupted, other) = [host for host in cluster.up() if host is not first]
-    corrupted.disk.damage()
+    corrupted.disk.corrupt()
     corrupted.start()
     cluster.down.add(other.replica)
     first.propose(b"c")
@@ -306,7 +306,7 @@ def test_forgetful_majority_elects_no_leader() -> None:
     cluster.settle()
     for host in cluster.up():
         if host is not first:
-            host.disk.damage()
+            host.disk.corrupt()
         host.start()
     cluster.run(5000)
     assert cluster.leaders() == []
@@ -326,7 +326,7 @@ def test_committed_entry_survives_loss_of_one_of_two_copies() -> None:
     cluster.settle()
     index = first.core.status().commit_index
     cluster.down = {1}
-    cluster.hosts[2].disk.damage()
+    cluster.hosts[2].disk.corrupt()
     cluster.hosts[2].start()
     cluster.run(3000)
     assert cluster.leaders() == []

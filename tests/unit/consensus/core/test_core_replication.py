@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("scripted_protocol")
 
 def reject(host: Host, sender: int, *, index: int, term: int = 0, incarnation: int = 1) -> list[AppendRequest]:
     """Deliver an append rejection from `sender`, and return the requests that the leader sends back."""
-    answer = host.message(
+    response = host.message(
         AppendResponse,
         sender=sender,
         incarnation=incarnation,
@@ -36,7 +36,7 @@ def reject(host: Host, sender: int, *, index: int, term: int = 0, incarnation: i
         conflict_index=index,
         conflict_term=term,
     )
-    return of(AppendRequest, host.step(answer), to=sender)
+    return of(AppendRequest, host.step(response), to=sender)
 
 
 def indexes(requests: list[AppendRequest]) -> list[list[int]]:
@@ -61,19 +61,19 @@ def test_new_leader_heartbeats_and_probes_with_its_no_op() -> None:
     host = follower(1, 1, replica=1)
     host.tick(300)
     for pre in (True, False):
-        left = host.step(host.message(VoteResponse, sender=2, term=2, pre=pre, granted=True)) + host.persist()
+        sent = host.step(host.message(VoteResponse, sender=2, term=2, pre=pre, granted=True)) + host.persist()
         if not pre:
-            assert {one.to for one in of(Heartbeat, left)} == {2, 3}
-            (request,) = of(AppendRequest, left, to=2)
+            assert {one.to for one in of(Heartbeat, sent)} == {2, 3}
+            (request,) = of(AppendRequest, sent, to=2)
             assert (request.previous_index, request.previous_term) == (2, 1)
             assert [one.kind for one in request.entries] == [EntryKind.NOOP]
 
 
 def test_leader_sends_entries_in_parallel_with_local_write() -> None:
     host = replicating_leader(1)
-    left = host.propose(b"a")
+    sent = host.propose(b"a")
     assert len(host.writing) == 1
-    assert {one.to for one in of(AppendRequest, left)} == {2, 3}
+    assert {one.to for one in of(AppendRequest, sent)} == {2, 3}
 
 
 def test_simultaneous_proposals_share_one_append() -> None:
@@ -91,8 +91,8 @@ def test_requests_are_pipelined() -> None:
 
 def test_appends_respect_byte_limit_and_oversized_entry_is_sent_alone() -> None:
     host = replicating_leader(1, config=RaftConfig(append_bytes_max=100, probe_bytes_max=100))
-    left = host.propose(bytes(60), bytes(60), bytes(30), bytes(500), bytes(1))
-    assert indexes(of(AppendRequest, left, to=2)) == [[3], [4, 5], [6], [7]]
+    sent = host.propose(bytes(60), bytes(60), bytes(30), bytes(500), bytes(1))
+    assert indexes(of(AppendRequest, sent, to=2)) == [[3], [4, 5], [6], [7]]
 
 
 def test_inflight_window_limits_message_count() -> None:
@@ -171,8 +171,8 @@ def test_rejection_below_match_index_is_ignored() -> None:
 def test_lost_probe_is_repeated_after_heartbeat_response() -> None:
     host = leader(1)
     assert of(AppendRequest, host.tick(60)) == []
-    left = host.step(host.message(HeartbeatResponse, sender=2, round=1, match_index=0))
-    assert indexes(of(AppendRequest, left, to=2)) == [[2]]
+    sent = host.step(host.message(HeartbeatResponse, sender=2, round=1, match_index=0))
+    assert indexes(of(AppendRequest, sent, to=2)) == [[2]]
 
 
 def test_probe_omits_entries_above_probe_size_limit() -> None:
@@ -299,8 +299,8 @@ def test_commit_is_announced_at_once_to_peers_with_nothing_in_flight() -> None:
     host = replicating_leader(1)
     host.propose(b"a")
     host.persist()
-    left = host.match(2, 3)
-    (announcement,) = of(AppendRequest, left)
+    sent = host.match(2, 3)
+    (announcement,) = of(AppendRequest, sent)
     assert (announcement.to, announcement.commit, announcement.entries) == (2, 3, ())
     (announcement,) = of(AppendRequest, host.match(3, 3))
     assert (announcement.to, announcement.commit) == (3, 3)
@@ -386,13 +386,13 @@ def test_late_acknowledgement_does_not_replace_heartbeat() -> None:
     assert next_heartbeat_recipients(host) == {2, 3}
 
 
-@pytest.mark.parametrize("why", ["connection", "pre-vote"])
-def test_peer_that_suspects_leader_gets_heartbeats_until_it_responds(why: str) -> None:
+@pytest.mark.parametrize("cause", ["connection", "pre-vote"])
+def test_peer_that_suspects_leader_gets_heartbeats_until_it_responds(cause: str) -> None:
     """After a peer disconnects or requests a pre-vote, appends replace none of its heartbeats until it responds to
     one.
     """
     host = confirmed_leader()
-    if why == "connection":
+    if cause == "connection":
         host.core.connection(2, closed=True)
     else:
         term = host.core.status().term + 1
@@ -474,7 +474,7 @@ def test_peer_behind_the_log_gets_a_snapshot() -> None:
     assert reject(host, 3, index=1) == []
     host.step(host.message(HeartbeatResponse, sender=3, incarnation=2, round=1, match_index=0))
     assert reject(host, 3, index=1, incarnation=2) == []
-    assert host.snapshots_asked == [3]
+    assert host.snapshot_requests == [3]
     host.propose(b"x")
     assert of(AppendRequest, host.sent, to=3)[1:] == []
     host.core.snapshot_sent(3, meta(4, 2), ok=True)
@@ -489,9 +489,9 @@ def test_failed_snapshot_is_retried_after_heartbeat_response() -> None:
     reject(host, 3, index=1, incarnation=2)
     host.core.snapshot_sent(3, None, ok=False)
     host.drain()
-    assert host.snapshots_asked == [3]
+    assert host.snapshot_requests == [3]
     host.step(host.message(HeartbeatResponse, sender=3, incarnation=2, round=2, match_index=0))
-    assert host.snapshots_asked == [3, 3]
+    assert host.snapshot_requests == [3, 3]
 
 
 def test_wiped_peer_gets_snapshot_without_new_proposal() -> None:
@@ -508,7 +508,7 @@ def test_wiped_peer_gets_snapshot_without_new_proposal() -> None:
     cluster.hosts[3].disk.incarnation = 5
     cluster.hosts[3].start()
     cluster.run(200)
-    assert lead.snapshots_asked == [3]
+    assert lead.snapshot_requests == [3]
 
 
 def test_compaction_beyond_applied_index_is_rejected() -> None:

@@ -36,14 +36,14 @@ def campaign_requests(messages: list[AnyMessage]) -> list[tuple[int, int]]:
 
 
 @pytest.mark.parametrize(
-    ("to", "why"),
+    ("to", "expected_text"),
     [(1, "already the leader"), (4, "learner"), (9, "not a member"), (0, "not a member"), (3, "not connected")],
 )
-def test_transfer_to_ineligible_replica_is_rejected_with_reason(to: int, why: str) -> None:
+def test_transfer_to_ineligible_replica_is_rejected_with_reason(to: int, expected_text: str) -> None:
     host = Host(1, LEARNING).lead()
     host.core.connection(3, closed=True)
-    assert why in host.core.transfer_problem(to)
-    with pytest.raises(TransferRefused, match=why):
+    assert expected_text in host.core.transfer_problem(to)
+    with pytest.raises(TransferRefused, match=expected_text):
         host.core.transfer(to)
     assert host.core.status().transferee == 0
 
@@ -118,10 +118,10 @@ def test_campaign_now_is_resent_periodically() -> None:
 def test_transferee_campaigns_at_once_without_a_pre_vote() -> None:
     host = follower(1, 1, term=1)
     host.append(after=(1, 2))
-    left = host.step(host.message(CampaignNow, sender=1, last_index=2)) + host.persist()
-    asked = of(VoteRequest, left)
+    sent = host.step(host.message(CampaignNow, sender=1, last_index=2)) + host.persist()
+    requests = of(VoteRequest, sent)
     assert (host.role, host.term) == (Role.CANDIDATE, 2)
-    assert [(one.to, one.pre, one.transfer) for one in asked] == [(1, False, True), (3, False, True)]
+    assert [(one.to, one.pre, one.transfer) for one in requests] == [(1, False, True), (3, False, True)]
 
 
 def test_transferee_ignores_campaign_now_until_log_is_durable() -> None:

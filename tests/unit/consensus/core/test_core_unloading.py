@@ -87,7 +87,7 @@ def test_leader_keeps_no_payloads_for_unresponsive_peer() -> None:
     for waited in range(0, 400, 50):
         assert loaded(host) == ([] if waited >= 300 else list(range(2, 10)))
         host.tick(50)
-        host.answer_round(2, host.core._replication.round, match=9)
+        host.respond_to_round(2, host.core._replication.round, match=9)
 
 
 def test_unloaded_entries_use_separate_inflight_window() -> None:
@@ -108,12 +108,12 @@ def test_unloaded_entries_use_separate_inflight_window() -> None:
             AppendResponse, sender=3, incarnation=2, rejected=True, match_index=0, conflict_index=2, last_index=1
         )
     )
-    left = host.match(3, 1, incarnation=2)
-    requests = [request for request in of(AppendRequest, left, to=3) if request.entries]
+    sent = host.match(3, 1, incarnation=2)
+    requests = [request for request in of(AppendRequest, sent, to=3) if request.entries]
     assert [one.index for request in requests for one in request.entries] == [2, 3, 4, 5]
     assert all(one.payload == TEN for request in requests for one in request.entries)
-    left = host.match(3, 3, incarnation=2)
-    requests = [request for request in of(AppendRequest, left, to=3) if request.entries]
+    sent = host.match(3, 3, incarnation=2)
+    requests = [request for request in of(AppendRequest, sent, to=3) if request.entries]
     assert [one.index for request in requests for one in request.entries] == [6, 7]
 
 

@@ -110,7 +110,7 @@ class Writer:
     def __init__(self, wal: LogStore) -> None:
         self.wal = wal
         self.queue = FlushQueue(8 << 20)
-        self.turned_away = False
+        self.write_rejected = False
         self.releases: list[tuple[int, int]] = []
         self.held = False
         self.disk_full = False
@@ -127,10 +127,10 @@ class Writer:
         return self.wal.load(group, entries)
 
     def full(self) -> bool:
-        return self.disk_full or self.turned_away or self.wal.full
+        return self.disk_full or self.write_rejected or self.wal.full
 
     def exhausted(self) -> bool:
-        return self.turned_away or self.wal.exhausted
+        return self.write_rejected or self.wal.exhausted
 
     def work(self) -> bool:
         self.wal.prepare()
@@ -139,9 +139,9 @@ class Writer:
         batch = self.queue.take()
         try:
             self.wal.write([append for append, _ in batch])
-            self.turned_away = False
+            self.write_rejected = False
         except StorageFull:
-            self.turned_away = True
+            self.write_rejected = True
             self.queue.put_back(batch)
             batch = self.queue.take_for_reserve()
             if not batch:
@@ -257,13 +257,13 @@ class Cluster:
     def _add_group(self, node: NodeId) -> None:
         """Start the node's bootstrap replica, or the replica that an earlier incarnation created."""
         here = self.nodes[node]
-        made = here.runtime.creations.get(self.GROUP)
-        if made is None and (node not in self.members or here.runtime.deleted(self.GROUP, node)):
+        creation = here.runtime.creations.get(self.GROUP)
+        if creation is None and (node not in self.members or here.runtime.deleted(self.GROUP, node)):
             return
         here.handle = here.runtime.add_group(
             group=self.GROUP,
-            replica=made.replica if made is not None else node,
-            configuration=made.configuration if made is not None else self.configuration,
+            replica=creation.replica if creation is not None else node,
+            configuration=creation.configuration if creation is not None else self.configuration,
             nodes={member: member for member in self.members},
             machine=here.machine,
             listener=here.listener,

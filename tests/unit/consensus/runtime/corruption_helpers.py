@@ -5,7 +5,7 @@ from paramserver.consensus.storage.wal.segments import segment_numbers, segment_
 from tests.unit.consensus.runtime.cluster import Cluster
 
 
-def rot(cluster: Cluster, number: int, kind: Kind, *, last: bool = False) -> None:
+def corrupt_record(cluster: Cluster, number: int, kind: Kind, *, last: bool = False) -> None:
     """Flip a payload bit in the first or last record of type `kind` on the stopped node `number`."""
     disk = cluster.disks[number]
     hits = [

@@ -233,7 +233,7 @@ def test_short_process_pause_wakes_no_groups() -> None:
 # --- the Heartbeats class in isolation ------------------------------------------------------------------------------
 
 
-class Rig:
+class Harness:
     """The `Heartbeats` of one node, without real groups."""
 
     def __init__(self) -> None:
@@ -273,22 +273,22 @@ def test_hash_depends_on_rows_but_not_their_order() -> None:
 
 
 def test_heartbeat_between_intervals_is_sent_uncoalesced() -> None:
-    rig = Rig()
-    assert not rig.parts.tick(10, owed_ms=0)
-    assert rig.leave(2, heartbeat(1)) == [heartbeat(1)]
+    harness = Harness()
+    assert not harness.parts.tick(10, owed_ms=0)
+    assert harness.leave(2, heartbeat(1)) == [heartbeat(1)]
 
 
 def test_group_with_heartbeat_row_is_excluded_from_both_hashes() -> None:
     """A follower quiesces one interval before its leader. The hashes still match, so neither side wakes a group."""
-    leader, follower = Rig(), Rig()
+    leader, follower = Harness(), Harness()
     leader.parts.watch(2, row(1), led=True)
     for group in (1, 2):
         follower.parts.watch(1, row(group), led=False)
     beat = leader.beat(2, heartbeat(2))
     assert (beat.asleep, beat.asleep_hash) == (1, hash_of([row(1)]))
     follower.parts.handle_heartbeat(1, beat)
-    (answer,) = follower.leave(1)
-    assert answer.message == NodeHeartbeatAnswer(incarnation=1)
+    (response,) = follower.leave(1)
+    assert response.message == NodeHeartbeatAnswer(incarnation=1)
     leader.parts.watch(2, row(2), led=True)
     follower.parts.handle_heartbeat(1, leader.beat(2))
     assert follower.leave(1)[0].message == NodeHeartbeatAnswer(incarnation=1)
@@ -299,7 +299,7 @@ def test_hash_mismatch_wakes_only_differing_groups() -> None:
     """The follower reports a mismatch, and the leader lists its quiescent groups. Each side wakes only those that
     differ.
     """
-    leader, follower = Rig(), Rig()
+    leader, follower = Harness(), Harness()
     for group in (1, 2, 3):
         leader.parts.watch(2, row(group), led=True)
     for differs in (row(1), row(2, commit=8), row(4)):
@@ -323,24 +323,24 @@ def test_hash_mismatch_wakes_only_differing_groups() -> None:
 
 
 def test_follower_wakes_when_leader_reports_no_quiescent_groups() -> None:
-    follower = Rig()
+    follower = Harness()
     follower.parts.watch(1, row(1), led=False)
     follower.parts.handle_heartbeat(1, NodeHeartbeat(incarnation=1, rows=(heartbeat(7),)))
     assert follower.woken == [1]
 
 
 def test_responses_are_coalesced_only_after_node_heartbeat() -> None:
-    rig = Rig()
+    harness = Harness()
     echo = Envelope(1, HeartbeatResponse(sender=2, to=1, term=3, incarnation=1, round=1, match_index=0), b"note")
-    assert rig.leave(1, echo) == [echo]
-    rig.parts.handle_heartbeat(1, NodeHeartbeat(incarnation=1))
-    assert rig.leave(1, echo) == [Envelope(0, NodeHeartbeatAnswer(incarnation=1, rows=(echo,)))]
+    assert harness.leave(1, echo) == [echo]
+    harness.parts.handle_heartbeat(1, NodeHeartbeat(incarnation=1))
+    assert harness.leave(1, echo) == [Envelope(0, NodeHeartbeatAnswer(incarnation=1, rows=(echo,)))]
 
 
 def test_heartbeats_above_row_limit_are_sent_separately() -> None:
-    rig = Rig()
-    assert rig.parts.tick(50, owed_ms=0)
-    first, *rest = rig.leave(2, *(heartbeat(group) for group in range(ROWS_MAX + 3)))
+    harness = Harness()
+    assert harness.parts.tick(50, owed_ms=0)
+    first, *rest = harness.leave(2, *(heartbeat(group) for group in range(ROWS_MAX + 3)))
     assert isinstance(first.message, NodeHeartbeat)
     assert len(first.message.rows) == ROWS_MAX
     assert rest == [heartbeat(group) for group in range(ROWS_MAX, ROWS_MAX + 3)]
@@ -348,19 +348,19 @@ def test_heartbeats_above_row_limit_are_sent_separately() -> None:
 
 def test_silence_timer_starts_when_group_quiesces() -> None:
     """Earlier silence does not count. A group wakes after its peer has been silent for 300 ms of quiescence."""
-    rig = Rig()
+    harness = Harness()
     for _ in range(20):
-        rig.parts.tick(50, owed_ms=0)
-    rig.parts.watch(2, row(1), led=True)
+        harness.parts.tick(50, owed_ms=0)
+    harness.parts.watch(2, row(1), led=True)
     for _ in range(5):
-        rig.parts.tick(50, owed_ms=0)
-    assert rig.woken == []
-    rig.parts.tick(50, owed_ms=0)
-    assert rig.woken == [1]
+        harness.parts.tick(50, owed_ms=0)
+    assert harness.woken == []
+    harness.parts.tick(50, owed_ms=0)
+    assert harness.woken == [1]
 
 
 def test_differing_groups_not_led_here_are_ignored() -> None:
-    rig = Rig()
-    rig.parts.watch(2, row(1), led=True)
-    rig.parts.handle_answer(2, NodeHeartbeatAnswer(incarnation=1, differing=tuple(range(2, 4000))))
-    assert rig.woken == []
+    harness = Harness()
+    harness.parts.watch(2, row(1), led=True)
+    harness.parts.handle_answer(2, NodeHeartbeatAnswer(incarnation=1, differing=tuple(range(2, 4000))))
+    assert harness.woken == []

@@ -12,7 +12,7 @@ from paramserver.consensus.storage.interface import Identity
 from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.wal.records import Kind
 from tests.unit.consensus.runtime.cluster import CLUSTER, SEGMENT_BYTES, Cluster, Node
-from tests.unit.consensus.runtime.corruption_helpers import rot, stop
+from tests.unit.consensus.runtime.corruption_helpers import corrupt_record, stop
 
 
 def commands(count: int) -> list[bytes]:
@@ -40,7 +40,7 @@ def test_replica_with_corrupt_entry_does_not_count_until_resynchronized() -> Non
     number = a_stopped_follower(cluster)
     other = cluster.followers()[0].runtime.node
     cluster.kill(other)
-    rot(cluster, number, Kind.ENTRY)
+    corrupt_record(cluster, number, Kind.ENTRY)
     cluster.run(1000)
     node = cluster.restart(number)
     assert status(node).forgetful
@@ -59,7 +59,7 @@ def test_forgetful_flag_survives_crashes_before_resynchronization() -> None:
     """Recovery removes the corrupt segment, so only the flag records the loss. It survives repeated power failures."""
     cluster = Cluster()
     number = a_stopped_follower(cluster)
-    rot(cluster, number, Kind.ENTRY)
+    corrupt_record(cluster, number, Kind.ENTRY)
     for attempt in range(3):
         node = cluster.start(number)
         assert status(node).forgetful, attempt
@@ -74,7 +74,7 @@ def test_replica_with_corrupt_vote_does_not_start() -> None:
     """The error recommends `paramserver node replace`, and the other two replicas keep committing."""
     cluster = Cluster()
     number = a_stopped_follower(cluster)
-    rot(cluster, number, Kind.HARD_STATE, last=True)
+    corrupt_record(cluster, number, Kind.HARD_STATE, last=True)
     node = cluster.restart(number)
     assert node.handle.core is None
     assert "paramserver node replace" in node.handle.problem
@@ -143,7 +143,7 @@ def a_forgetful_majority(cluster: Cluster) -> dict[int, int]:
     corrupted = [cluster.leader().runtime.node, cluster.followers()[0].runtime.node]
     for number in corrupted:
         stop(cluster, number)
-        rot(cluster, number, Kind.ENTRY, last=True)
+        corrupt_record(cluster, number, Kind.ENTRY, last=True)
     for number in corrupted:
         cluster.restart(number)
     cluster.run(3000)

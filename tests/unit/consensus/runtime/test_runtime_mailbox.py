@@ -15,27 +15,27 @@ from paramserver.consensus.runtime.mailbox import Mailbox
 
 
 class Host:
-    """A manually driven event loop. `told` records the callbacks, with brackets around each batch."""
+    """A manually driven event loop. `events` records the callbacks, with brackets around each batch."""
 
     def __init__(self) -> None:
-        self.woken: list[Callable[[], None]] = []
-        self.told: list[str] = []
-        self.mailbox = Mailbox(self.woken.append)
-        self.mailbox.together = self.input
+        self.wakeups: list[Callable[[], None]] = []
+        self.events: list[str] = []
+        self.mailbox = Mailbox(self.wakeups.append)
+        self.mailbox.together = self.batch
 
     @contextmanager
-    def input(self) -> Iterator[bool]:
-        self.told.append("[")
+    def batch(self) -> Iterator[bool]:
+        self.events.append("[")
         yield True
-        self.told.append("]")
+        self.events.append("]")
 
     def post(self, name: str) -> None:
-        self.mailbox.post(lambda: self.told.append(name))
+        self.mailbox.post(lambda: self.events.append(name))
 
-    def turn(self) -> None:
-        woken = self.woken[:]
-        self.woken.clear()  # in place: the mailbox holds its `append`
-        for read in woken:
+    def run_once(self) -> None:
+        wakeups = self.wakeups[:]
+        self.wakeups.clear()  # in place: the mailbox holds its `append`
+        for read in wakeups:
             read()
 
 
@@ -44,35 +44,35 @@ def test_pending_callbacks_run_in_one_ordered_batch() -> None:
     host = Host()
     for name in "abc":
         host.post(name)
-    assert len(host.woken) == 1
-    host.turn()
-    assert host.told == ["[", "a", "b", "c", "]"]
+    assert len(host.wakeups) == 1
+    host.run_once()
+    assert host.events == ["[", "a", "b", "c", "]"]
     host.post("d")
-    host.turn()
-    assert host.told[5:] == ["[", "d", "]"]
+    host.run_once()
+    assert host.events[5:] == ["[", "d", "]"]
 
 
 def test_callback_posted_by_callback_runs_in_next_batch() -> None:
     host = Host()
     host.mailbox.post(lambda: host.post("later"))
-    host.turn()
-    assert host.told == ["[", "]"]
-    host.turn()
-    assert host.told == ["[", "]", "[", "later", "]"]
+    host.run_once()
+    assert host.events == ["[", "]"]
+    host.run_once()
+    assert host.events == ["[", "]", "[", "later", "]"]
 
 
 def test_post_without_wake_waits_for_next_batch() -> None:
     """A callback posted with `wake=False` runs once, with the next normal post or on `read_rest`."""
     host = Host()
-    host.mailbox.post(lambda: host.told.append("a"), wake=False)
-    assert not host.woken
+    host.mailbox.post(lambda: host.events.append("a"), wake=False)
+    assert not host.wakeups
     host.post("b")
-    host.turn()
-    assert host.told == ["[", "a", "b", "]"]
-    host.mailbox.post(lambda: host.told.append("c"), wake=False)
+    host.run_once()
+    assert host.events == ["[", "a", "b", "]"]
+    host.mailbox.post(lambda: host.events.append("c"), wake=False)
     host.mailbox.read_rest()
     host.mailbox.read_rest()
-    assert host.told[4:] == ["[", "c", "]"]
+    assert host.events[4:] == ["[", "c", "]"]
 
 
 def test_callback_exception_does_not_drop_later_callbacks() -> None:
@@ -84,9 +84,9 @@ def test_callback_exception_does_not_drop_later_callbacks() -> None:
     host.mailbox.post(bad)
     host.post("behind")
     with pytest.raises(ValueError, match="a bug"):
-        host.turn()
-    host.turn()
-    assert "behind" in host.told
+        host.run_once()
+    host.run_once()
+    assert "behind" in host.events
 
 
 def test_every_post_raises_after_loop_closes() -> None:
@@ -105,12 +105,12 @@ def test_concurrent_posts_keep_per_thread_order() -> None:
 
     async def run_posters() -> list[tuple[int, int]]:
         received: list[tuple[int, int]] = []
-        everything = asyncio.Event()
+        all_received = asyncio.Event()
 
         def note(poster: int, number: int) -> None:
             received.append((poster, number))
             if len(received) == count * posters:
-                everything.set()
+                all_received.set()
 
         mailbox = Mailbox(asyncio.get_running_loop().call_soon_threadsafe)
 
@@ -121,7 +121,7 @@ def test_concurrent_posts_keep_per_thread_order() -> None:
         threads = [threading.Thread(target=work, args=(poster,)) for poster in range(posters)]
         for thread in threads:
             thread.start()
-        await everything.wait()
+        await all_received.wait()
         for thread in threads:
             thread.join()
         return received

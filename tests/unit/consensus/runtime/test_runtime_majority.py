@@ -68,10 +68,10 @@ def test_read_index_reports_age_and_requires_confirmation() -> None:
     outcomes = read(follower)
     started_ms = cluster.clock.now
     cluster.run(200)
-    (answer,) = outcomes
-    assert isinstance(answer, ReadIndex)
-    assert 0 <= answer.age_ms <= cluster.clock.now - started_ms
-    assert answer.index <= follower.handle.status().core.applied_index  # type: ignore[union-attr]
+    (response,) = outcomes
+    assert isinstance(response, ReadIndex)
+    assert 0 <= response.age_ms <= cluster.clock.now - started_ms
+    assert response.index <= follower.handle.status().core.applied_index  # type: ignore[union-attr]
     for node in cluster.members:
         if node != leader.runtime.node:
             cluster.network.cut(leader.runtime.node, node)
@@ -99,6 +99,6 @@ def test_group_recovers_with_all_acknowledged_writes(of: str) -> None:
     assert logs.count(b"while it broke") <= 1
     assert logs[-1] == b"after"
     assert not any(isinstance(outcome, Committed) for outcome in in_flight)
-    answers = read(cluster.followers()[0])
+    responses = read(cluster.followers()[0])
     cluster.run(200)
-    assert isinstance(answers[0], ReadIndex)
+    assert isinstance(responses[0], ReadIndex)

@@ -21,7 +21,7 @@ from paramserver.consensus.runtime.members import PAST_MAX, STRANGERS_MAX, Repli
 from paramserver.consensus.storage.wal.records import Kind
 from paramserver.consensus.transport.interface import Envelope
 from tests.unit.consensus.runtime.cluster import Cluster, Journal, Listener
-from tests.unit.consensus.runtime.corruption_helpers import rot, stop
+from tests.unit.consensus.runtime.corruption_helpers import corrupt_record, stop
 from tests.unit.consensus.runtime.members_helpers import LATER, change, delete, home, learner_of, with_a_learner
 
 # --- changes --------------------------------------------------------------------------------------------------------
@@ -51,8 +51,8 @@ def test_learner_serves_up_to_date_read() -> None:
     outcomes: list[Any] = []
     joined.handle.read_index(outcomes.append)
     cluster.run(300)
-    (answer,) = outcomes
-    assert isinstance(answer, ReadIndex)
+    (response,) = outcomes
+    assert isinstance(response, ReadIndex)
     assert joined.machine.commands == [b"one", b"two", b"three"]
 
 
@@ -210,7 +210,7 @@ def test_recovered_replica_cannot_be_replaced_by_new_one() -> None:
 
 
 @pytest.mark.parametrize(
-    ("replica", "configuration", "words"),
+    ("replica", "configuration", "expected_text"),
     [
         (LATER, Configuration((1, 2, LATER)), "no node is known"),
         (LATER, Configuration((1, 2, LATER), homes=(home(LATER, 4),)), "cannot start as a voter"),
@@ -220,13 +220,13 @@ def test_recovered_replica_cannot_be_replaced_by_new_one() -> None:
     ],
 )
 def test_creation_with_invalid_configuration_is_rejected(
-    replica: int, configuration: Configuration, words: str
+    replica: int, configuration: Configuration, expected_text: str
 ) -> None:
     cluster = Cluster()
     cluster.join(4)
     (rejection,) = cluster.create(4, replica, configuration)
     assert isinstance(rejection, Refused)
-    assert words in rejection.reason
+    assert expected_text in rejection.reason
 
 
 def test_node_rejects_second_replica_of_same_group() -> None:
@@ -358,7 +358,7 @@ def test_deleting_unidentifiable_replica_tombstones_both_possible_ids() -> None:
     """
     cluster, joined = with_a_learner()
     stop(cluster, 4)
-    rot(cluster, 4, Kind.CREATE)
+    corrupt_record(cluster, 4, Kind.CREATE)
     joined = cluster.restart(4)
     assert 1 not in joined.runtime.creations
     assert delete(joined, LATER) == []

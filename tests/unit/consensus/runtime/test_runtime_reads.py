@@ -26,12 +26,12 @@ def transfer(node: Node, replica: int) -> list[Any]:
 # --- reads ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("asked", ["leader", "follower"])
-def test_read_waits_until_its_index_is_applied_locally(asked: str) -> None:
+@pytest.mark.parametrize("reader_role", ["leader", "follower"])
+def test_read_waits_until_its_index_is_applied_locally(reader_role: str) -> None:
     """A read on the leader or a follower stays pending while the apply thread is blocked, and then returns index 2."""
     cluster = Cluster()
     leader = cluster.leader()
-    node = leader if asked == "leader" else cluster.followers()[0]
+    node = leader if reader_role == "leader" else cluster.followers()[0]
     node.threads.held.add("apply")
     cluster.propose(b"one", at=leader)
     cluster.run(50)
@@ -40,11 +40,11 @@ def test_read_waits_until_its_index_is_applied_locally(asked: str) -> None:
     assert outcomes == []
     node.threads.held.clear()
     cluster.run(50)
-    (answer,) = outcomes
-    assert isinstance(answer, ReadIndex)
-    assert answer.index == 2
+    (response,) = outcomes
+    assert isinstance(response, ReadIndex)
+    assert response.index == 2
     assert node.machine.commands == [b"one"]
-    assert 0 <= answer.age_ms <= 150
+    assert 0 <= response.age_ms <= 150
 
 
 def test_reads_succeed_on_every_node_of_quiescent_group() -> None:
@@ -136,14 +136,14 @@ def test_transfer_to_current_leader_succeeds_immediately() -> None:
     assert transfer(leader, leader.handle.replica) == [Transferred(leader.handle.replica, leader.handle.leader()[2])]
 
 
-@pytest.mark.parametrize(("replica", "words"), [(9, "not a member"), (2, "not connected")])
-def test_transfer_to_ineligible_replica_is_rejected_with_reason(replica: int, words: str) -> None:
+@pytest.mark.parametrize(("replica", "expected_text"), [(9, "not a member"), (2, "not connected")])
+def test_transfer_to_ineligible_replica_is_rejected_with_reason(replica: int, expected_text: str) -> None:
     cluster = Cluster()
     leader = cluster.leader()
     cluster.kill(2)
     (rejection,) = transfer(leader, replica)
     assert isinstance(rejection, Refused)
-    assert words in rejection.reason
+    assert expected_text in rejection.reason
     assert cluster.leader() is leader
 
 

@@ -381,7 +381,7 @@ def test_acknowledgement_of_entire_snapshot_does_not_mark_it_corrupt() -> None:
     cluster.until(lambda: leader.handle._snapshots is not None and leader.handle._snapshots.sender.active)
     meta = leader.handle._snapshots.newest
     assert meta is not None
-    answer = SnapshotAnswer(
+    response = SnapshotAnswer(
         sender=third,
         to=leader.runtime.node,
         term=leader.handle.leader()[2],
@@ -389,7 +389,7 @@ def test_acknowledgement_of_entire_snapshot_does_not_mark_it_corrupt() -> None:
         snapshot_id=meta.snapshot_id,
         next_offset=meta.size_bytes,
     )
-    leader.runtime.received(third, [Envelope(1, answer)])
+    leader.runtime.received(third, [Envelope(1, response)])
     leader.threads.held.clear()
     cluster.run(100)
     assert leader.runtime.dropped["snapshot_unreadable"] == 0

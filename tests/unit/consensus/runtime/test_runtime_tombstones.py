@@ -10,7 +10,7 @@ from paramserver.consensus.storage.interface import Creation, GroupAppend
 from paramserver.consensus.storage.wal.records import Kind, find_headers
 from paramserver.consensus.storage.wal.segments import segment_numbers, segment_path
 from tests.unit.consensus.runtime.cluster import Cluster
-from tests.unit.consensus.runtime.corruption_helpers import rot, stop
+from tests.unit.consensus.runtime.corruption_helpers import corrupt_record, stop
 from tests.unit.consensus.runtime.members_helpers import LATER, delete, learner_of, with_a_learner
 
 
@@ -25,7 +25,7 @@ def test_deleting_other_replica_does_not_revive_one_with_lost_vote() -> None:
     cluster.kill(other)
     cluster.commit(b"acknowledged")  # Only the leader and node `number` store this entry.
     stop(cluster, number)
-    rot(cluster, number, Kind.HARD_STATE, last=True)
+    corrupt_record(cluster, number, Kind.HARD_STATE, last=True)
     node = cluster.restart(number)
     assert node.handle.core is None
     outcomes = delete(node, LATER)
@@ -72,7 +72,7 @@ def test_replica_with_corrupt_creation_record_must_be_deleted_first() -> None:
     cluster.quiet()
     cluster.commit(b"three")
     stop(cluster, 4)
-    rot(cluster, 4, Kind.CREATE)
+    corrupt_record(cluster, 4, Kind.CREATE)
     joined = cluster.restart(4)
     again = cluster.create(4, LATER, learner_of(1, 2, 3))
     cluster.quiet()

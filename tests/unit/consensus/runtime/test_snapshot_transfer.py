@@ -235,7 +235,7 @@ def test_response_with_offset_beyond_snapshot_is_dropped() -> None:
     cluster, leader, third, wire = start_partial_transfer()
     meta = leader.handle._snapshots.newest
     assert meta is not None
-    answer = SnapshotAnswer(
+    response = SnapshotAnswer(
         sender=third,
         to=leader.runtime.node,
         term=leader.handle.leader()[2],
@@ -243,7 +243,7 @@ def test_response_with_offset_beyond_snapshot_is_dropped() -> None:
         snapshot_id=meta.snapshot_id,
         next_offset=meta.size_bytes + 1,
     )
-    leader.runtime.received(third, [Envelope(1, answer)])
+    leader.runtime.received(third, [Envelope(1, response)])
     assert leader.runtime.dropped["snapshot_answer_stale"] == 1
     wire.stop_at = 1 << 60
     cluster.until(lambda: agree(cluster), ms=5000)

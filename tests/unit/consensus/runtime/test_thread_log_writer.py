@@ -297,14 +297,14 @@ def test_failed_sync_is_fatal_and_never_retried() -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "code", "words"),
+    ("error", "code", "expected_text"),
     [
         (StorageFailed("syncing the log: EIO"), EXIT_STORAGE_FAILED, "storage failed"),
         (ValueError("x"), EXIT_INVARIANT_BROKEN, "invariant"),
     ],
 )
 def test_fatal_error_prints_cause_and_exits_with_documented_code(
-    error: Exception, code: int, words: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    error: Exception, code: int, expected_text: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     codes: list[int] = []
     monkeypatch.setattr("os._exit", codes.append)
@@ -312,7 +312,7 @@ def test_fatal_error_prints_cause_and_exits_with_documented_code(
     assert codes == [code]
     first = capsys.readouterr().err.splitlines()[0]
     assert first.startswith("fatal: ")
-    assert words in first
+    assert expected_text in first
     assert str(error) in first
 
 

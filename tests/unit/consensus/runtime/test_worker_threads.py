@@ -31,10 +31,10 @@ def test_prestarted_thread_works_when_no_new_thread_can_start(monkeypatch: pytes
     posted: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
     threads = NamedThreads(posted.put, names=("apply",))
 
-    def none_left(self: threading.Thread) -> None:
+    def fail_to_start(self: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr(threading.Thread, "start", none_left)
+    monkeypatch.setattr(threading.Thread, "start", fail_to_start)
     found: list[int] = []
     threads.run("apply", lambda: 7, found.append)
     posted.get(timeout=30)()

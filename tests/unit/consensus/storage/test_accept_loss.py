@@ -97,7 +97,7 @@ def test_inspecting_loss_does_not_modify_log() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "group", "index", "kind_of_error", "words"),
+    ("kind", "group", "index", "error_type", "expected_text"),
     [
         (Kind.ENTRY, 7, 8, NoSuchGroup, "it has groups 1, 2"),
         (Kind.ENTRY, 2, 5, LossRefused, "not forgetful"),
@@ -107,12 +107,12 @@ def test_inspecting_loss_does_not_modify_log() -> None:
     ],
 )
 def test_rejected_accept_loss_does_not_modify_log(
-    kind: Kind, group: int, index: int, kind_of_error: type[LossRefused], words: str
+    kind: Kind, group: int, index: int, error_type: type[LossRefused], expected_text: str
 ) -> None:
     """An unknown group, an intact group, a wrong index and a lost vote are each rejected with the reason."""
     disk = corrupted_disk(kind=kind)
     before = {path: disk.read(path) for path in segment_files(disk).values()}
-    with pytest.raises(kind_of_error, match=words):
+    with pytest.raises(error_type, match=expected_text):
         accept(disk, index, group)
     assert {path: disk.read(path) for path in segment_files(disk).values()} == before
 

@@ -38,7 +38,7 @@ def power_cut_at(call: int, name: str) -> bool:
 
     Returns whether the scenario reached that call.
     """
-    model, chance = Model(MemoryFileSystem()), random.Random(call)
+    model, rng = Model(MemoryFileSystem()), random.Random(call)
     disk = model.disk
     disk.faults.stop_call = call
     try:
@@ -47,8 +47,8 @@ def power_cut_at(call: int, name: str) -> bool:
         pass
     reached = disk.faults.calls >= call
     disk.faults.capacity_bytes = PLENTY
-    for again in (chance.randrange(1, 20), 0):
-        disk.crash(chance)
+    for again in (rng.randrange(1, 20), 0):
+        disk.crash(rng)
         disk.faults.calls, disk.faults.stop_call = 0, again
         try:
             model.check(open_log(disk)[1])

@@ -37,22 +37,22 @@ class Acknowledged:
         self.term = 0
 
 
-def own_snapshot(disk: MemoryFileSystem, wal: Wal, told: Acknowledged) -> None:
+def own_snapshot(disk: MemoryFileSystem, wal: Wal, acknowledged: Acknowledged) -> None:
     """Write and record a local snapshot, then release the log below it."""
     files = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
     wal.write([append(1, 1, 12)])
     wal.sync()
-    told.entries = 12
+    acknowledged.entries = 12
     writer = files.create(1, OLD)
     writer.write(content_of(OLD))
     writer.commit()
     wal.write([install(1, OLD.index)])
     wal.sync()
-    told.index = OLD.index
+    acknowledged.index = OLD.index
     wal.release(1, OLD.index + 1)
 
 
-def receive(disk: MemoryFileSystem, wal: Wal, told: Acknowledged) -> None:
+def receive(disk: MemoryFileSystem, wal: Wal, acknowledged: Acknowledged) -> None:
     """Receive the rest of the leader's snapshot, install it, and append the entries that follow."""
     files = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
     writer = files.receive(1, NEW)
@@ -62,28 +62,28 @@ def receive(disk: MemoryFileSystem, wal: Wal, told: Acknowledged) -> None:
     writer.commit()
     wal.write([replace(vote(1, 2), install=NEW)])
     wal.sync()
-    told.index, told.entries, told.term = NEW.index, 0, 2
+    acknowledged.index, acknowledged.entries, acknowledged.term = NEW.index, 0, 2
     wal.release(1, NEW.index + 1)
     files.delete_older(1, NEW.snapshot_id)
     files.sweep(1, "")
     wal.write([GroupAppend(group=1, entries=entries(51, 53, 2))])
     wal.sync()
-    told.entries = 53
+    acknowledged.entries = 53
 
 
-def check(disk: MemoryFileSystem, told: Acknowledged) -> tuple[Wal, int]:
+def check(disk: MemoryFileSystem, acknowledged: Acknowledged) -> tuple[Wal, int]:
     """Reopen and verify the log. Return it with the index of its snapshot."""
     wal, recovery = open_log(disk)
     group = recovery.groups.get(1)
     meta = group.snapshot if group is not None else None
     index = meta.index if meta is not None else 0
-    assert index >= told.index
+    assert index >= acknowledged.index
     if group is not None:
         assert not group.damage
-        assert group.hard_state.term >= told.term
+        assert group.hard_state.term >= acknowledged.term
         numbers = [entry.index for entry in group.entries]
         assert numbers == list(range(index + 1, index + 1 + len(numbers)))
-        assert index + len(numbers) >= told.entries or index > OLD.index
+        assert index + len(numbers) >= acknowledged.entries or index > OLD.index
     if meta is not None:
         files = SnapshotFiles(disk, SNAPSHOT_DIRECTORY)
         files.verify(1, meta)
@@ -91,10 +91,10 @@ def check(disk: MemoryFileSystem, told: Acknowledged) -> tuple[Wal, int]:
     return wal, index
 
 
-def run_scenario(disk: MemoryFileSystem, told: Acknowledged) -> None:
+def run_scenario(disk: MemoryFileSystem, acknowledged: Acknowledged) -> None:
     wal, _ = open_log(disk)
-    own_snapshot(disk, wal, told)
-    receive(disk, wal, told)
+    own_snapshot(disk, wal, acknowledged)
+    receive(disk, wal, acknowledged)
     wal.close()
 
 
@@ -102,20 +102,20 @@ def fail_and_resume(
     call: int, arm: Callable[[MemoryFileSystem, int], None], end: Callable[[MemoryFileSystem], None]
 ) -> bool:
     """Inject a fault at I/O call number `call`, then recover and resume. Return whether that call was reached."""
-    disk, told = MemoryFileSystem(), Acknowledged()
+    disk, acknowledged = MemoryFileSystem(), Acknowledged()
     arm(disk, call)
     try:
-        run_scenario(disk, told)
+        run_scenario(disk, acknowledged)
     except (PowerLost, StorageFailed, StorageFull):
         pass
     reached = disk.faults.calls >= call
     end(disk)
     disk.faults.stop_call = disk.faults.fail_call = 0
-    wal, index = check(disk, told)
-    if index == OLD.index and told.entries >= OLD.index:
-        receive(disk, wal, told)
+    wal, index = check(disk, acknowledged)
+    if index == OLD.index and acknowledged.entries >= OLD.index:
+        receive(disk, wal, acknowledged)
         wal.close()
-        _, index = check(disk, told)
+        _, index = check(disk, acknowledged)
         assert index == NEW.index
     return reached
 
@@ -149,20 +149,20 @@ def test_snapshot_install_survives_fault_at_every_call(kind: str) -> None:
 def test_snapshot_install_survives_descriptor_exhaustion_at_every_call(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each call that needs a file descriptor fails three times. The installation still completes without an error."""
     monkeypatch.setattr(patience, "PAUSE_S", 0)
-    disk, told = MemoryFileSystem(), Acknowledged()
+    disk, acknowledged = MemoryFileSystem(), Acknowledged()
     wal, _ = open_log(disk)
-    own_snapshot(disk, wal, told)
+    own_snapshot(disk, wal, acknowledged)
     first = disk.faults.descriptor_calls
     for call in range(first + 1, first + 1000):
-        disk, told = MemoryFileSystem(), Acknowledged()
+        disk, acknowledged = MemoryFileSystem(), Acknowledged()
         wal, _ = open_log(disk)
-        own_snapshot(disk, wal, told)
+        own_snapshot(disk, wal, acknowledged)
         disk.faults.no_descriptor_call, disk.faults.no_descriptor_more = call, 2
-        receive(disk, wal, told)
+        receive(disk, wal, acknowledged)
         wal.close()
         reached, disk.faults.no_descriptor_call = disk.faults.fired, 0
         disk.crash(random.Random(call))
-        assert check(disk, told)[1] == NEW.index
+        assert check(disk, acknowledged)[1] == NEW.index
         if not reached:
             return
     pytest.fail("the scenario exceeded the limit on I/O calls")

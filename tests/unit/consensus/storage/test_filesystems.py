@@ -18,7 +18,7 @@ from tests.unit.consensus.storage.logs import IDENTITY, append, indexes, install
 
 
 @pytest.fixture(params=["os", "direct", "memory"])
-def folder(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[FileSystem, str]:
+def directory(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[FileSystem, str]:
     if request.param == "os":
         return OsFileSystem(), str(tmp_path)
     if request.param == "direct":
@@ -28,9 +28,9 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[FileSystem, 
     return memory, "/root"
 
 
-def test_basic_file_and_directory_operations(folder: tuple[FileSystem, str]) -> None:
+def test_basic_file_and_directory_operations(directory: tuple[FileSystem, str]) -> None:
     """Creating, writing, reading, renaming and deleting files give the same results on all three file systems."""
-    disk, root = folder
+    disk, root = directory
     base = f"{root}/a/b"
     disk.mkdir(base)
     disk.mkdir(base)
@@ -61,8 +61,8 @@ def test_basic_file_and_directory_operations(folder: tuple[FileSystem, str]) -> 
     assert not disk.exists(f"{base}/y")
 
 
-def test_pwrite_accepts_more_buffers_than_one_system_call(folder: tuple[FileSystem, str]) -> None:
-    disk, root = folder
+def test_pwrite_accepts_more_buffers_than_one_system_call(directory: tuple[FileSystem, str]) -> None:
+    disk, root = directory
     parts = [bytes([number % 256]) * (number % 7) for number in range(3000)]
     file = disk.open(f"{root}/many", create=True)
     file.pwrite(parts, 3)

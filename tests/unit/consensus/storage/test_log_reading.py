@@ -21,9 +21,9 @@ NO_RECOVERED_PAYLOADS = WalOptions(
 )
 
 
-def unloaded(*whole: Entry) -> list[Entry]:
+def unloaded(*loaded_entries: Entry) -> list[Entry]:
     """Return the entries without their payloads."""
-    return [each.left_out() for each in whole]
+    return [each.left_out() for each in loaded_entries]
 
 
 class Reads:
@@ -60,8 +60,8 @@ def test_load_returns_entries_across_batches_and_segments(disk: MemoryFileSystem
         wal.write([append(1, index, index + 1, size=5000), append(2, index, index + 1, size=10)])
     assert wal.segment_count > 2
     for group, size in ((1, 5000), (2, 10)):
-        whole = entries(1, 40, size=size)
-        assert wal.load(group, unloaded(*whole)) == whole
+        loaded_entries = entries(1, 40, size=size)
+        assert wal.load(group, unloaded(*loaded_entries)) == loaded_entries
     mixed = (entry(3, kind=EntryKind.CONFIGURATION), *entries(4, 5, size=5000), entry(6, size=0))
     assert unloaded(*mixed)[0] is mixed[0], "a configuration entry must keep its payload"
     assert wal.load(1, unloaded(*mixed)) == mixed

@@ -196,7 +196,7 @@ def test_idle_groups_do_not_prevent_segment_release(disk: MemoryFileSystem) -> N
         wal.write([append(group, 1, 3), vote(group, group)])
     wal.sync()
     lasts = dict.fromkeys(groups, 3)
-    most, last = 0, 0
+    peak, last = 0, 0
     for turn in range(200):
         wal.write([append(1, last + 1, last + 20, size=900), install(1, last + 15)])
         wal.sync()
@@ -207,8 +207,8 @@ def test_idle_groups_do_not_prevent_segment_release(disk: MemoryFileSystem) -> N
         wal.write([append(group, lasts[group], lasts[group], size=20)])
         wal.sync()
         wal.prepare()
-        most = max(most, wal.segment_count)
-    assert most <= 4 + 3
+        peak = max(peak, wal.segment_count)
+    assert peak <= 4 + 3
     for _ in range(2):
         recovery = reopen(disk, options)
         assert all(group.damage == "" for group in recovery.groups.values())
@@ -224,7 +224,7 @@ def test_nearly_empty_segments_are_released_early(disk: MemoryFileSystem) -> Non
     """
     options = replace(OPTIONS, segment_bytes=256 << 10, held_segments_max=8)
     wal, _ = open_log(disk, options)
-    most, last = 0, 0
+    peak, last = 0, 0
     for turn in range(1, 41):
         wal.write([append(2, turn, turn, size=20), append(1, last + 1, last + 100, size=900)])
         wal.sync()
@@ -233,8 +233,8 @@ def test_nearly_empty_segments_are_released_early(disk: MemoryFileSystem) -> Non
         wal.sync()
         wal.release(1, last + 1)
         wal.prepare()
-        most = max(most, wal.segment_count)
-    assert most <= 5
+        peak = max(peak, wal.segment_count)
+    assert peak <= 5
     recovery = reopen(disk, options)
     assert [index for index, _ in indexes(recovery, 2)] == list(range(1, 41))
 

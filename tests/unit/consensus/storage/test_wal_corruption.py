@@ -87,10 +87,10 @@ def test_torn_last_batch_is_discarded() -> None:
 
 def test_torn_last_batch_followed_by_random_bytes_is_discarded() -> None:
     disk, path, ends = three_batches()
-    chance = random.Random(1)
+    rng = random.Random(1)
     for cut in range(0, ends[3] - ends[2], 97):
         torn = copy_of(disk)
-        torn.overwrite(path, chance.randbytes(ends[3] - ends[2] - cut), ends[2] + cut)
+        torn.overwrite(path, rng.randbytes(ends[3] - ends[2] - cut), ends[2] + cut)
         recovery = open_log(torn)[1]
         assert state(recovery)[1] == (HardState(2, 1), span(1, 6))
 
@@ -110,8 +110,8 @@ def test_bit_flip_before_last_batch_is_always_reported() -> None:
     disk, path, ends = three_batches()
     intact = state(open_log(copy_of(disk))[1])
     reports = {"group": 0, "warning": 0}
-    chance = random.Random(2)
-    for offset in [*range(ends[0], ends[2], 31), *(chance.randrange(ends[0], ends[2]) for _ in range(100))]:
+    rng = random.Random(2)
+    for offset in [*range(ends[0], ends[2], 31), *(rng.randrange(ends[0], ends[2]) for _ in range(100))]:
         corrupted = copy_of(disk)
         corrupted.flip_bit(path, offset, offset % 8)
         first = open_log(corrupted)[1]
@@ -514,7 +514,7 @@ def test_random_corruption_never_causes_silent_loss() -> None:
     prefix of each log, and reports any loss.
     """
     for seed in range(150):
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         disk = MemoryFileSystem()
         wal, _ = open_log(disk)
         for first in range(1, 160, 10):
@@ -525,18 +525,18 @@ def test_random_corruption_never_causes_silent_loss() -> None:
         wal.close()
         disk.kill()
         paths = list(segment_files(disk).values())
-        for _ in range(chance.randrange(1, 6)):
-            path = chance.choice(paths)
-            length = chance.choice([1, 8, 64, 600, 5000])
-            garbage = chance.choice([bytes(length), chance.randbytes(length)])
-            at = chance.randrange(0, last_end - 12_288 if path == last else 60_000)
+        for _ in range(rng.randrange(1, 6)):
+            path = rng.choice(paths)
+            length = rng.choice([1, 8, 64, 600, 5000])
+            garbage = rng.choice([bytes(length), rng.randbytes(length)])
+            at = rng.randrange(0, last_end - 12_288 if path == last else 60_000)
             disk.overwrite(path, garbage[: last_end - 12_288 - at] if path == last else garbage, at)
-        if chance.randrange(4) == 0:
-            path = chance.choice([path for path in paths if path != last])
+        if rng.randrange(4) == 0:
+            path = rng.choice([path for path in paths if path != last])
             intact = disk.read(path)
             disk.unlink(path)
             disk.open(path, create=True)
-            disk.overwrite(path, intact[: chance.randrange(0, len(intact))])
+            disk.overwrite(path, intact[: rng.randrange(0, len(intact))])
         for _ in range(2):
             disk.kill()
             recovery = open_log(disk)[1]

@@ -33,12 +33,12 @@ GROUP = 1
 
 
 class FullNode:
-    def __init__(self, node: NodeId, members: dict[NodeId, str], folder: Path, options: RuntimeOptions) -> None:
+    def __init__(self, node: NodeId, members: dict[NodeId, str], directory: Path, options: RuntimeOptions) -> None:
         self.node = node
         self.members = members
         self.errors: list[BaseException] = []
         loop = asyncio.get_running_loop()
-        filesystem, path = OsFileSystem(), str(folder / f"node-{node}")
+        filesystem, path = OsFileSystem(), str(directory / f"node-{node}")
         self.identity = load_or_create(filesystem, path, CLUSTER, node)
         wal, recovery = Wal.open(
             filesystem,
@@ -99,15 +99,15 @@ class FullNode:
 
 
 class FullCluster:
-    def __init__(self, folder: Path, options: RuntimeOptions | None = None, count: int = 3) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, options: RuntimeOptions | None = None, count: int = 3) -> None:
+        self.data_directory = directory
         self.options = options or PATIENT
         self.members = addresses(count)
         self.nodes: dict[NodeId, FullNode] = {}
 
     async def __aenter__(self) -> "FullCluster":
         for node in self.members:
-            self.nodes[node] = FullNode(node, self.members, self.folder, self.options)
+            self.nodes[node] = FullNode(node, self.members, self.data_directory, self.options)
         await asyncio.gather(*(node.start() for node in self.nodes.values()))
         return self
 
@@ -118,7 +118,7 @@ class FullCluster:
             assert node.errors == []
 
     async def start(self, node: NodeId) -> FullNode:
-        started = self.nodes[node] = FullNode(node, self.members, self.folder, self.options)
+        started = self.nodes[node] = FullNode(node, self.members, self.data_directory, self.options)
         await started.start()
         return started
 

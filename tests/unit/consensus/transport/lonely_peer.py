@@ -3,11 +3,11 @@
 import asyncio
 import sys
 
-from tests.unit.consensus.transport.network import End, Folder
+from tests.unit.consensus.transport.network import Endpoint, MockIdentity
 
 
 async def main(node: int, members: dict[int, str]) -> None:
-    end = End(Folder(node, activated=True), members)
+    end = Endpoint(MockIdentity(node, activated=True), members)
     await end.start()
     await asyncio.Event().wait()
 

@@ -21,7 +21,7 @@ FAST = TransportOptions(reconnect_ms_min=20, reconnect_ms_max=50, introduce_ms=1
 """Fast reconnects and a long handshake timeout, so that a slow machine causes no extra broken connections."""
 
 
-class Folder:
+class MockIdentity:
     """An in-memory mock of a data directory's identity file."""
 
     def __init__(self, node: NodeId, *, cluster: bytes = CLUSTER, uuid: bytes = b"", activated: bool = False) -> None:
@@ -82,12 +82,12 @@ def addresses(count: int) -> dict[NodeId, str]:
     return {node: f"{ports.host}:{port}" for node, port in enumerate(ports.numbers, start=1)}
 
 
-class End:
+class Endpoint:
     """One node's endpoint: a gRPC server and its transport."""
 
     def __init__(
         self,
-        folder: Folder,
+        identity: MockIdentity,
         members: dict[NodeId, str],
         *,
         incarnation: int = 1,
@@ -96,10 +96,10 @@ class End:
         options: TransportOptions = FAST,
         security: Security | None = None,
     ) -> None:
-        self.folder = folder
+        self.identity = identity
         self.members = members
         self.transport = NodeTransport(
-            folder=folder,
+            folder=identity,
             incarnation=incarnation,
             addresses=members,
             open_channel=open_async_channel,
@@ -112,7 +112,7 @@ class End:
         self.transport.bind(self.inbox)
         self.server = grpc.aio.server(options=server_options(options))
         self.transport.register(self.server)
-        assert self.server.add_insecure_port(members[folder.node]) != 0
+        assert self.server.add_insecure_port(members[identity.node]) != 0
 
     async def start(self) -> None:
         await self.server.start()
@@ -136,10 +136,10 @@ async def until(condition: Callable[[], bool], seconds: float = 15.0) -> None:
 
 
 @asynccontextmanager
-async def ends(count: int, security: Security | None = None) -> AsyncIterator[list[End]]:
+async def endpoints(count: int, security: Security | None = None) -> AsyncIterator[list[Endpoint]]:
     """Yield `count` connected endpoints. `security` applies to their peer sockets, not to gRPC."""
     members = addresses(count)
-    started = [End(Folder(node), members, security=security) for node in members]
+    started = [Endpoint(MockIdentity(node), members, security=security) for node in members]
     try:
         for end in started:
             await end.start()

@@ -10,7 +10,7 @@ from paramserver.net.tls import Tls, certificates_of
 HOST = "127.0.0.1"
 
 
-def greeted(server: Tls, client: Tls) -> bool:
+def handshake_succeeds(server: Tls, client: Tls) -> bool:
     """Return whether a mutual TLS handshake succeeds in gRPC, which uses a different TLS library from Python."""
     loaded = certificates_of(server).current()
     credentials = grpc.ssl_server_credentials([(loaded.key, loaded.cert)], loaded.ca, require_client_auth=True)

@@ -6,7 +6,7 @@ from paramserver.consensus.core.interface import AppendRequest, Entry, EntryKind
 from paramserver.consensus.transport.interface import Envelope
 
 
-def beat(round_: int, to: int = 1) -> Envelope:
+def heartbeat_envelope(round_: int, to: int = 1) -> Envelope:
     return Envelope(1, Heartbeat(sender=2, to=to, term=1, incarnation=1, commit=0, round=round_))
 
 

@@ -218,7 +218,7 @@ def chunk_of(configuration: bytes) -> tuple[bytes, bytes]:
 
 
 @pytest.mark.parametrize(
-    ("data", "words"),
+    ("data", "expected_text"),
     [
         ((b"\xff\xff", b""), "header: not a Header"),
         (framed(*[pb.Envelope()] * 5000), "envelopes: 5000"),
@@ -284,10 +284,10 @@ def chunk_of(configuration: bytes) -> tuple[bytes, bytes]:
         ),
     ],
 )
-def test_malformed_frame_error_names_invalid_field(data: tuple[bytes, bytes], words: str) -> None:
+def test_malformed_frame_error_names_invalid_field(data: tuple[bytes, bytes], expected_text: str) -> None:
     with pytest.raises(BadFrame) as caught:
         decode(data[0], memoryview(data[1]), INCARNATION)
-    assert words in str(caught.value)
+    assert expected_text in str(caught.value)
 
 
 def decode_or_reject(header: bytes, payload: bytes) -> None:

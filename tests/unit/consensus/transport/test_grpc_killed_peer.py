@@ -8,7 +8,7 @@ from pathlib import Path
 
 from paramserver.consensus.core.interface import Heartbeat
 from paramserver.consensus.transport.interface import Channel, Envelope
-from tests.unit.consensus.transport.network import End, Folder, addresses, ends, until
+from tests.unit.consensus.transport.network import Endpoint, MockIdentity, addresses, endpoints, until
 
 ROOT = Path(__file__).resolve().parents[4]
 
@@ -18,7 +18,7 @@ def test_killed_peer_is_detected_without_keepalive_timeout() -> None:
 
     async def main() -> None:
         members = addresses(2)
-        one = End(Folder(1, activated=True), members)
+        one = Endpoint(MockIdentity(1, activated=True), members)
         await one.start()
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "tests.unit.consensus.transport.lonely_peer", "2", *members.values(), cwd=ROOT
@@ -46,7 +46,7 @@ def test_disconnect_is_reported_again_after_late_heartbeat() -> None:
     """
 
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             two.transport._listener.close()
             await until(lambda: one.inbox.connections == [(2, False), (2, True)])
             heartbeat = Heartbeat(sender=2, to=1, term=1, incarnation=1, commit=0, round=7)

@@ -26,10 +26,10 @@ from paramserver.consensus.transport.sockets.threads import FrameReader
 from paramserver.consensus.transport.sockets.wire import PeerHello
 from paramserver.consensus.v1 import consensus_pb2 as pb
 from paramserver.net.channels import open_async_channel
-from tests.unit.consensus.transport.network import CLUSTER, End, Folder, addresses, ends, until
+from tests.unit.consensus.transport.network import CLUSTER, Endpoint, MockIdentity, addresses, endpoints, until
 
 
-def beat(round_: int, to: int = 2) -> Envelope:
+def heartbeat_envelope(round_: int, to: int = 2) -> Envelope:
     return Envelope(1, Heartbeat(sender=1, to=to, term=1, incarnation=1, commit=0, round=round_))
 
 
@@ -56,9 +56,9 @@ def append(index: int) -> Envelope:
 
 def test_messages_arrive_in_order_on_both_channels() -> None:
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             for number in range(500):
-                one.transport.send(2, Channel.CONTROL, [beat(number)])
+                one.transport.send(2, Channel.CONTROL, [heartbeat_envelope(number)])
             for number in range(1, 6):
                 one.transport.send(2, Channel.BULK, [append(number)])
             await until(lambda: len(two.inbox.envelopes) == 505)
@@ -80,10 +80,10 @@ def test_burst_of_messages_is_batched_into_few_frames(monkeypatch: pytest.Monkey
     )
 
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             frames.clear()
             for number in range(200):
-                one.transport.send(2, Channel.CONTROL, [beat(number)])
+                one.transport.send(2, Channel.CONTROL, [heartbeat_envelope(number)])
             await until(lambda: len(two.inbox.envelopes) == 200)
             assert len(frames) < 20, "only a message to an idle connection is sent alone"
 
@@ -106,10 +106,10 @@ def test_messages_stay_ordered_after_partial_socket_write(
     monkeypatch.setattr(link, "BURST_S", 0.0)
 
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             for first in range(0, 30, 3):
                 for number in range(first, first + 3):
-                    one.transport.send(2, Channel.CONTROL, [beat(number)])
+                    one.transport.send(2, Channel.CONTROL, [heartbeat_envelope(number)])
                 await until(lambda first=first: two.inbox.rounds() == list(range(first + 3)))  # type: ignore[misc]
             assert len(bypassed) >= 9
 
@@ -119,11 +119,11 @@ def test_messages_stay_ordered_after_partial_socket_write(
 def test_send_to_unknown_or_disconnected_peer_is_dropped_and_counted() -> None:
     async def main() -> None:
         members = addresses(2)
-        one = End(Folder(1), members)
+        one = Endpoint(MockIdentity(1), members)
         await one.start()
         try:
-            one.transport.send(2, Channel.CONTROL, [beat(1)])
-            one.transport.send(9, Channel.CONTROL, [beat(1)])
+            one.transport.send(2, Channel.CONTROL, [heartbeat_envelope(1)])
+            one.transport.send(9, Channel.CONTROL, [heartbeat_envelope(1)])
             assert one.transport.dropped["peer_not_connected"] == 1
             assert one.transport.dropped["no_such_peer"] == 1
         finally:
@@ -139,16 +139,16 @@ def test_peer_disconnect_and_reconnect_are_reported() -> None:
     """A stopped peer is reported without a keepalive timeout. After it restarts, messages reach it again."""
 
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             await until(lambda: one.inbox.connections == [(2, False)])
             await two.abort()
             await until(lambda: one.inbox.connections[-1] == (2, True))
             assert one.transport.dropped["connection_silent"] == 0, "detected only by the keepalive timeout"
-            again = End(two.folder, two.members, incarnation=2)
+            again = Endpoint(two.identity, two.members, incarnation=2)
             await again.start()
             try:
                 await until(lambda: one.inbox.connections == [(2, False), (2, True), (2, False)])
-                one.transport.send(2, Channel.CONTROL, [beat(7)])
+                one.transport.send(2, Channel.CONTROL, [heartbeat_envelope(7)])
                 await until(lambda: again.inbox.rounds() == [7])
             finally:
                 await again.stop()
@@ -162,7 +162,7 @@ def test_new_peer_incarnation_is_reported_as_reconnect() -> None:
     """
 
     async def main() -> None:
-        async with ends(2) as (one, _):
+        async with endpoints(2) as (one, _):
             one.transport.control_connection(2, incarnation=5, opened=True)
             assert one.inbox.connections == [(2, False), (2, True), (2, False)]
             one.transport.control_connection(2, incarnation=1, opened=False)
@@ -184,11 +184,11 @@ def test_heartbeats_do_not_wait_behind_payload(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(FrameReader, "_frame", frame)
 
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             for number in range(1, 100):
                 one.transport.send(2, Channel.BULK, [append(number)])
             for number in range(50):
-                one.transport.send(2, Channel.CONTROL, [beat(number)])
+                one.transport.send(2, Channel.CONTROL, [heartbeat_envelope(number)])
             try:
                 await until(lambda: two.inbox.rounds() == list(range(50)), seconds=5)
             finally:
@@ -212,7 +212,7 @@ def test_bulk_connection_reconnects_without_reporting_peer_down(monkeypatch: pyt
     monkeypatch.setattr(FrameListener, "identified", once)
 
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             await until(lambda: one.transport.dropped["bulk_broken"] + two.transport.dropped["bulk_broken"] > 0)
             one.transport.send(2, Channel.BULK, [append(1)])
             await until(lambda: one.transport.dropped["connection_lost"] + len(two.inbox.envelopes) == 1)
@@ -239,7 +239,7 @@ def test_bulk_link_recovers_from_exception_and_logs_it_once(
     monkeypatch.setattr(link, "encode", broken)
 
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             for number in range(1, 4):
                 await until(lambda number=number: one.transport.dropped["bulk_broken"] == number - 1)  # type: ignore[misc]
                 one.transport.send(2, Channel.BULK, [append(number)])
@@ -262,7 +262,7 @@ def test_new_node_waits_for_all_members_and_reports_missing_ones() -> None:
 
     async def main() -> None:
         members = addresses(3)
-        started = [End(Folder(node), members) for node in (1, 2)]
+        started = [Endpoint(MockIdentity(node), members) for node in (1, 2)]
         waiting: list[list[int]] = []
         for end in started:
             await end.start()
@@ -270,14 +270,14 @@ def test_new_node_waits_for_all_members_and_reports_missing_ones() -> None:
         try:
             await until(lambda: [3] in waiting)
             assert not any(task.done() for task in introduced)
-            assert not started[0].folder.activated
-            third = End(Folder(3), members)
+            assert not started[0].identity.activated
+            third = Endpoint(MockIdentity(3), members)
             started.append(third)
             await third.start()
             introduced.append(asyncio.create_task(third.transport.introduced()))
             await asyncio.wait_for(asyncio.gather(*introduced), 30)
-            assert all(end.folder.activated for end in started)
-            assert third.folder.peers == {1: bytes([1]) * 16, 2: bytes([2]) * 16}
+            assert all(end.identity.activated for end in started)
+            assert third.identity.peers == {1: bytes([1]) * 16, 2: bytes([2]) * 16}
         finally:
             for task in introduced:
                 task.cancel()
@@ -294,8 +294,8 @@ def test_durability_mismatch_warns_but_allows_connection(caplog: pytest.LogCaptu
 
     async def main() -> None:
         members = addresses(2)
-        one = End(Folder(1), members, durability="fsync")
-        two = End(Folder(2), members, durability="replicated")
+        one = Endpoint(MockIdentity(1), members, durability="fsync")
+        two = Endpoint(MockIdentity(2), members, durability="replicated")
         await one.start()
         try:
             await two.start()
@@ -303,7 +303,7 @@ def test_durability_mismatch_warns_but_allows_connection(caplog: pytest.LogCaptu
             assert one.transport.introductions.differing == {2: "replicated"}
             assert two.transport.introductions.differing == {1: "fsync"}
             await two.stop()
-            again = End(two.folder, members, incarnation=2, durability="fsync")
+            again = Endpoint(two.identity, members, incarnation=2, durability="fsync")
             await again.start()
             try:
                 await until(lambda: one.transport.connected == {2} and again.transport.connected == {1})
@@ -323,7 +323,7 @@ def test_durability_mismatch_warns_but_allows_connection(caplog: pytest.LogCaptu
 
 def test_activated_node_does_not_wait_for_peers() -> None:
     async def main() -> None:
-        one = End(Folder(1, activated=True), addresses(3))
+        one = Endpoint(MockIdentity(1, activated=True), addresses(3))
         await asyncio.wait_for(one.transport.introduced(), 30)
         await one.transport.close()
 
@@ -331,33 +331,33 @@ def test_activated_node_does_not_wait_for_peers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("stranger", "kernel", "words"),
+    ("stranger", "kernel", "expected_text"),
     [
-        (Folder(2, uuid=b"w" * 16), b"", "wiped or replaced"),
-        (Folder(2, cluster=b"another cluster!"), b"", "member list, token and number of groups"),
-        (Folder(2), b"other bits", "not bit-identical to node 1's (adam: "),
-        (Folder(2, uuid=bytes([1]) * 16), b"", "copy of this node's data directory"),
+        (MockIdentity(2, uuid=b"w" * 16), b"", "wiped or replaced"),
+        (MockIdentity(2, cluster=b"another cluster!"), b"", "member list, token and number of groups"),
+        (MockIdentity(2), b"other bits", "not bit-identical to node 1's (adam: "),
+        (MockIdentity(2, uuid=bytes([1]) * 16), b"", "copy of this node's data directory"),
     ],
     ids=["wiped", "another cluster", "other arithmetic", "copied"],
 )
-def test_incompatible_node_is_rejected_with_reason(stranger: Folder, kernel: bytes, words: str) -> None:
+def test_incompatible_node_is_rejected_with_reason(stranger: MockIdentity, kernel: bytes, expected_text: str) -> None:
     """A node with a wiped or copied directory, another cluster ID or different optimizer results gets a one-line
     error.
     """
 
     async def main() -> None:
         members = addresses(2)
-        folder = Folder(1, activated=True)
-        if words == "wiped or replaced":
-            folder.peers[2] = bytes([2]) * 16
-        one = End(folder, members, known_answers={"sgd": b"sound", "adam": b"these bits"})
-        two = End(stranger, members, known_answers={"sgd": b"sound", "adam": kernel or b"these bits"})
+        identity = MockIdentity(1, activated=True)
+        if expected_text == "wiped or replaced":
+            identity.peers[2] = bytes([2]) * 16
+        one = Endpoint(identity, members, known_answers={"sgd": b"sound", "adam": b"these bits"})
+        two = Endpoint(stranger, members, known_answers={"sgd": b"sound", "adam": kernel or b"these bits"})
         await one.start()
         await two.start()
         try:
             with pytest.raises(IntroductionRefused) as caught:
                 await asyncio.wait_for(two.transport.introduced(), 30)
-            assert words in str(caught.value)
+            assert expected_text in str(caught.value)
             assert "\n" not in str(caught.value)
             assert not stranger.activated
             assert one.inbox.connections == []
@@ -376,8 +376,8 @@ def test_nodes_with_different_feature_sets_can_connect() -> None:
 
     async def main() -> None:
         members = addresses(3)
-        newer = End(Folder(1), members, known_answers={"adam": b"same", "later": b"new"})
-        older = End(Folder(2), members, known_answers={"adam": b"same"})
+        newer = Endpoint(MockIdentity(1), members, known_answers={"adam": b"same", "later": b"new"})
+        older = Endpoint(MockIdentity(2), members, known_answers={"adam": b"same"})
         await newer.start()
         await older.start()
         try:
@@ -398,18 +398,18 @@ def test_the_features_of_a_dead_peer_survive_a_restart() -> None:
     """
 
     async def main() -> None:
-        members, folder = addresses(3), Folder(1)
+        members, identity = addresses(3), MockIdentity(1)
         answers = {"adam": b"same", "later": b"new", "used": b"too"}
-        one = End(folder, members, known_answers=answers)
-        two = End(Folder(2), members, known_answers={"adam": b"same", "used": b"too"})
+        one = Endpoint(identity, members, known_answers=answers)
+        two = Endpoint(MockIdentity(2), members, known_answers={"adam": b"same", "used": b"too"})
         await one.start()
         await two.start()
         try:
-            await until(lambda: 2 in folder.features)
+            await until(lambda: 2 in identity.features)
         finally:
             await two.stop()
             await one.stop()
-        restarted = Introductions(folder, incarnation=2, members=members, known_answers=answers)
+        restarted = Introductions(identity, incarnation=2, members=members, known_answers=answers)
         restarted.in_use = lambda: {"used"}
         assert [restarted.lacking(name) for name in answers] == [[3], [2, 3], []]
 
@@ -421,8 +421,8 @@ def test_node_without_feature_in_use_is_rejected() -> None:
 
     async def main() -> None:
         members = addresses(2)
-        newer = End(Folder(1), members, known_answers={"adam": b"same", "later": b"new"})
-        older = End(Folder(2), members, known_answers={"adam": b"same"})
+        newer = Endpoint(MockIdentity(1), members, known_answers={"adam": b"same", "later": b"new"})
+        older = Endpoint(MockIdentity(2), members, known_answers={"adam": b"same"})
         newer.transport.introductions.in_use = lambda: {"later"}
         await newer.start()
         await older.start()
@@ -452,15 +452,18 @@ def test_rolled_back_data_directory_is_rejected(shown: int) -> None:
 
     async def main() -> None:
         members = addresses(2)
-        one, two = End(Folder(1, activated=True), members), End(Folder(2, activated=True), members, incarnation=5)
+        one, two = (
+            Endpoint(MockIdentity(1, activated=True), members),
+            Endpoint(MockIdentity(2, activated=True), members, incarnation=5),
+        )
         for end in (one, two):
             await end.start()
-        await until(lambda: one.transport.connected == {2} and 2 in one.folder.lives)
+        await until(lambda: one.transport.connected == {2} and 2 in one.identity.lives)
         for end in (one, two):
             await end.stop()
-        one = End(one.folder, members, incarnation=2)
-        old = End(two.folder, members, incarnation=shown)
-        old.folder.lives.clear()
+        one = Endpoint(one.identity, members, incarnation=2)
+        old = Endpoint(two.identity, members, incarnation=shown)
+        old.identity.lives.clear()
         for end in (one, old):
             await end.start()
         try:
@@ -489,12 +492,12 @@ def test_directory_from_before_cluster_recreation_is_rejected() -> None:
 
     async def main() -> None:
         members = addresses(3)
-        recreated = [End(Folder(node, uuid=bytes([10 + node]) * 16), members) for node in (1, 2)]
+        recreated = [Endpoint(MockIdentity(node, uuid=bytes([10 + node]) * 16), members) for node in (1, 2)]
         for end in recreated:
-            end.folder.peers = {node: bytes([10 + node]) * 16 for node in members if node != end.folder.node}
-            end.folder.activated = True
-        old = End(Folder(3, activated=True), members)
-        old.folder.peers = {1: bytes([1]) * 16, 2: bytes([2]) * 16}
+            end.identity.peers = {node: bytes([10 + node]) * 16 for node in members if node != end.identity.node}
+            end.identity.activated = True
+        old = Endpoint(MockIdentity(3, activated=True), members)
+        old.identity.peers = {1: bytes([1]) * 16, 2: bytes([2]) * 16}
         for end in (*recreated, old):
             await end.start()
         try:
@@ -519,19 +522,19 @@ def test_restarted_and_replaced_peers_are_accepted() -> None:
     """
 
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             await until(lambda: one.transport.connected == {2})
             for incarnation in (2, 3, 9):
                 await two.abort()
                 await until(lambda: one.transport.connected == frozenset())
-                two = End(two.folder, two.members, incarnation=incarnation)
+                two = Endpoint(two.identity, two.members, incarnation=incarnation)
                 await two.start()
                 await until(lambda: one.transport.connected == {2})
             await two.abort()
-            await until(lambda: one.folder.lives[2][0] == 9)
+            await until(lambda: one.identity.lives[2][0] == 9)
             await one.transport.admit(2, two.members[2], b"n" * 16)
-            new = Folder(2, uuid=b"n" * 16, activated=True)
-            two = End(new, two.members, incarnation=1)
+            new = MockIdentity(2, uuid=b"n" * 16, activated=True)
+            two = Endpoint(new, two.members, incarnation=1)
             await two.start()
             try:
                 await until(lambda: one.transport.connected == {2})
@@ -552,8 +555,8 @@ def uuid(node: int) -> bytes:
 def test_newly_admitted_node_exchanges_messages() -> None:
     async def main() -> None:
         members = addresses(3)
-        async with ends(2) as (one, two):
-            three = End(Folder(3, activated=True), {3: members[3]})
+        async with endpoints(2) as (one, two):
+            three = Endpoint(MockIdentity(3, activated=True), {3: members[3]})
             await three.start()
             try:
                 for end in (one, two):
@@ -561,10 +564,10 @@ def test_newly_admitted_node_exchanges_messages() -> None:
                 for node, end in ((1, one), (2, two)):
                     await three.transport.admit(node, end.members[node], uuid(node))
                 await until(lambda: one.transport.connected == {2, 3} and three.transport.connected == {1, 2})
-                three.transport.send(1, Channel.CONTROL, [beat(7, to=1)])
-                one.transport.send(3, Channel.CONTROL, [beat(8, to=3)])
+                three.transport.send(1, Channel.CONTROL, [heartbeat_envelope(7, to=1)])
+                one.transport.send(3, Channel.CONTROL, [heartbeat_envelope(8, to=3)])
                 await until(lambda: one.inbox.rounds() == [7] and three.inbox.rounds() == [8])
-                assert one.folder.peers[3] == uuid(3)
+                assert one.identity.peers[3] == uuid(3)
             finally:
                 await three.stop()
 
@@ -575,10 +578,10 @@ def test_admitting_replacement_disconnects_old_node() -> None:
     """Node 2 is admitted with a new UUID. The old process's frames are dropped, and it receives the repair command."""
 
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             await one.transport.admit(2, two.members[2], b"n" * 16)
             assert (2, True) in one.inbox.connections
-            two.transport.send(1, Channel.CONTROL, [beat(1, to=1)])
+            two.transport.send(1, Channel.CONTROL, [heartbeat_envelope(1, to=1)])
             await until(lambda: one.transport.dropped["frame_of_stranger"] > 0)
             assert one.inbox.rounds() == []
             await until(lambda: "paramserver node replace 2 2=" in str(two.transport.introductions.refusals.get(1)))
@@ -589,14 +592,14 @@ def test_admitting_replacement_disconnects_old_node() -> None:
 
 def test_dismissed_node_can_neither_send_nor_receive() -> None:
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             await one.transport.dismiss(2)
             assert one.transport.connected == frozenset()
-            two.transport.send(1, Channel.CONTROL, [beat(1, to=1)])
+            two.transport.send(1, Channel.CONTROL, [heartbeat_envelope(1, to=1)])
             await until(lambda: one.transport.dropped["frame_of_stranger"] > 0)
             await until(lambda: "expected another member" in str(two.transport.introductions.refusals.get(1)))
             assert one.inbox.rounds() == []
-            one.transport.send(2, Channel.CONTROL, [beat(2)])
+            one.transport.send(2, Channel.CONTROL, [heartbeat_envelope(2)])
             assert one.transport.dropped["no_such_peer"] == 1
 
     asyncio.run(main())
@@ -614,7 +617,7 @@ def test_invalid_introduction_from_disconnected_client_is_cancelled() -> None:
             raise grpc.aio.InternalError("Failed grpc_call_start_batch: 8")
 
     async def main() -> None:
-        one = End(Folder(1, activated=True), addresses(2))
+        one = Endpoint(MockIdentity(1, activated=True), addresses(2))
         with pytest.raises(asyncio.CancelledError):
             await one.transport.service._introduce(b"\xff", DisconnectedContext())  # type: ignore[arg-type]
         assert one.transport.dropped["bad_introduction"] == 1
@@ -629,12 +632,12 @@ def test_invalid_introductions_and_unknown_methods_are_rejected() -> None:
     """
 
     async def main() -> None:
-        async with ends(2) as (one, _), open_async_channel(one.members[1]) as channel:
-            for data, words in ((b"\xff\xff", "not an IntroduceRequest"), (bytes(20_000), "20000 bytes")):
+        async with endpoints(2) as (one, _), open_async_channel(one.members[1]) as channel:
+            for data, expected_text in ((b"\xff\xff", "not an IntroduceRequest"), (bytes(20_000), "20000 bytes")):
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     await channel.unary_unary(f"/{SERVICE}/Introduce")(data)
                 assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-                assert words in (caught.value.details() or "")
+                assert expected_text in (caught.value.details() or "")
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await channel.unary_unary(f"/{SERVICE}/Nothing")(b"")
             assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
@@ -655,38 +658,38 @@ def test_invalid_introductions_and_unknown_methods_are_rejected() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("trouble", ["disk", "bytes"])
-def test_link_retries_after_failed_introduction(trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("failure", ["disk", "bytes"])
+def test_link_retries_after_failed_introduction(failure: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first introduction fails on a disk error or a malformed response. The link counts one failure and then
     connects.
     """
 
     async def main() -> None:
         members = addresses(2)
-        one, two = (End(Folder(node), members) for node in members)
+        one, two = (Endpoint(MockIdentity(node), members) for node in members)
         wrong: list[str] = []
-        real_remember, real_answered = one.folder.remember_peer, one.transport.introductions.handle_response
+        real_remember, real_answered = one.identity.remember_peer, one.transport.introductions.handle_response
 
         def remember(node: int, uuid: bytes) -> None:
             if not wrong:
-                wrong.append(trouble)
+                wrong.append(failure)
                 raise StorageFailed("no space left on device")
             real_remember(node, uuid)
 
         async def answered(node: int, response: pb.IntroduceResponse) -> str:
             if not wrong:
-                wrong.append(trouble)
+                wrong.append(failure)
                 pb.IntroduceResponse.FromString(b"\xff" * 20)
             return await real_answered(node, response)
 
-        if trouble == "disk":
-            monkeypatch.setattr(one.folder, "remember_peer", remember)
+        if failure == "disk":
+            monkeypatch.setattr(one.identity, "remember_peer", remember)
         else:
             monkeypatch.setattr(one.transport.introductions, "handle_response", answered)
         try:
             await two.server.start()
             await one.start()
-            await until(lambda: wrong == [trouble])
+            await until(lambda: wrong == [failure])
             two.transport.start()
             await until(lambda: one.transport.connected == {2})
             assert one.transport.dropped["link_failed"] == 1
@@ -700,11 +703,11 @@ def test_link_retries_after_failed_introduction(trouble: str, monkeypatch: pytes
 def test_a_second_server_on_the_same_port_is_an_error() -> None:
     async def main() -> None:
         members = addresses(1)
-        one = End(Folder(1), members)
+        one = Endpoint(MockIdentity(1), members)
         await one.start()
         try:
             with pytest.raises(RuntimeError):
-                End(Folder(1), members)
+                Endpoint(MockIdentity(1), members)
         finally:
             await one.stop()
 

@@ -21,7 +21,7 @@ from paramserver.net import tls
 from paramserver.net.tls import BadCertificates, Certificates, Tls
 from paramserver.server.security import expiry
 from paramserver.server.security.credentials import credentials
-from tests.unit.consensus.transport.new_ca_helpers import HOST, greeted
+from tests.unit.consensus.transport.new_ca_helpers import HOST, handshake_succeeds
 
 KEYS: dict[str, Any] = {
     "P-256": lambda: ec.generate_private_key(ec.SECP256R1()),
@@ -74,12 +74,12 @@ def leaf(by: Issued, kind: str = "P-256", usages: tuple[Any, ...] = BOTH, host: 
     return issue("node", by, kind, 900, [names, *([x509.ExtendedKeyUsage(usages)] if usages else [])], **signing)
 
 
-def write_tls_files(folder: Path, ca: list[Issued], own: Issued, *chain: Issued) -> Tls:
-    folder.mkdir(exist_ok=True)
-    (folder / "ca.crt").write_bytes(b"".join(one.pem for one in ca))
-    (folder / "tls.crt").write_bytes(b"".join(one.pem for one in (own, *chain)))
-    (folder / "tls.key").write_bytes(own.key_pem)
-    return Tls(folder / "ca.crt", folder / "tls.crt", folder / "tls.key")
+def write_tls_files(directory: Path, ca: list[Issued], own: Issued, *chain: Issued) -> Tls:
+    directory.mkdir(exist_ok=True)
+    (directory / "ca.crt").write_bytes(b"".join(one.pem for one in ca))
+    (directory / "tls.crt").write_bytes(b"".join(one.pem for one in (own, *chain)))
+    (directory / "tls.key").write_bytes(own.key_pem)
+    return Tls(directory / "ca.crt", directory / "tls.crt", directory / "tls.key")
 
 
 @pytest.mark.parametrize("chain_length", [0, 1, 2])
@@ -90,9 +90,9 @@ def test_trusting_intermediate_ca_does_not_trust_its_siblings(tmp_path: Path, ch
     root = authority("company")
     ours, web = authority("cluster", root), authority("web", root)
     node = write_tls_files(tmp_path / "node", [ours], leaf(ours), *(ours, root)[:chain_length])
-    assert greeted(node, node)
+    assert handshake_succeeds(node, node)
     other = write_tls_files(tmp_path / "web", [root], leaf(web), web, root)
-    assert not greeted(node, other)
+    assert not handshake_succeeds(node, other)
     with pytest.raises(ssl.SSLCertVerificationError):  # The peer and data ports use Python's TLS.
         tls._handshake(Certificates(other).current().client, Certificates(node).current().server, HOST)
 
@@ -103,13 +103,13 @@ def test_trusting_intermediate_ca_does_not_trust_its_siblings(tmp_path: Path, ch
 def test_accepted_key_types_work_with_grpc(tmp_path: Path, of_ca: str, own: str) -> None:
     ca = authority("cluster", kind=of_ca)
     files = write_tls_files(tmp_path, [ca], leaf(ca, own))
-    assert greeted(files, files)
+    assert handshake_succeeds(files, files)
 
 
 def test_rsa_pss_signatures_need_a_salt_of_the_digest_length(tmp_path: Path) -> None:
     ca, mask = authority("cluster", kind="RSA"), padding.MGF1(hashes.SHA256())
     files = write_tls_files(tmp_path / "32", [ca], leaf(ca, rsa_padding=padding.PSS(mask, 32)))
-    assert greeted(files, files)
+    assert handshake_succeeds(files, files)
     with pytest.raises(BadCertificates, match="salt length"):
         Certificates(write_tls_files(tmp_path / "64", [ca], leaf(ca, rsa_padding=padding.PSS(mask, 64))))
 
@@ -188,4 +188,4 @@ def test_certs_create_issues_from_an_intermediate_ca(tmp_path: Path) -> None:
     (tmp_path / "ca.key").write_bytes(ours.key_pem)
     certificates.create(tmp_path, [HOST], days=1, now=datetime.now(UTC) + timedelta(hours=14))
     files = Tls(tmp_path / "ca.crt", tmp_path / f"{HOST}.crt", tmp_path / f"{HOST}.key")
-    assert greeted(files, files)
+    assert handshake_succeeds(files, files)

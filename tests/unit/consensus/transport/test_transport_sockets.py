@@ -26,8 +26,8 @@ from paramserver.consensus.transport.sockets import wire
 from paramserver.consensus.transport.sockets.listener import UNKNOWN_MAX, InboundConnection
 from paramserver.consensus.transport.sockets.threads import ALIGNMENT, FrameReader, FrameSender
 from paramserver.consensus.transport.sockets.wire import Origin, PeerHello
-from tests.unit.consensus.transport.network import CLUSTER, FAST, End, Folder, addresses, ends, until
-from tests.unit.consensus.transport.sockets_helpers import append, beat
+from tests.unit.consensus.transport.network import CLUSTER, FAST, Endpoint, MockIdentity, addresses, endpoints, until
+from tests.unit.consensus.transport.sockets_helpers import append, heartbeat_envelope
 from tests.unit.seeded import SEEDED
 
 QUICK = replace(FAST, keepalive_ms=100, keepalive_timeout_ms=50)
@@ -58,7 +58,7 @@ class Raw:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
 
-    async def say(self, data: bytes) -> None:
+    async def send_bytes(self, data: bytes) -> None:
         self.writer.write(data)
         await self.writer.drain()
 
@@ -76,14 +76,14 @@ class Raw:
 
     async def accepted(self, hello: PeerHello = GOOD) -> "Raw":
         """Send a hello, and assert that the node accepts it."""
-        await self.say(wire.encode_hello(hello))
+        await self.send_bytes(wire.encode_hello(hello))
         assert await self.verdict() == ""
         return self
 
 
 @asynccontextmanager
-async def raw_connection(end: End) -> AsyncIterator[Raw]:
-    host = end.members[end.folder.node].rpartition(":")[0]
+async def raw_connection(end: Endpoint) -> AsyncIterator[Raw]:
+    host = end.members[end.identity.node].rpartition(":")[0]
     reader, writer = await asyncio.open_connection(host, end.transport.introductions.peer_port)
     try:
         yield Raw(reader, writer)
@@ -92,10 +92,10 @@ async def raw_connection(end: End) -> AsyncIterator[Raw]:
 
 
 @asynccontextmanager
-async def single_node(options: TransportOptions = FAST) -> AsyncIterator[End]:
+async def single_node(options: TransportOptions = FAST) -> AsyncIterator[Endpoint]:
     """Start node 1, which knows node 2. Node 2 is not running."""
-    end = End(Folder(1, activated=True), addresses(2), options=options)
-    end.folder.remember_peer(2, uuid(2))
+    end = Endpoint(MockIdentity(1, activated=True), addresses(2), options=options)
+    end.identity.remember_peer(2, uuid(2))
     await end.start()
     try:
         yield end
@@ -119,7 +119,7 @@ def invalid_hellos() -> Iterator[tuple[bytes, str, str]]:
     yield "another version", with_crc(good[:4] + struct.pack("<H", 2) + good[6:-4]), "version 2, expected 1"
     yield "damaged", good[:-1] + bytes([good[-1] ^ 1]), "its CRC does not match"
     yield "no channel", with_crc(good[:6] + struct.pack("<H", 3) + good[8:-4]), "channel 3"
-    for name, hello, words in (
+    for name, hello, expected_text in (
         ("another cluster", replace(GOOD, origin=replace(origin, cluster=b"x" * 16)), "cluster: "),
         ("itself", replace(GOOD, origin=replace(origin, node=1, node_uuid=uuid(1))), "this node"),
         ("stranger", replace(GOOD, origin=replace(origin, node=9)), "has not introduced itself"),
@@ -128,12 +128,12 @@ def invalid_hellos() -> Iterator[tuple[bytes, str, str]]:
         ("for another node", replace(GOOD, origin=replace(origin, incarnation=7), to_node=3), "port forwarding"),
         ("for another folder", replace(GOOD, origin=replace(origin, incarnation=7), to_uuid=uuid(9)), "forwarding"),
     ):
-        yield name, wire.encode_hello(hello), words
+        yield name, wire.encode_hello(hello), expected_text
 
 
-@pytest.mark.parametrize(("data", "words"), [pytest.param(*what, id=name) for name, *what in invalid_hellos()])
+@pytest.mark.parametrize(("data", "expected_text"), [pytest.param(*what, id=name) for name, *what in invalid_hellos()])
 @pytest.mark.parametrize("channel", Channel)
-def test_invalid_hello_is_rejected_with_reason(channel: Channel, data: bytes, words: str) -> None:
+def test_invalid_hello_is_rejected_with_reason(channel: Channel, data: bytes, expected_text: str) -> None:
     """The node reports the reason and closes the connection without delivering anything. A valid peer can still
     connect.
     """
@@ -146,8 +146,8 @@ def test_invalid_hello_is_rejected_with_reason(channel: Channel, data: bytes, wo
         async with single_node() as one:
             one.transport.introductions._lives[2] = (7, b"")
             async with raw_connection(one) as stranger:
-                await stranger.say(data)
-                assert words in await stranger.verdict()
+                await stranger.send_bytes(data)
+                assert expected_text in await stranger.verdict()
                 await stranger.ended()
             assert one.transport.dropped["bad_frame"] + one.transport.dropped["frame_of_stranger"] == 1
             assert one.inbox.envelopes == []
@@ -210,7 +210,7 @@ def test_all_addresses_of_a_host_are_tried(monkeypatch: pytest.MonkeyPatch) -> N
             return [(family, kind, protocol, name, (each, port)) for each in ("127.0.0.2", "127.0.0.1")]
 
         monkeypatch.setattr(loop, "getaddrinfo", both)
-        async with ends(2) as (one, _):
+        async with endpoints(2) as (one, _):
             assert one.transport.dropped["bulk_broken"] == 0
 
     asyncio.run(main())
@@ -220,10 +220,10 @@ def test_hello_sent_byte_by_byte_is_accepted() -> None:
     async def main() -> None:
         async with single_node() as one, raw_connection(one) as peer:
             for byte in wire.encode_hello(GOOD):
-                await peer.say(bytes([byte]))
+                await peer.send_bytes(bytes([byte]))
                 await asyncio.sleep(0)
             assert await peer.verdict() == ""
-            await peer.say(frame(beat(1)))
+            await peer.send_bytes(frame(heartbeat_envelope(1)))
             await until(lambda: one.inbox.rounds() == [1])
 
     asyncio.run(main())
@@ -257,7 +257,7 @@ def test_new_control_connection_replaces_old_one() -> None:
             await earlier.ended()
             assert recorder.opened == [True, False, True]
             for number, each in enumerate((later, bulk), start=1):
-                await each.say(frame(beat(number)))
+                await each.send_bytes(frame(heartbeat_envelope(number)))
                 await until(lambda number=number: one.inbox.rounds()[-1:] == [number])
 
     asyncio.run(main())
@@ -265,7 +265,7 @@ def test_new_control_connection_replaces_old_one() -> None:
 
 # --- frames ---------------------------------------------------------------------------------------------------------
 
-HEADER, _ = encode([beat(1)])
+HEADER, _ = encode([heartbeat_envelope(1)])
 BAD = {
     "random": random.Random(2).randbytes(5000),
     "another magic": prefix(wire.FRAME, HEADER, 0, magic=b"XX"),
@@ -277,7 +277,7 @@ BAD = {
     "a damaged beat": wire.beat()[:-1] + b"\x00",
     "too long": prefix(wire.FRAME, HEADER, FAST.message_bytes_max),
     "4 GiB": prefix(wire.FRAME, HEADER, 2**32 - 1),
-    "a damaged header": frame(beat(1))[:-1] + b"\xff",
+    "a damaged header": frame(heartbeat_envelope(1))[:-1] + b"\xff",
     "not a Header": prefix(wire.FRAME, b"\xff" * 20, 0),
     "more payload than its header says": prefix(wire.FRAME, HEADER, 5) + b"extra",
     "less": prefix(wire.FRAME, encode([append(1, b"four")])[0], 3) + b"for",
@@ -295,11 +295,11 @@ def test_invalid_frame_closes_only_its_connection(channel: Channel, data: bytes)
             await other_connection.accepted(replace(GOOD, channel=other))
             async with raw_connection(one) as peer:
                 await peer.accepted(replace(GOOD, channel=channel))
-                await peer.say(frame(beat(1)) + data)
+                await peer.send_bytes(frame(heartbeat_envelope(1)) + data)
                 await peer.ended()
             assert one.transport.dropped["bad_frame"] == 1
             assert one.inbox.rounds() == [1]
-            await other_connection.say(frame(beat(2)))
+            await other_connection.send_bytes(frame(heartbeat_envelope(2)))
             await until(lambda: one.inbox.rounds() == [1, 2])
 
     asyncio.run(main())
@@ -321,11 +321,11 @@ def test_frame_length_is_validated_before_allocation(monkeypatch: pytest.MonkeyP
             for data in (BAD["too long"], BAD["4 GiB"]):
                 async with raw_connection(one) as peer:
                     await peer.accepted()
-                    await peer.say(data)
+                    await peer.send_bytes(data)
                     await peer.ended()
             async with raw_connection(one) as peer:
                 await peer.accepted()
-                await peer.say(frame(beat(1)))
+                await peer.send_bytes(frame(heartbeat_envelope(1)))
                 await until(lambda: one.inbox.rounds() == [1])
             assert {length for length in allocated if length != wire.PREFIX_BYTES} == {len(HEADER)}
 
@@ -339,7 +339,7 @@ def test_received_payload_is_aligned() -> None:
         async with single_node() as one, raw_connection(one) as peer:
             await peer.accepted()
             sent = [append(10**power, bytes(4096)) for power in range(12)]
-            await peer.say(b"".join(frame(each) for each in sent))
+            await peer.send_bytes(b"".join(frame(each) for each in sent))
             await until(lambda: len(one.inbox.envelopes) == len(sent))
             held = [envelope.message.entries[0].payload for _, envelope in one.inbox.envelopes]
             assert {np.frombuffer(payload, np.uint8).ctypes.data % ALIGNMENT for payload in held} == {0}
@@ -363,10 +363,12 @@ def test_pending_small_frames_are_read_in_one_loop_iteration(monkeypatch: pytest
         async with single_node() as one, raw_connection(one) as peer:
             await peer.accepted(replace(GOOD, channel=Channel.CONTROL))
             for round_ in (1, 2, 3):
-                await peer.say(frame(beat(round_)))
+                await peer.send_bytes(frame(heartbeat_envelope(round_)))
                 await until(lambda round_=round_: one.inbox.rounds() == list(range(1, round_ + 1)))
             assert sum(turns) == 3
-            await peer.say(frame(beat(4)) + frame(beat(5)) + wire.beat() + frame(beat(6)))
+            await peer.send_bytes(
+                frame(heartbeat_envelope(4)) + frame(heartbeat_envelope(5)) + wire.beat() + frame(heartbeat_envelope(6))
+            )
             await until(lambda: one.inbox.rounds() == list(range(1, 7)))
             assert sum(turns) == 4
 
@@ -379,7 +381,10 @@ def test_frames_are_reassembled_from_arbitrary_fragments(channel: Channel, seed:
     """A stream of frames and keepalives is split at random points. All messages arrive intact and in order."""
     draw = random.Random(seed)
     sizes = (0, 1, 100, wire.JOIN_BYTES - 1, wire.JOIN_BYTES, 70_000, 3 << 20)
-    sent = [beat(0), *(append(10 * at, *(draw.randbytes(draw.choice(sizes)) for _ in range(3))) for at in range(1, 6))]
+    sent = [
+        heartbeat_envelope(0),
+        *(append(10 * at, *(draw.randbytes(draw.choice(sizes)) for _ in range(3))) for at in range(1, 6)),
+    ]
     data = b"".join(frame(envelope) + (wire.beat() if draw.random() < 0.5 else b"") for envelope in sent)
 
     async def main() -> None:
@@ -388,7 +393,7 @@ def test_frames_are_reassembled_from_arbitrary_fragments(channel: Channel, seed:
             at = 0
             while at < len(data):
                 size = draw.choice((1, 15, 16, 17, 1000, 65536, 1 << 20))
-                await peer.say(data[at : at + size])
+                await peer.send_bytes(data[at : at + size])
                 at += size
                 if draw.random() < 0.2:
                     await asyncio.sleep(0)
@@ -406,7 +411,7 @@ def test_payloads_from_one_byte_to_20_mib_arrive_intact() -> None:
     sent = [*(append(at, payload) for at, payload in enumerate(payloads, start=1)), append(100, *many)]
 
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             two.transport.send(1, Channel.BULK, sent)
             await until(lambda: len(one.inbox.envelopes) == len(sent), seconds=10)
             assert [envelope for _, envelope in one.inbox.envelopes] == sent
@@ -420,7 +425,7 @@ def test_each_frame_gets_its_own_read_only_buffer() -> None:
     first, second = bytes(100_000), b"\x01" * 100_000
 
     async def main() -> None:
-        async with ends(2) as (one, two):
+        async with endpoints(2) as (one, two):
             for number, payload in enumerate((first, second), start=1):
                 two.transport.send(1, Channel.BULK, [append(number, payload)])
                 await until(lambda number=number: len(one.inbox.envelopes) == number)
@@ -443,7 +448,9 @@ def test_corrupt_payload_is_dropped_without_closing_connection() -> None:
     async def main() -> None:
         async with single_node() as one, raw_connection(one) as peer:
             await peer.accepted()
-            await peer.say(frame(append(1, b"whole"), append(2, b"other"))[:-1] + b"!" + frame(beat(3)))
+            await peer.send_bytes(
+                frame(append(1, b"whole"), append(2, b"other"))[:-1] + b"!" + frame(heartbeat_envelope(3))
+            )
             await until(lambda: one.inbox.rounds() == [3])
             assert one.inbox.envelopes[0][1] == append(1, b"whole")
             assert len(one.inbox.envelopes) == 2
@@ -480,8 +487,8 @@ def test_connection_is_closed_after_sender_is_replaced() -> None:
     async def main() -> None:
         async with single_node() as one, raw_connection(one) as peer:
             await peer.accepted()
-            one.folder.replace_peer(2, uuid(8))
-            await peer.say(frame(beat(1)))
+            one.identity.replace_peer(2, uuid(8))
+            await peer.send_bytes(frame(heartbeat_envelope(1)))
             await peer.ended()
             assert one.inbox.rounds() == []
             assert one.transport.dropped["frame_of_stranger"] == 1
@@ -495,14 +502,14 @@ def test_connection_is_closed_after_sender_is_replaced() -> None:
 def test_keepalives_keep_idle_connection_open() -> None:
     async def main() -> None:
         members = addresses(2)
-        both = [End(Folder(node), members, options=PATIENT) for node in members]
+        both = [Endpoint(MockIdentity(node), members, options=PATIENT) for node in members]
         for end in both:
             await end.start()
         try:
-            await until(lambda: all(end.inbox.connections == [(3 - end.folder.node, False)] for end in both))
+            await until(lambda: all(end.inbox.connections == [(3 - end.identity.node, False)] for end in both))
             for _ in range(PATIENT.quiet_looks_max + 10):  # Stay idle beyond the keepalive limit.
                 await asyncio.sleep(PATIENT.keepalive_timeout_ms / 1000)
-            assert all(end.inbox.connections == [(3 - end.folder.node, False)] for end in both)
+            assert all(end.inbox.connections == [(3 - end.identity.node, False)] for end in both)
             assert all(end.transport.dropped["bulk_broken"] == 0 for end in both)
         finally:
             for end in both:
@@ -519,7 +526,7 @@ def test_connection_is_closed_when_peer_goes_silent(channel: Channel) -> None:
         async with single_node(QUICK) as one, raw_connection(one) as peer:
             began = asyncio.get_running_loop().time()
             await peer.accepted(replace(GOOD, channel=channel))
-            await peer.say(frame(beat(1))[:-1])
+            await peer.send_bytes(frame(heartbeat_envelope(1))[:-1])
             await peer.ended()
             assert asyncio.get_running_loop().time() - began > QUICK.keepalive_ms / 1000 - 0.02
             assert one.transport.dropped["connection_silent"] == 1
@@ -535,9 +542,9 @@ def test_slow_transfer_does_not_trigger_keepalive_timeout() -> None:
         async with single_node(PATIENT) as one, raw_connection(one) as peer:
             await peer.accepted()
             for at in range(60):  # These pieces are too small to wake the reader.
-                await peer.say(data[500 * at : 500 * (at + 1)])
+                await peer.send_bytes(data[500 * at : 500 * (at + 1)])
                 await asyncio.sleep(PATIENT.keepalive_timeout_ms / 1000)
-            await peer.say(data[30_000:])
+            await peer.send_bytes(data[30_000:])
             await until(lambda: one.inbox.envelopes == [(2, append(1, bytes(400_000)))])
             assert one.transport.dropped["connection_silent"] == 0
 
@@ -563,7 +570,7 @@ def test_sender_detects_silent_receiver(monkeypatch: pytest.MonkeyPatch) -> None
 
     async def main() -> None:
         members = addresses(2)
-        one, two = [End(Folder(node), members, options=QUICK) for node in members]
+        one, two = [Endpoint(MockIdentity(node), members, options=QUICK) for node in members]
         await one.start()
         await two.start()
         try:
@@ -602,17 +609,17 @@ def test_hello_and_verdict_round_trip() -> None:
 @given(st.binary(min_size=wire.HELLO_BYTES, max_size=wire.HELLO_BYTES), st.integers(0, 8 * wire.HELLO_BYTES - 1))
 def test_corrupt_hello_or_frame_header_is_rejected(data: bytes, bit: int) -> None:
     """Random bytes, a flipped bit and an out-of-range incarnation each raise BadFrame."""
-    damaged = bytearray(wire.encode_hello(GOOD))
-    damaged[bit // 8] ^= 1 << bit % 8
-    for hello in (data, bytes(damaged)):
+    corrupted = bytearray(wire.encode_hello(GOOD))
+    corrupted[bit // 8] ^= 1 << bit % 8
+    for hello in (data, bytes(corrupted)):
         with pytest.raises(BadFrame):
             wire.decode_hello(hello)
     with pytest.raises(BadFrame, match="incarnation"):
         wire.decode_hello(wire.encode_hello(replace(GOOD, origin=replace(GOOD.origin, incarnation=2**64 - 1))))
-    damaged = bytearray(frame(beat(1)))
-    damaged[bit // 8 % len(damaged)] ^= 1 << bit % 8
+    corrupted = bytearray(frame(heartbeat_envelope(1)))
+    corrupted[bit // 8 % len(corrupted)] ^= 1 << bit % 8
     with pytest.raises(BadFrame):
-        read(bytes(damaged))
+        read(bytes(corrupted))
 
 
 def read(data: bytes) -> None:

@@ -25,28 +25,28 @@ from paramserver.server.security import expiry
 from paramserver.server.security.handshakes import explained
 from paramserver.server.security.sockets import SocketSecurity
 from paramserver.worker.environment import certificates_to_show
-from tests.unit.consensus.transport.network import ends, until
-from tests.unit.consensus.transport.sockets_helpers import append, beat
+from tests.unit.consensus.transport.network import endpoints, until
+from tests.unit.consensus.transport.sockets_helpers import append, heartbeat_envelope
 from tests.unit.consensus.transport.tls_helpers import HOST, files
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def tls_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     created: Path = tmp_path_factory.mktemp("certificates")
     certificates.create(created, [HOST], days=1)
     return created
 
 
-def test_frames_of_every_size_arrive_over_tls(folder: Path) -> None:
+def test_frames_of_every_size_arrive_over_tls(tls_directory: Path) -> None:
     """All frames arrive, and heartbeats stay in order. This includes frames that share a TLS record and so get no
     separate socket event.
     """
 
     async def main() -> None:
-        async with ends(2, SocketSecurity(certificates_of(files(folder)))) as (one, other):
+        async with endpoints(2, SocketSecurity(certificates_of(files(tls_directory)))) as (one, other):
             sizes = [0, 1, 100, RECORD_BYTES - 1, RECORD_BYTES, RECORD_BYTES + 1, 300_000, 3 << 20]
             for number in range(400):
-                other.transport.send(1, Channel.CONTROL, [beat(number)] * (1 + number % 3))
+                other.transport.send(1, Channel.CONTROL, [heartbeat_envelope(number)] * (1 + number % 3))
                 if number % 50 == 0:
                     await asyncio.sleep(0)
             for index, size in enumerate(sizes, start=1):
@@ -59,9 +59,9 @@ def test_frames_of_every_size_arrive_over_tls(folder: Path) -> None:
     asyncio.run(main())
 
 
-def pair(folder: Path) -> tuple[socket.socket, socket.socket]:
+def connected_sockets(tls_directory: Path) -> tuple[socket.socket, socket.socket]:
     """Return two connected blocking sockets that have completed the TLS handshake."""
-    loaded = certificates_of(files(folder)).current()
+    loaded = certificates_of(files(tls_directory)).current()
     with socket.create_server((HOST, 0)) as listening:
         near = socket.create_connection(listening.getsockname(), 10)
         far = listening.accept()[0]
@@ -72,14 +72,14 @@ def pair(folder: Path) -> tuple[socket.socket, socket.socket]:
             asyncio.to_thread(secure_blocking, near, loaded.client, HOST), secure(far, loaded.server)
         )
 
-    mine, theirs = asyncio.run(accept())
-    theirs.setblocking(True)
-    return mine, theirs
+    client, server = asyncio.run(accept())
+    server.setblocking(True)
+    return client, server
 
 
-def test_tls_socket_is_full_duplex(folder: Path) -> None:
+def test_tls_socket_is_full_duplex(tls_directory: Path) -> None:
     """Four threads send and receive 8 MiB in both directions at once. Both sides receive the data intact."""
-    ends = pair(folder)
+    endpoints = connected_sockets(tls_directory)
     data = os.urandom(8 << 20)
     got: dict[int, bytes] = {}
 
@@ -90,47 +90,52 @@ def test_tls_socket_is_full_duplex(folder: Path) -> None:
 
     def receive(number: int) -> None:
         into = bytearray(len(data))
-        assert ends[number].recv_into(into, 0, socket.MSG_WAITALL) == len(data)
+        assert endpoints[number].recv_into(into, 0, socket.MSG_WAITALL) == len(data)
         got[number] = bytes(into)
 
-    work: list[tuple[Callable[..., None], object]] = [(send, ends[0]), (send, ends[1]), (receive, 0), (receive, 1)]
-    threads = [threading.Thread(target=call, args=(of,)) for call, of in work]
+    work: list[tuple[Callable[..., None], object]] = [
+        (send, endpoints[0]),
+        (send, endpoints[1]),
+        (receive, 0),
+        (receive, 1),
+    ]
+    threads = [threading.Thread(target=call, args=(argument,)) for call, argument in work]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(60)
     assert got == {0: data, 1: data}
-    for end in ends:
+    for end in endpoints:
         end.close()
 
 
-def test_send_resumes_correctly_after_blocking_io_error(folder: Path) -> None:
+def test_send_resumes_correctly_after_blocking_io_error(tls_directory: Path) -> None:
     """Part of the unsent data is already encrypted when the buffer fills. It must be neither skipped nor sent twice."""
-    mine, theirs = pair(folder)
+    client, server = connected_sockets(tls_directory)
     data = memoryview(os.urandom(24 << 20))
-    mine.setblocking(False)
+    client.setblocking(False)
     sent = 0
     while sent < len(data):
         try:
-            sent += mine.sendmsg([data[sent : sent + 5], data[sent + 5 :]])
+            sent += client.sendmsg([data[sent : sent + 5], data[sent + 5 :]])
         except BlockingIOError:
             break
     assert 0 < sent < len(data)
     got = bytearray(len(data))
-    reader = threading.Thread(target=lambda: theirs.recv_into(got, 0, socket.MSG_WAITALL))
+    reader = threading.Thread(target=lambda: server.recv_into(got, 0, socket.MSG_WAITALL))
     reader.start()
-    mine.setblocking(True)
+    client.setblocking(True)
     while sent < len(data):
-        sent += mine.sendmsg([data[sent : sent + 100_000]])
+        sent += client.sendmsg([data[sent : sent + 100_000]])
     reader.join(60)
     assert got == data
-    mine.close()
-    theirs.close()
+    client.close()
+    server.close()
 
 
-def test_header_and_payload_share_one_send(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_header_and_payload_share_one_send(tls_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Sending the header separately would wake the receiver one extra time per block."""
-    mine, theirs = pair(folder)
+    client, server = connected_sockets(tls_directory)
     sent: list[int] = []
     send = socket.socket.send
 
@@ -140,16 +145,16 @@ def test_header_and_payload_share_one_send(folder: Path, monkeypatch: pytest.Mon
 
     monkeypatch.setattr(socket.socket, "send", counted)
     parts = [b"header", os.urandom(RECORD_BYTES)]
-    assert mine.sendmsg(parts) == len(b"".join(parts))
+    assert client.sendmsg(parts) == len(b"".join(parts))
     assert len(sent) == 1
-    assert theirs.recv(len(b"".join(parts)), socket.MSG_WAITALL) == b"".join(parts)
-    mine.close()
-    theirs.close()
+    assert server.recv(len(b"".join(parts)), socket.MSG_WAITALL) == b"".join(parts)
+    client.close()
+    server.close()
 
 
-def test_data_received_with_handshake_is_reported_as_pending(folder: Path) -> None:
-    """The data has already left the kernel's buffer, so the event loop will not signal it. `pending` must."""
-    loaded = certificates_of(files(folder)).current()
+def test_data_received_with_handshake_is_reported_as_pending(tls_directory: Path) -> None:
+    """The data has already left the kernel's buffer, so the event loop will not signal it. `pending` reports it."""
+    loaded = certificates_of(files(tls_directory)).current()
     near, far = socket.socketpair()
     far.setblocking(False)
 
@@ -176,20 +181,20 @@ def test_data_received_with_handshake_is_reported_as_pending(folder: Path) -> No
     secured.close()
 
 
-def test_shutdown_wakes_blocked_reader_with_eof(folder: Path) -> None:
-    mine, theirs = pair(folder)
+def test_shutdown_wakes_blocked_reader_with_eof(tls_directory: Path) -> None:
+    client, server = connected_sockets(tls_directory)
     got: list[bytes] = []
-    reader = threading.Thread(target=lambda: got.append(theirs.recv(100)))
+    reader = threading.Thread(target=lambda: got.append(server.recv(100)))
     reader.start()
-    theirs.shutdown(socket.SHUT_RDWR)
+    server.shutdown(socket.SHUT_RDWR)
     reader.join(10)
     assert got == [b""]
-    mine.close()
-    theirs.close()
+    client.close()
+    server.close()
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("grpc_error", "explanation"),
     [
         ("CERTIFICATE_VERIFY_FAILED: certificate has expired", "presented a certificate that has expired"),
         ("CERTIFICATE_VERIFY_FAILED: unable to get local issuer certificate", "issued by an untrusted CA"),
@@ -201,14 +206,14 @@ def test_shutdown_wakes_blocked_reader_with_eof(folder: Path) -> None:
         ("WRONG_VERSION_NUMBER", "uses plain text, but this process uses TLS"),
     ],
 )
-def test_grpc_handshake_errors_are_explained(words: str, said: str) -> None:
+def test_grpc_handshake_errors_are_explained(grpc_error: str, explanation: str) -> None:
     line = "I1223 01:11:32.007708 8658 ssl_transport_security.cc:2696] Handshake failed with error SSL_ERROR_SSL: "
-    assert said in explained(f"{line}error:1000007d:SSL routines:OPENSSL_internal:{words}\n")
+    assert explanation in explained(f"{line}error:1000007d:SSL routines:OPENSSL_internal:{grpc_error}\n")
     assert not explained("I1223 01:02:38.407293 24117 chttp2_transport.cc:1415] ipv4:127.0.0.1:50069: Got goaway\n")
 
 
 def test_reload_keeps_old_certificate_if_new_files_are_invalid(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tls_directory: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With a mismatched key or a missing file, a running process keeps its certificate. A fresh load raises."""
     monkeypatch.setattr("paramserver.net.tls.LOOK_S", 0.0)
@@ -216,7 +221,7 @@ def test_reload_keeps_old_certificate_if_new_files_are_invalid(
     held = Certificates(files(tmp_path))
     first = held.current()
     key = (tmp_path / f"{HOST}.key").read_bytes()
-    (tmp_path / f"{HOST}.key").write_bytes((folder / f"{HOST}.key").read_bytes())
+    (tmp_path / f"{HOST}.key").write_bytes((tls_directory / f"{HOST}.key").read_bytes())
     assert held.current() is first
     with pytest.raises(BadCertificates, match="the key does not match"):
         Certificates(files(tmp_path))
@@ -229,7 +234,7 @@ def test_reload_keeps_old_certificate_if_new_files_are_invalid(
         Certificates(files(tmp_path))
 
 
-def test_renewal_requires_matching_ca_key(folder: Path, tmp_path: Path) -> None:
+def test_renewal_requires_matching_ca_key(tls_directory: Path, tmp_path: Path) -> None:
     """A missing or wrong CA key raises and leaves the certificate unchanged. The right key works with a bundle of
     two CAs.
     """
@@ -240,27 +245,27 @@ def test_renewal_requires_matching_ca_key(folder: Path, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"without its ca\.key"):
         certificates.create(tmp_path, [HOST], days=1)
     assert not key.exists()
-    key.write_bytes((folder / "ca.key").read_bytes())
+    key.write_bytes((tls_directory / "ca.key").read_bytes())
     with pytest.raises(ValueError, match=r"not the key of ca\.crt"):
         certificates.create(tmp_path, [HOST], days=1)
     assert (tmp_path / f"{HOST}.crt").read_bytes() == before
     key.write_bytes(own)
-    root.write_bytes((folder / "ca.crt").read_bytes() + root.read_bytes())  # Two CAs, as during a rotation.
+    root.write_bytes((tls_directory / "ca.crt").read_bytes() + root.read_bytes())  # Two CAs, as during a rotation.
     certificates.create(tmp_path, [HOST], days=1)
     assert Certificates(files(tmp_path)).current().cert != before
 
 
-def test_access_token_defaults_to_environment_with_explicit_tls_files(folder: Path) -> None:
+def test_access_token_defaults_to_environment_with_explicit_tls_files(tls_directory: Path) -> None:
     """An explicit token overrides the environment variable. A trailing newline is stripped from either."""
-    own = files(folder, "client")
+    own = files(tls_directory, "client")
     for given, token in ((own, "pst_1_environment"), (replace(own, access_token="pst_2_given\n"), "pst_2_given")):
         presented = certificates_to_show(given, {ACCESS_TOKEN: "pst_1_environment\n"})
         assert presented is not None
         assert presented.files.access_token == token
 
 
-def test_access_token_is_stripped_of_bom_and_carriage_return(folder: Path) -> None:
-    presented = certificates_to_show(files(folder, "client"), {ACCESS_TOKEN: "\ufeffpst_1_secret\r"})
+def test_access_token_is_stripped_of_bom_and_carriage_return(tls_directory: Path) -> None:
+    presented = certificates_to_show(files(tls_directory, "client"), {ACCESS_TOKEN: "\ufeffpst_1_secret\r"})
     assert presented is not None
     assert presented.files.access_token == "pst_1_secret"
 
@@ -268,21 +273,21 @@ def test_access_token_is_stripped_of_bom_and_carriage_return(folder: Path) -> No
 @pytest.mark.parametrize(
     "text", ["\udcff\udcfepst_1_secret", "\u201cpst_1_secret\u201d", "pst_1_secret\nshown once"], ids=ascii
 )
-def test_invalid_access_token_is_rejected_without_revealing_it(folder: Path, text: str) -> None:
+def test_invalid_access_token_is_rejected_without_revealing_it(tls_directory: Path, text: str) -> None:
     with pytest.raises(InvalidArgument, match=r"the access token .* has '.+' at position \d+") as caught:
-        certificates_to_show(files(folder, "client"), {ACCESS_TOKEN: text})
+        certificates_to_show(files(tls_directory, "client"), {ACCESS_TOKEN: text})
     assert "secret" not in str(caught.value)
 
 
-def saved_as(folder: Path, copies: Path, encoding: str) -> Tls:
+def saved_as(tls_directory: Path, copies: Path, encoding: str) -> Tls:
     """Copy the TLS files to `copies` with the given encoding and CRLF line endings."""
     for name in ("ca.crt", f"{HOST}.crt", f"{HOST}.key"):
-        (copies / name).write_text((folder / name).read_text(), encoding, newline="\r\n")
+        (copies / name).write_text((tls_directory / name).read_text(), encoding, newline="\r\n")
     return files(copies)
 
 
-def test_grpc_accepts_files_with_byte_order_mark(folder: Path, tmp_path: Path) -> None:
-    loaded = Certificates(saved_as(folder, tmp_path, "utf-8-sig")).current()
+def test_grpc_accepts_files_with_byte_order_mark(tls_directory: Path, tmp_path: Path) -> None:
+    loaded = Certificates(saved_as(tls_directory, tmp_path, "utf-8-sig")).current()
     credentials = grpc.ssl_server_credentials([(loaded.key, loaded.cert)], loaded.ca, require_client_auth=True)
     with ThreadPoolExecutor(1) as pool:
         server = grpc.server(pool)
@@ -292,20 +297,20 @@ def test_grpc_accepts_files_with_byte_order_mark(folder: Path, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be"])
-def test_utf_16_file_error_names_encoding(folder: Path, tmp_path: Path, encoding: str) -> None:
+def test_utf_16_file_error_names_encoding(tls_directory: Path, tmp_path: Path, encoding: str) -> None:
     with pytest.raises(BadCertificates, match=r"ca\.crt is in UTF-16; save it again"):
-        Certificates(saved_as(folder, tmp_path, encoding))
+        Certificates(saved_as(tls_directory, tmp_path, encoding))
 
 
 @pytest.mark.parametrize(
     ("contents", "cause"), [(b"", "is empty"), (b"-----BEGIN X-----\rAA\r", "has CR line endings")]
 )
 def test_empty_or_cr_delimited_key_file_error_names_cause(
-    folder: Path, tmp_path: Path, contents: bytes, cause: str
+    tls_directory: Path, tmp_path: Path, contents: bytes, cause: str
 ) -> None:
     (tmp_path / "key").write_bytes(contents)
     with pytest.raises(BadCertificates, match=f"key {cause}"):
-        Certificates(replace(files(folder), key=tmp_path / "key"))
+        Certificates(replace(files(tls_directory), key=tmp_path / "key"))
 
 
 def test_reload_is_retried_after_open_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -313,7 +318,7 @@ def test_reload_is_retried_after_open_fails(tmp_path: Path, monkeypatch: pytest.
     the new one.
     """
 
-    def none_left(*_: object) -> None:
+    def raise_emfile(*_: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr("paramserver.net.tls.LOOK_S", 0.0)
@@ -322,14 +327,14 @@ def test_reload_is_retried_after_open_fails(tmp_path: Path, monkeypatch: pytest.
     before = presented.current()
     certificates.create(tmp_path, [HOST], days=2)
     with monkeypatch.context() as patch:
-        patch.setattr("paramserver.net.tls.open", none_left, raising=False)
+        patch.setattr("paramserver.net.tls.open", raise_emfile, raising=False)
         assert presented.current() is before
     assert presented.current().cert == (tmp_path / f"{HOST}.crt").read_bytes() != before.cert
 
 
-def test_tilde_in_tls_paths_is_expanded(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HOME", str(folder))
-    assert Certificates(files(Path("~"))).current().ca == (folder / "ca.crt").read_bytes()
+def test_tilde_in_tls_paths_is_expanded(tls_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tls_directory))
+    assert Certificates(files(Path("~"))).current().ca == (tls_directory / "ca.crt").read_bytes()
 
 
 def test_expiring_certificate_raises_alarm_until_renewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,5 +7,5 @@ from paramserver.net.tls import Tls
 HOST = "127.0.0.1"
 
 
-def files(folder: Path, name: str = HOST) -> Tls:
-    return Tls(folder / "ca.crt", folder / f"{name}.crt", folder / f"{name}.key")
+def files(directory: Path, name: str = HOST) -> Tls:
+    return Tls(directory / "ca.crt", directory / f"{name}.crt", directory / f"{name}.key")

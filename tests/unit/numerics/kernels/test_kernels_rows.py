@@ -9,7 +9,7 @@ from paramserver.numerics.tables.batches import RowGradients, merged, summed
 from paramserver.numerics.tables.keys import distinct, hashed
 from paramserver.numerics.tables.optimizers import Formula, RowUpdateRule
 from paramserver.server.shard.tables.store.arrays import RowArrays
-from tests.unit.server.shard.rows.rows_helpers import OPTIMIZERS, pages_of, spec_of, whole
+from tests.unit.server.shard.rows.rows_helpers import OPTIMIZERS, pages_of, spec_of, unsharded_store
 
 SPECIAL = np.array([0.0, -0.0, np.inf, -np.inf, np.nan, -np.nan, 1e-42, 3e38, -1e-20], np.float32)
 
@@ -18,7 +18,7 @@ def trained(optimizer, dim):
     """Return all lookups, digests and pages of a run with three ranks, unaligned batches and special values."""
     options = {"admit_after": 1 + dim % 2, "expire_after_steps": 3, "init_scale": 0.1 * (dim != 7)}
     spec, draw, seen = spec_of(dim, optimizer, max_rows=70, buckets=1, **options), np.random.default_rng(dim), []
-    store = whole(spec)
+    store = unsharded_store(spec)
     for step in range(8):
         batches = []
         for _ in range(3):
@@ -32,7 +32,7 @@ def trained(optimizer, dim):
         seen += [store.digest(), store.lookup(hashed(np.arange(-90, 90)), step)[1].tobytes()]
     with store.view() as view:
         assert view.intact()
-        copy = whole(spec, store.step)
+        copy = unsharded_store(spec, store.step)
         for page in pages_of(view, state=dim % 2):
             copy.load(page)
             seen += [page.encode(), copy.digest()]

@@ -28,16 +28,16 @@ SECRET = b"d" * 32
 class World:
     """A node whose metadata group commits immediately.
 
-    The mock data groups record their commands in `told` and respond by calling `answer`, which tests can replace.
+    The mock data groups record their commands in `sent_commands` and call `respond`, which tests can replace.
     """
 
     def __init__(self) -> None:
         self.machine = CatalogueMachine((1, 2, 3))
         self.index = 0
         self.now_ms = 0
-        self.told: list[tuple[int, Small]] = []
+        self.sent_commands: list[tuple[int, Small]] = []
         self.outcome: Callable[[Committed], Outcome] = lambda committed: committed
-        self.answer: Callable[[int, Small], ShardReply | Refusal] = self.well
+        self.respond: Callable[[int, Small], ShardReply | Refusal] = self.healthy_reply
         self.lowest = {1: 5, 2: 4, 3: 5}
         self.views: dict[int, int] = {}
         self.older: list[int] = []
@@ -64,13 +64,13 @@ class World:
 
     async def execute(self, group: int, command: Small) -> ShardReply:
         await asyncio.sleep(0)
-        self.told.append((group, command))
-        reply = self.answer(group, command)
+        self.sent_commands.append((group, command))
+        reply = self.respond(group, command)
         if isinstance(reply, Refusal):
             raise reply
         return reply
 
-    def well(self, group: int, command: Small) -> ShardReply:
+    def healthy_reply(self, group: int, command: Small) -> ShardReply:
         """Respond as a healthy data group would."""
         if isinstance(command, SetView):
             self.views[group] = command.view.number
@@ -95,20 +95,20 @@ class World:
         return await self.leader.lifecycle.open_model(self.caller(), model.model, 1, claim.epoch)
 
 
-def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
-    """Run the scenario `story` on a new `World` in simulated time."""
+def run(scenario: Callable[[World], Coroutine[Any, Any, None]]) -> None:
+    """Run `scenario` on a new `World` in simulated time."""
 
     async def main() -> None:
         world = await World().started()
         try:
-            await story(world)
+            await scenario(world)
         finally:
             world.leader.deposed(9)
 
     skipping.run(main())
 
 
-async def refused(call: Awaitable[object]) -> Refusal:
+async def rejection_of(call: Awaitable[object]) -> Refusal:
     """Await a call that must fail, and return its error."""
     with pytest.raises(Refusal) as caught:
         await call

@@ -16,9 +16,9 @@ class Groups:
         self.world, self.versions, self.runs = world, versions, runs
         self.pins: dict[int, tuple[int, int]] = {}
         self.ended: dict[int, int] = {}
-        world.answer = self.answer
+        world.respond = self.respond
 
-    def answer(self, group: int, command: Small) -> ShardReply | Refusal:
+    def respond(self, group: int, command: Small) -> ShardReply | Refusal:
         if isinstance(command, HoldShard):
             assert command.check_only
             return ShardReply(True, highest_version=self.versions[group])
@@ -30,4 +30,4 @@ class Groups:
             self.pins[group] = (command.number, command.step)
         if isinstance(command, UnpinShard):
             self.ended[group] = command.number
-        return self.world.well(group, command)
+        return self.world.healthy_reply(group, command)

@@ -33,6 +33,6 @@ def roster(*members: Member, round_: int = 0, view: int = 1) -> SetRoster:
 
 def after(model: ModelRecord, command: SetRoster) -> ModelRecord:
     """Apply a roster command that must succeed, and return the updated model."""
-    changed, answer = set_roster(model, command)
-    assert answer.ok, answer
+    changed, result = set_roster(model, command)
+    assert result.ok, result
     return changed

@@ -67,7 +67,7 @@ class FakeCluster:
         self.zones: dict[int, str] = {}
         self.memory: dict[int, int] = {}
         self.older: set[int] = set()
-        self.told: dict[bytes, int] = {}
+        self.directory_versions: dict[bytes, int] = {}
         self.calls = 0
         self.before: Callable[[str], None] = lambda what: None
         """Called before and after each effect; may raise."""
@@ -93,11 +93,11 @@ class FakeCluster:
 
     async def commit(self, command: Command) -> CommandResult:
         self._event(f"commit {type(command).__name__}")
-        answer = self.apply(CommandEnvelope(command))
+        result = self.apply(CommandEnvelope(command))
         self._event(f"committed {type(command).__name__}")
-        if not answer.ok:
-            raise Refusal(Reason(answer.reason), answer.message)
-        return answer
+        if not result.ok:
+            raise Refusal(Reason(result.reason), result.message)
+        return result
 
     @property
     def placement(self) -> Placement:
@@ -107,7 +107,7 @@ class FakeCluster:
 
     async def survey(self, nodes: Iterable[NodeRecord], groups: Iterable[int]) -> Survey:
         known = list(nodes)
-        up = frozenset(node.node for node in known if node.node not in self.down and self._stands(node))
+        up = frozenset(node.node for node in known if node.node not in self.down and self._is_current(node))
         seen = {group: self.observed(group) for group in groups if self._voters_up(group)}
         return Survey(
             up,
@@ -152,7 +152,7 @@ class FakeCluster:
 
     async def tell(self, node: NodeRecord, placement: Placement) -> None:
         await self._reach(node.node, node.node_uuid, "tell")
-        self.told[node.node_uuid] = placement.directory
+        self.directory_versions[node.node_uuid] = placement.directory
 
     async def create(self, home: Home, group: int, replica: int, configuration: Configuration) -> None:
         await self._reach(home.node, home.uuid, "create")
@@ -214,13 +214,13 @@ class FakeCluster:
         self.calls += 1
         self.before(what)
 
-    async def _reach(self, node: int, folder: bytes, what: str) -> None:
+    async def _reach(self, node: int, directory_uuid: bytes, what: str) -> None:
         await asyncio.sleep(0)
         self._event(what)
-        if node in self.down or self.folders.get(node) != folder:
+        if node in self.down or self.folders.get(node) != directory_uuid:
             raise Refusal(Reason.NOT_READY, f"node {node} does not answer")
 
-    def _stands(self, node: NodeRecord) -> bool:
+    def _is_current(self, node: NodeRecord) -> bool:
         return node.state is not NodeState.REMOVED and self.folders.get(node.node) == node.node_uuid
 
     def _voters_up(self, group: int) -> list[int]:
@@ -228,8 +228,8 @@ class FakeCluster:
         at = {home.replica: (home.node, home.uuid) for home in one.configuration.homes}
         alive = []
         for voter in one.configuration.voters:
-            node, folder = at[voter] if voter in at else (voter, uuid(voter))
-            if node not in self.down and self.folders.get(node) == folder:
+            node, directory_uuid = at[voter] if voter in at else (voter, uuid(voter))
+            if node not in self.down and self.folders.get(node) == directory_uuid:
                 alive.append(voter)
         return alive
 
@@ -255,8 +255,8 @@ class FakeCluster:
             observed = self.observed(group)
             assert len(set(observed.nodes)) == len(observed.members), "two replicas of a group on one node"
             for member in members_of(one.configuration):
-                folder = observed.uuid_of(member) or uuid(observed.node_of(member))
-                assert (group, member) in self.replicas[folder]
+                directory_uuid = observed.uuid_of(member) or uuid(observed.node_of(member))
+                assert (group, member) in self.replicas[directory_uuid]
             if member_ids := [member for member in members_of(one.configuration) if member >= FIRST_REPLICA]:
                 assert all(member < next_replica_of(one.configuration) for member in member_ids)
 

@@ -17,7 +17,7 @@ from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.sessions import CommandResult
 from paramserver.server.catalogue.state import PinRecord, PinStage
 from paramserver.server.shard.commands import PinShard, Small
-from tests.unit.server.catalogue.leader_helpers import World, refused, run
+from tests.unit.server.catalogue.leader_helpers import World, rejection_of, run
 from tests.unit.server.catalogue.pins_helpers import Groups
 
 STORED = "2001da020a0807120608011002180a"
@@ -55,23 +55,23 @@ def test_cut_can_be_retried_after_a_group_changes_leader() -> None:
     another session's cut is then rejected.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         versions = {1: 5, 2: 6, 3: 5}
         nodes, groups = Nodes(versions), Groups(world, versions)
         taking = cuts_of(world, nodes)
         nodes.moved.add(2)
-        failed = await refused(taking.take(7))
+        failed = await rejection_of(taking.take(7))
         assert (failed.retryable, "group 2 had another leader" in failed.message) == (True, True)
         cut = await taking.take(7)
         assert not nodes.standing, "every group must resume"
         pin = cut.models[model.model].pin
         assert (pin.number, pin.step, cut.pinned) == (2, 6, {model.model})
         assert set(groups.pins.values()) == {(2, 6)}
-        other = await refused(taking.take(8))
+        other = await rejection_of(taking.take(8))
         assert "is being saved by another" in other.message
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize("trained", [False, True])
@@ -80,76 +80,76 @@ def test_groups_stay_paused_only_to_pin_models_with_workers(trained: bool) -> No
     every backup failed.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         if trained:
             await world.leader.claim_rank(world.caller(), model.model, 1, 0)
         versions = {1: 5, 2: 5, 3: 5}
         nodes, groups = Nodes(versions), Groups(world, versions)
 
-        def answer(group: int, command: Small) -> ShardReply | Refusal:
+        def respond(group: int, command: Small) -> ShardReply | Refusal:
             if isinstance(command, PinShard) and nodes.standing and not trained:
                 return Refusal(Reason.NOT_READY, "a thousand others come first")
             assert bool(nodes.standing) == trained
-            return groups.answer(group, command)
+            return groups.respond(group, command)
 
-        world.answer = answer
+        world.respond = respond
         await cuts_of(world, nodes).take(7)
         assert groups.pins == dict.fromkeys(versions, (1, 5))
 
-    run(story)
+    run(scenario)
 
 
 def test_cut_can_be_retried_if_model_advances_before_it_is_pinned() -> None:
     """The model advances past the cut's step, so the cut fails with a retryable error. The retry pins the new step."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         versions = {1: 5, 2: 5, 3: 5}
         taking, groups = cuts_of(world, Nodes(versions)), Groups(world, versions, runs=1)
-        failed = await refused(taking.take(7))
+        failed = await rejection_of(taking.take(7))
         assert (failed.retryable, "advanced before its pin was set" in failed.message) == (True, True)
         groups.runs = 0
         assert (await taking.take(7)).models[model.model].pin.step == max(versions.values())
 
-    run(story)
+    run(scenario)
 
 
 def test_pins_do_not_expire_during_a_slow_cut() -> None:
     """The data groups are unavailable for three lease periods. The cut still places its original pin."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.opened()
         versions = {1: 5, 2: 5, 3: 5}
         groups = Groups(world, versions)
         world.leader.require_leadership().cuts = cuts_of(world, Nodes(versions))
-        world.answer = lambda *_: Refusal(Reason.NOT_READY, "a thousand others come first")
+        world.respond = lambda *_: Refusal(Reason.NOT_READY, "a thousand others come first")
         taking = asyncio.create_task(world.leader.cut(world.caller()))
         for _ in range(30):  # three leases
             await asyncio.sleep(0.1)
             world.now_ms += 100
-        world.answer = groups.answer
+        world.respond = groups.respond
         await taking
         assert groups.pins == dict.fromkeys(versions, (1, 5))
 
-    run(story)
+    run(scenario)
 
 
 def test_all_models_are_pinned_or_none() -> None:
     """Session 8 has pinned one of two models. A cut of both fails for session 7 and succeeds for session 8."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         one = await world.opened()
         two = replace(one, model=9, pin=PinRecord(4, 3, 8, PinStage.PLACED))
         both = TakeCut(7, (PinModel(one.model, 1, 5), PinModel(9, 1, 6)))
-        answer = pins.cut({one.model: one, 9: two}, both)
-        assert isinstance(answer, CommandResult)
-        assert not answer.ok
+        result = pins.cut({one.model: one, 9: two}, both)
+        assert isinstance(result, CommandResult)
+        assert not result.ok
         found = pins.cut({one.model: one, 9: two}, replace(both, session=8))
         assert isinstance(found, list)
         assert [(model.pin.number, model.pin.step) for model in found if model.pin] == [(1, 5), (5, 6)]
 
-    run(story)
+    run(scenario)
 
 
 def test_cut_command_keeps_its_log_encoding() -> None:
@@ -161,7 +161,7 @@ def test_cut_command_keeps_its_log_encoding() -> None:
 def test_pin_lifetime_restarts_when_another_pin_ends() -> None:
     """A backup saves its models one after another. When the first pin ends, the second gets a full lifetime again."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         first = replace(await world.opened(), pin=PinRecord(1, 3, 7, PinStage.PLACED))
         second, clock = replace(first, model=9), LeaseClock(lease_ms=2 * PIN_LIFE_MS)
         clock.leading({}, 0)
@@ -170,4 +170,4 @@ def test_pin_lifetime_restarts_when_another_pin_ends() -> None:
         assert not clock.due({9: second}, PIN_LIFE_MS + 1)
         assert clock.due({9: second}, 2 * PIN_LIFE_MS)
 
-    run(story)
+    run(scenario)

@@ -33,5 +33,5 @@ def test_view_drops_departed_ranks_and_adds_returning_ones() -> None:
     assert view() == (4, (0, 0, 1))
     driver.client("anna", session, ReleaseRank(model, 2, 1))
     assert view() == (5, (0, 0, 0))
-    assert claim(0).value == 2, "an epoch is never given twice"
+    assert claim(0).value == 2, "epochs must not be reused"
     assert view() == (6, (2, 0, 0))

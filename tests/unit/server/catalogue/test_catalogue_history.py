@@ -27,13 +27,13 @@ def test_rounds_continue_after_the_restored_history() -> None:
     """Restoring three rounds is idempotent. A roster for an old view is then rejected, and round 3 gets the next
     view.
     """
-    restored, answer = restore(MODEL, HISTORY)
-    assert (answer.ok, restored.rounds, restored.view.number) == (True, ROUNDS, 9)
-    assert restore(restored, HISTORY) == (restored, answer)
+    restored, result = restore(MODEL, HISTORY)
+    assert (result.ok, restored.rounds, restored.view.number) == (True, ROUNDS, 9)
+    assert restore(restored, HISTORY) == (restored, result)
     late, rejected = set_roster(restored, roster(member(0), member(1)))
     assert (late, rejected.reason) == (restored, Reason.STALE_EPOCH)
-    after_it = after(restored, roster(member(0), member(1), round_=3, view=9))
-    assert [one.view for one in after_it.rounds] == [5, 7, 9, 10]
+    next_round = after(restored, roster(member(0), member(1), round_=3, view=9))
+    assert [one.view for one in next_round.rounds] == [5, 7, 9, 10]
 
 
 def test_conflicting_or_unordered_history_is_rejected() -> None:
@@ -52,8 +52,8 @@ def test_restored_epochs_cannot_decrease() -> None:
     """A restore can raise the epochs of published versions. Lower or unordered epochs, or the wrong number of them,
     are rejected.
     """
-    restored, answer = restore(PUBLISHED, RestoreHistory(1, 1, epochs=(4, 4)))
-    assert answer.ok
+    restored, result = restore(PUBLISHED, RestoreHistory(1, 1, epochs=(4, 4)))
+    assert result.ok
     assert [(one.epoch, one.version) for one in restored.published] == [(4, 3), (4, 5)]
     for epochs in ((1, 1), (5, 4), (0, 3)):
         assert restore(PUBLISHED, RestoreHistory(1, 1, epochs=epochs))[1].reason == Reason.INVALID

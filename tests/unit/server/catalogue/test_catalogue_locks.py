@@ -22,7 +22,7 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.rpc.locks import LocksService
 from paramserver.server.security.clock import ClusterClock
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.unit.server.catalogue.leader_helpers import World, refused, run
+from tests.unit.server.catalogue.leader_helpers import World, rejection_of, run
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-6.snapshot"
 SECRET = b"s" * 32
@@ -62,57 +62,57 @@ class LockClient:
         given = {"name": "b", "step": 5, "parties": 2, "party": party.encode().ljust(16), "client": party} | fields
         return await self.service.arrive(pb.ArriveRequest(roll=roll, **given))
 
-    async def answer(self, party: str, **fields: object) -> bool:
+    async def respond_to_roll_call(self, party: str, **fields: object) -> bool:
         """Arrive at the barrier, respond to the roll call, and return whether the barrier was passed."""
         return (await self.arrive(party, (await self.arrive(party, **fields)).roll, **fields)).passed
 
 
-def with_lock_client(story: Callable[[LockClient], Awaitable[None]]) -> Callable[[], None]:
+def with_lock_client(scenario: Callable[[LockClient], Awaitable[None]]) -> Callable[[], None]:
     """Turn a coroutine function into a test that runs with a new lock client."""
 
     async def main(world: World) -> None:
-        await story(LockClient(world))
+        await scenario(LockClient(world))
 
     return lambda: run(main)
 
 
 @with_lock_client
-async def test_waiters_are_served_in_order_and_a_retry_queues_once(desk: LockClient) -> None:
+async def test_waiters_are_served_in_order_and_a_retry_queues_once(locks: LockClient) -> None:
     """Four claims get consecutive tokens, and a retry gets its original token. The third claim holds the lock once
     the first two are released.
     """
-    tokens = [await desk.acquire() for _ in range(4)]
+    tokens = [await locks.acquire() for _ in range(4)]
     assert tokens == [FIRST, FIRST + 1, FIRST + 2, FIRST + 3]
-    assert await desk.acquire(sequence=2) == tokens[1]
-    assert await desk.acquire(if_free=True) == 0
-    assert [await desk.place(token) for token in tokens] == [1, 2, 3, 4]
-    waiting = asyncio.create_task(desk.place(tokens[2], wait_ms=2000))
+    assert await locks.acquire(sequence=2) == tokens[1]
+    assert await locks.acquire(if_free=True) == 0
+    assert [await locks.place(token) for token in tokens] == [1, 2, 3, 4]
+    waiting = asyncio.create_task(locks.place(tokens[2], wait_ms=2000))
     for token in (tokens[1], tokens[0], tokens[0]):
-        await desk.release(token)
+        await locks.release(token)
     assert await waiting == 1
-    assert [await desk.place(token) for token in tokens] == [0, 0, 1, 2]
+    assert [await locks.place(token) for token in tokens] == [0, 0, 1, 2]
 
 
 @with_lock_client
-async def test_a_lease_ends_unless_renewed_and_restarts_with_a_new_leader(desk: LockClient) -> None:
+async def test_a_lease_ends_unless_renewed_and_restarts_with_a_new_leader(locks: LockClient) -> None:
     """A renewal and a leader change each restart the holder's 1,000 ms lease. When it expires, the waiter gets the
     lock.
     """
-    holder, waiter = await desk.acquire(), await desk.acquire(lease_ms=5000)
-    await desk.pass_time(999)
-    assert await desk.place(holder) == 1
-    await desk.pass_time(999)
-    desk.world.leader.leading(2)
-    await desk.pass_time(999)
-    assert await desk.place(waiter) == 2
-    await desk.pass_time(1)
-    assert (await desk.place(holder), await desk.place(waiter)) == (0, 1)
+    holder, waiter = await locks.acquire(), await locks.acquire(lease_ms=5000)
+    await locks.pass_time(999)
+    assert await locks.place(holder) == 1
+    await locks.pass_time(999)
+    locks.world.leader.leading(2)
+    await locks.pass_time(999)
+    assert await locks.place(waiter) == 2
+    await locks.pass_time(1)
+    assert (await locks.place(holder), await locks.place(waiter)) == (0, 1)
 
 
 @with_lock_client
-async def test_claim_cannot_be_renewed_once_its_expiry_is_proposed(desk: LockClient) -> None:
+async def test_claim_cannot_be_renewed_once_its_expiry_is_proposed(locks: LockClient) -> None:
     """The expiry is proposed but not yet committed. A renewal already reports that the claim has ended."""
-    token, leader = await desk.acquire(), desk.world.leader
+    token, leader = await locks.acquire(), locks.world.leader
     propose, proposed, committing = leader._propose, asyncio.Event(), asyncio.Event()
 
     async def slowly(payload: bytes) -> object:
@@ -121,88 +121,88 @@ async def test_claim_cannot_be_renewed_once_its_expiry_is_proposed(desk: LockCli
         return await propose(payload)
 
     leader._propose = slowly
-    expiring = asyncio.create_task(desk.pass_time(1000))
+    expiring = asyncio.create_task(locks.pass_time(1000))
     await proposed.wait()
-    assert await desk.place(token) == 0
+    assert await locks.place(token) == 0
     committing.set()
     await expiring
 
 
 @with_lock_client
-async def test_an_expiry_that_was_rejected_is_proposed_again(desk: LockClient) -> None:
+async def test_an_expiry_that_was_rejected_is_proposed_again(locks: LockClient) -> None:
     """A busy log rejects the first expiry command. The next check removes the claim."""
-    await desk.acquire()
-    leader, propose = desk.world.leader, desk.world.leader._propose
+    await locks.acquire()
+    leader, propose = locks.world.leader, locks.world.leader._propose
 
     async def busy(_: bytes) -> Refused:
         return Refused(0, 1, busy=True)
 
     leader._propose = busy
-    await desk.pass_time(1000)
+    await locks.pass_time(1000)
     leader._propose = propose
-    await desk.pass_time(0)
-    assert not desk.world.machine.locks.queues
+    await locks.pass_time(0)
+    assert not locks.world.machine.locks.queues
 
 
 @with_lock_client
-async def test_a_leader_without_a_quorum_renews_nothing(desk: LockClient) -> None:
-    token = await desk.acquire()
+async def test_a_leader_without_a_quorum_renews_nothing(locks: LockClient) -> None:
+    token = await locks.acquire()
 
     async def cut_off() -> None:
         raise Refusal(Reason.UNCONFIRMED, "no quorum")
 
-    desk.world.leader._confirm = cut_off
-    assert (await refused(desk.place(token))).reason is Reason.UNCONFIRMED
+    locks.world.leader._confirm = cut_off
+    assert (await rejection_of(locks.place(token))).reason is Reason.UNCONFIRMED
 
 
 @with_lock_client
-async def test_bad_requests_change_nothing(desk: LockClient) -> None:
+async def test_bad_requests_change_nothing(locks: LockClient) -> None:
     """Wrong secrets and invalid arguments are rejected, and all locks and barriers are unchanged."""
-    token = await desk.acquire()
-    before = desk.world.machine.locks
-    for call in (desk.place(token, secret=b"x" * 32), desk.release(token, secret=b"x" * 32)):
-        assert (await refused(call)).reason is Reason.WRONG_SECRET
+    token = await locks.acquire()
+    before = locks.world.machine.locks
+    for call in (locks.place(token, secret=b"x" * 32), locks.release(token, secret=b"x" * 32)):
+        assert (await rejection_of(call)).reason is Reason.WRONG_SECRET
     for call in (
-        desk.acquire(""),
-        desk.acquire("n" * 201),
-        desk.acquire(lease_ms=99),
-        desk.acquire(lease_ms=3_600_001),
-        desk.arrive("p", parties=0),
-        desk.arrive("p", parties=1025),
-        desk.arrive("p", step=2**62),
-        desk.arrive("p", client="\n"),
-        desk.arrive("p" * 17),
-        desk.service.raise_tokens(2**62),
+        locks.acquire(""),
+        locks.acquire("n" * 201),
+        locks.acquire(lease_ms=99),
+        locks.acquire(lease_ms=3_600_001),
+        locks.arrive("p", parties=0),
+        locks.arrive("p", parties=1025),
+        locks.arrive("p", step=2**62),
+        locks.arrive("p", client="\n"),
+        locks.arrive("p" * 17),
+        locks.service.raise_tokens(2**62),
     ):
-        assert (await refused(call)).reason is Reason.INVALID
-    assert (desk.world.machine.locks, desk.world.leader.barriers.meetings) == (before, {})
+        assert (await rejection_of(call)).reason is Reason.INVALID
+    assert (locks.world.machine.locks, locks.world.leader.barriers.meetings) == (before, {})
 
 
 @with_lock_client
-async def test_only_first_use_requires_all_nodes_to_support_locks(desk: LockClient) -> None:
+async def test_only_first_use_requires_all_nodes_to_support_locks(locks: LockClient) -> None:
     """Locks and barriers are rejected while node 3 may run an older release. After the first lock, that check is
     skipped.
     """
-    desk.world.older = [3]
-    for call in (desk.acquire(), desk.arrive("p"), desk.service.raise_tokens(7)):
-        assert "node 3 may run an older version" in (await refused(call)).message
-    desk.world.older = []
-    await desk.acquire()
-    desk.world.older = [3]  # Node 3 is down, and this server has restarted.
-    assert await desk.acquire() == FIRST + 1
+    locks.world.older = [3]
+    for call in (locks.acquire(), locks.arrive("p"), locks.service.raise_tokens(7)):
+        assert "node 3 may run an older version" in (await rejection_of(call)).message
+    locks.world.older = []
+    await locks.acquire()
+    locks.world.older = [3]  # Node 3 is down, and this server has restarted.
+    assert await locks.acquire() == FIRST + 1
 
 
 @with_lock_client
-async def test_tokens_ignore_the_clock_after_the_first_and_never_fall(desk: LockClient) -> None:
+async def test_tokens_ignore_the_clock_after_the_first_and_never_fall(locks: LockClient) -> None:
     """Clock jumps do not affect later tokens. `raise_tokens` can raise the counter but cannot lower it."""
-    await desk.acquire()
-    desk.clock_s = 1e9
-    assert await desk.acquire() == FIRST + 1
-    desk.clock_s = 1.0
-    await desk.service.raise_tokens(5)
-    assert await desk.acquire() == FIRST + 2
-    await desk.service.raise_tokens(2 * FIRST)
-    assert await desk.acquire() == 2 * FIRST + 1
+    await locks.acquire()
+    locks.clock_s = 1e9
+    assert await locks.acquire() == FIRST + 1
+    locks.clock_s = 1.0
+    await locks.service.raise_tokens(5)
+    assert await locks.acquire() == FIRST + 2
+    await locks.service.raise_tokens(2 * FIRST)
+    assert await locks.acquire() == 2 * FIRST + 1
 
 
 def test_a_restore_allows_for_one_token_per_microsecond_since_the_backup() -> None:
@@ -213,45 +213,45 @@ def test_a_restore_allows_for_one_token_per_microsecond_since_the_backup() -> No
 
 
 @with_lock_client
-async def test_a_party_that_died_does_not_count_with_its_replacement(desk: LockClient) -> None:
+async def test_a_party_that_died_does_not_count_with_its_replacement(locks: LockClient) -> None:
     """A party arrives and dies. The two-party barrier opens only when its replacement and another live party respond
     to the roll call.
     """
-    assert not await desk.answer("dead")
-    assert not await desk.answer("replacement")
-    assert not await desk.answer("other")
-    assert await desk.answer("replacement")
-    assert [(await desk.arrive("late", step=step)).passed for step in (4, 5, 6)] == [True, True, False]
+    assert not await locks.respond_to_roll_call("dead")
+    assert not await locks.respond_to_roll_call("replacement")
+    assert not await locks.respond_to_roll_call("other")
+    assert await locks.respond_to_roll_call("replacement")
+    assert [(await locks.arrive("late", step=step)).passed for step in (4, 5, 6)] == [True, True, False]
 
 
 @with_lock_client
-async def test_a_call_that_is_repeated_after_a_timeout_is_reported_once(desk: LockClient) -> None:
-    await desk.arrive("other", parties=3)
-    await desk.answer("first call", parties=3, client="rank")
-    response = await desk.arrive("second call", parties=3, client="rank")
+async def test_a_call_that_is_repeated_after_a_timeout_is_reported_once(locks: LockClient) -> None:
+    await locks.arrive("other", parties=3)
+    await locks.respond_to_roll_call("first call", parties=3, client="rank")
+    response = await locks.arrive("second call", parties=3, client="rank")
     assert (response.arrived, response.clients) == (2, "other, rank")
 
 
 @with_lock_client
-async def test_a_party_at_a_later_step_counts_for_an_earlier_one(desk: LockClient) -> None:
+async def test_a_party_at_a_later_step_counts_for_an_earlier_one(locks: LockClient) -> None:
     """One party waits at step 6 and one at step 5. Only step 5 is passed."""
-    await desk.arrive("ahead", step=6)
-    await desk.answer("behind")
-    assert not await desk.answer("ahead", step=6)
-    assert await desk.answer("behind")
-    assert desk.world.machine.locks.barriers["b"].step == 5
+    await locks.arrive("ahead", step=6)
+    await locks.respond_to_roll_call("behind")
+    assert not await locks.respond_to_roll_call("ahead", step=6)
+    assert await locks.respond_to_roll_call("behind")
+    assert locks.world.machine.locks.barriers["b"].step == 5
 
 
 @with_lock_client
-async def test_barrier_rejects_conflicting_party_counts(desk: LockClient) -> None:
+async def test_barrier_rejects_conflicting_party_counts(locks: LockClient) -> None:
     """A different party count is rejected while another party is waiting, and also after the step has been passed."""
-    await desk.arrive("first", parties=3)
-    assert "parties=2 at step 5, but first is waiting" in (await refused(desk.arrive("second"))).message
-    desk.world.now_ms += barriers.SILENCE_MS + 1
-    desk.world.leader.barriers.drop_silent()
-    assert await desk.answer("second", parties=1)
-    assert "step 5 was passed with parties=1" in (await refused(desk.arrive("first", parties=3))).message
-    assert not desk.world.leader.barriers.meetings
+    await locks.arrive("first", parties=3)
+    assert "parties=2 at step 5, but first is waiting" in (await rejection_of(locks.arrive("second"))).message
+    locks.world.now_ms += barriers.SILENCE_MS + 1
+    locks.world.leader.barriers.drop_silent()
+    assert await locks.respond_to_roll_call("second", parties=1)
+    assert "step 5 was passed with parties=1" in (await rejection_of(locks.arrive("first", parties=3))).message
+    assert not locks.world.leader.barriers.meetings
 
 
 def test_claims_parties_and_passed_barriers_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -262,42 +262,42 @@ def test_claims_parties_and_passed_barriers_are_limited(monkeypatch: pytest.Monk
         monkeypatch.setattr(module, limit, 2)
 
     @with_lock_client
-    async def story(desk: LockClient) -> None:
-        token, _ = await desk.acquire(), await desk.acquire("other")
-        assert (await refused(desk.acquire("third"))).reason is Reason.TOO_LARGE
-        await desk.release(token)
-        assert await desk.acquire("third")
+    async def scenario(locks: LockClient) -> None:
+        token, _ = await locks.acquire(), await locks.acquire("other")
+        assert (await rejection_of(locks.acquire("third"))).reason is Reason.TOO_LARGE
+        await locks.release(token)
+        assert await locks.acquire("third")
         for step, name in enumerate("xyxz"):
-            assert await desk.answer("p", name=name, step=step, parties=1)
-        assert list(desk.world.machine.locks.barriers) == ["x", "z"]
-        await desk.arrive("p", name="u")
-        await desk.arrive("q", name="v")
-        assert (await refused(desk.arrive("r", name="w"))).reason is Reason.TOO_LARGE
-        assert list(desk.world.leader.barriers.meetings) == ["u", "v"]
+            assert await locks.respond_to_roll_call("p", name=name, step=step, parties=1)
+        assert list(locks.world.machine.locks.barriers) == ["x", "z"]
+        await locks.arrive("p", name="u")
+        await locks.arrive("q", name="v")
+        assert (await rejection_of(locks.arrive("r", name="w"))).reason is Reason.TOO_LARGE
+        assert list(locks.world.leader.barriers.meetings) == ["u", "v"]
 
-    story()
+    scenario()
 
 
-async def stored_state(desk: LockClient) -> bytes:
+async def stored_state(locks: LockClient) -> bytes:
     for name in "aac":
-        await desk.acquire(name)
-    await desk.answer("p", parties=1)
-    return b"".join(map(bytes, desk.world.machine.snapshot()))
+        await locks.acquire(name)
+    await locks.respond_to_roll_call("p", parties=1)
+    return b"".join(map(bytes, locks.world.machine.snapshot()))
 
 
 @with_lock_client
-async def test_format_6_is_written_only_with_locks_and_stays_readable(desk: LockClient) -> None:
+async def test_format_6_is_written_only_with_locks_and_stays_readable(locks: LockClient) -> None:
     """Using locks raises the snapshot format from 4 to 6. The snapshot matches the stored fixture, which restores
     the same claims.
     """
 
     def format_now() -> int:
-        return next(snapshots._records(desk.world.machine.snapshot())).header.format
+        return next(snapshots._records(locks.world.machine.snapshot())).header.format
 
     assert format_now() == 4
-    assert await stored_state(desk) == STORED.read_bytes()
+    assert await stored_state(locks) == STORED.read_bytes()
     assert format_now() == 6
     machine = CatalogueMachine((1, 2, 3))
     machine.restore(iter([memoryview(STORED.read_bytes())]))
-    assert machine.locks == desk.world.machine.locks
+    assert machine.locks == locks.world.machine.locks
     assert [(one.name, one.token - FIRST) for one in machine.locks.claims()] == [("a", 0), ("a", 1), ("c", 2)]

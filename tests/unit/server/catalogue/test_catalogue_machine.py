@@ -61,8 +61,8 @@ def test_client_id_with_wrong_secret_is_rejected(driver: Driver) -> None:
 
 
 def test_command_with_another_clients_session_is_rejected(driver: Driver, anna: Client) -> None:
-    answer = driver.client("mallory", 1, CreateModel(spec()))
-    assert answer.reason == Reason.WRONG_SECRET
+    result = driver.client("mallory", 1, CreateModel(spec()))
+    assert result.reason == Reason.WRONG_SECRET
     assert not driver.machine.models
 
 
@@ -95,8 +95,8 @@ def test_retry_is_rejected_after_its_result_is_evicted(driver: Driver, anna: Cli
     for sequence in range(2, ANSWERS_MAX + 2):
         anna(ClaimRank(1, 1, 0), sequence=sequence)
     view = driver.machine.models[1].view
-    answer = anna(ClaimRank(1, 1, 0), sequence=1)
-    assert answer.reason == Reason.OUT_OF_ORDER
+    result = anna(ClaimRank(1, 1, 0), sequence=1)
+    assert result.reason == Reason.OUT_OF_ORDER
     assert driver.machine.models[1].view == view
 
 
@@ -112,10 +112,10 @@ def test_the_least_recently_used_session_without_a_lease_is_forgotten() -> None:
     driver.client("first", first, ClaimRank(1, 1, 0))
     driver.client("second", second, ClaimInitialization(9, 1))
     third = driver.session("third")
-    assert machine.session(first) is not None, "it holds a rank"
+    assert machine.session(first) is not None, "a session that holds a rank must not be evicted"
     assert machine.session(second) is None
     assert third == 3
-    assert driver.session("second") == 4, "an id is never given twice"
+    assert driver.session("second") == 4, "IDs must not be reused"
 
 
 # --- models
@@ -130,8 +130,8 @@ def test_creating_again_with_the_same_spec_gives_the_same_id(anna: Client, bert:
 @pytest.mark.parametrize("other", [spec(rate=0.25), spec(blocks=7), spec(ranks=3)])
 def test_creating_again_with_a_different_spec_is_rejected(anna: Client, other: ModelSpec) -> None:
     anna(CreateModel(spec()))
-    answer = anna(CreateModel(other))
-    assert (answer.reason, answer.value) == (Reason.SPEC_MISMATCH, 1)
+    result = anna(CreateModel(other))
+    assert (result.reason, result.value) == (Reason.SPEC_MISMATCH, 1)
 
 
 def test_state_machine_rejects_an_invalid_spec(driver: Driver, anna: Client) -> None:
@@ -277,8 +277,8 @@ def test_out_of_range_rank_is_rejected(anna: Client, rank: int) -> None:
 
 @pytest.mark.parametrize("command", [ClaimRank(7, 1, 0), ClaimInitialization(7, 1), ModelOpened(7, 1, 1)])
 def test_unknown_model_is_named_in_the_error(anna: Client, command: ClientCommand) -> None:
-    answer = anna(command)
-    assert (answer.reason, "7" in answer.message) == (Reason.NOT_FOUND, True)
+    result = anna(command)
+    assert (result.reason, "7" in result.message) == (Reason.NOT_FOUND, True)
 
 
 def test_claim_with_wrong_generation_is_rejected(anna: Client) -> None:

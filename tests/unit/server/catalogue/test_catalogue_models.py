@@ -25,7 +25,7 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import DeletedModel, ModelRecord, RateStage
 from paramserver.server.shard.commands import CheckpointOrigin, CreateShard, DeleteShard, OpenShard, Small
-from tests.unit.server.catalogue.leader_helpers import SECRET, SPEC, World, refused, run
+from tests.unit.server.catalogue.leader_helpers import SECRET, SPEC, World, rejection_of, run
 
 FILE = CheckpointOrigin(7, ((3, 0.5), (9, 0.25)))
 
@@ -52,7 +52,7 @@ async def open_other_session(world: World) -> int:
 
 
 def commands_sent(world: World, model: ModelRecord, kind: type) -> list[Small]:
-    return [command for _, command in world.told if isinstance(command, kind) and command.model == model.model]
+    return [command for _, command in world.sent_commands if isinstance(command, kind) and command.model == model.model]
 
 
 # --- deletion -------------------------------------------------------------------------------------------------------
@@ -61,17 +61,17 @@ def commands_sent(world: World, model: ModelRecord, kind: type) -> list[Small]:
 def test_delete_returns_after_every_group_drops_its_shard() -> None:
     """Group 3 is slow to delete its shard. The call waits for it, and then no record of the model remains."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         slow = asyncio.Event()
         execute = world.execute
 
-        async def held_up(group: int, command: Small) -> ShardReply:
+        async def delayed_execute(group: int, command: Small) -> ShardReply:
             if group == 3 and isinstance(command, DeleteShard):
                 await slow.wait()
             return await execute(group, command)
 
-        world.leader._leadership.reconciler._execute = held_up  # type: ignore[union-attr]
+        world.leader._leadership.reconciler._execute = delayed_execute  # type: ignore[union-attr]
         deleting = asyncio.create_task(world.leader.lifecycle.delete_model(world.caller(), model.model, 1, force=False))
         await until(lambda: world.machine.leaving.get(model.model) == DeletedModel(model.model, 1, frozenset({3})))
         assert not deleting.done()
@@ -84,16 +84,18 @@ def test_delete_returns_after_every_group_drops_its_shard() -> None:
             == [DeleteShard(model=model.model, generation=1, settled=model.model + 1)] * 3
         )
 
-    run(story)
+    run(scenario)
 
 
 def test_deleted_name_is_reusable_immediately_with_a_new_id() -> None:
     """While the shards are still being deleted, a new model takes the same name and gets a higher ID."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
-        world.answer = lambda group, command: (
-            Refusal(Reason.NOT_READY, "no leader") if isinstance(command, DeleteShard) else world.well(group, command)
+        world.respond = lambda group, command: (
+            Refusal(Reason.NOT_READY, "no leader")
+            if isinstance(command, DeleteShard)
+            else world.healthy_reply(group, command)
         )
         deleting = asyncio.create_task(world.leader.lifecycle.delete_model(world.caller(), model.model, 1, force=False))
         await until(lambda: model.model in world.machine.leaving)
@@ -102,58 +104,58 @@ def test_deleted_name_is_reusable_immediately_with_a_new_id() -> None:
         )
         assert result.model > model.model
         assert world.machine.named("m") == result
-        world.answer = world.well
+        world.respond = world.healthy_reply
         await deleting
 
-    run(story)
+    run(scenario)
 
 
 def test_retried_delete_does_not_affect_a_recreated_model() -> None:
     """A retry succeeds and keeps the new model of the same name. A new request for the old ID fails with NOT_FOUND."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model, caller = await world.opened(), world.caller()
         await world.leader.lifecycle.delete_model(caller, model.model, 1, force=False)
         again = await world.opened()
         await world.leader.lifecycle.delete_model(caller, model.model, 1, force=False)
         assert list(world.machine.models) == [again.model]
-        gone = await refused(world.leader.lifecycle.delete_model(world.caller(), model.model, 1, force=False))
+        gone = await rejection_of(world.leader.lifecycle.delete_model(world.caller(), model.model, 1, force=False))
         assert gone.reason is Reason.NOT_FOUND
 
-    run(story)
+    run(scenario)
 
 
 def test_deleting_a_model_with_held_ranks_requires_force() -> None:
     """Without force, the error names the rank and its holder. With force, the model is deleted."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         await world.leader.claim_rank(world.caller(), model.model, 1, 1)
-        refusal = await refused(world.leader.lifecycle.delete_model(world.caller(), model.model, 1, force=False))
+        refusal = await rejection_of(world.leader.lifecycle.delete_model(world.caller(), model.model, 1, force=False))
         assert (refusal.reason, refusal.code) == (Reason.CONFLICT, "FAILED_PRECONDITION")
         assert "rank 1 of model 'm' is held, by anna" in refusal.message
         await world.leader.lifecycle.delete_model(world.caller(), model.model, 1, force=True)
-        gone = await refused(world.leader.claim_rank(world.caller(), model.model, 1, 1))
+        gone = await rejection_of(world.leader.claim_rank(world.caller(), model.model, 1, 1))
         assert gone.reason is Reason.NOT_FOUND
 
-    run(story)
+    run(scenario)
 
 
 def test_pending_create_fails_when_the_model_is_deleted() -> None:
     """A model is deleted while its creation waits for the data groups. The creator gets NOT_FOUND."""
 
-    async def story(world: World) -> None:
-        world.answer = lambda _group, _command: Refusal(Reason.NOT_READY, "no leader")
+    async def scenario(world: World) -> None:
+        world.respond = lambda _group, _command: Refusal(Reason.NOT_READY, "no leader")
         creating = asyncio.create_task(world.model())
         await until(lambda: bool(world.machine.models))
         number = next(iter(world.machine.models))
         deleting = asyncio.create_task(world.leader.lifecycle.delete_model(world.caller(), number, 1, force=False))
-        refusal = await refused(creating)
+        refusal = await rejection_of(creating)
         assert refusal.reason is Reason.NOT_FOUND
-        world.answer = world.well
+        world.respond = world.healthy_reply
         await deleting
 
-    run(story)
+    run(scenario)
 
 
 def test_settled_id_stops_at_the_lowest_model_being_created() -> None:
@@ -161,24 +163,26 @@ def test_settled_id_stops_at_the_lowest_model_being_created() -> None:
     the earlier model as settled.
     """
 
-    async def story(world: World) -> None:
-        world.answer = lambda group, command: (
-            Refusal(Reason.NOT_READY, "no leader") if isinstance(command, CreateShard) else world.well(group, command)
+    async def scenario(world: World) -> None:
+        world.respond = lambda group, command: (
+            Refusal(Reason.NOT_READY, "no leader")
+            if isinstance(command, CreateShard)
+            else world.healthy_reply(group, command)
         )
         creating = asyncio.create_task(world.model())
         await until(lambda: bool(world.machine.models))
         waits = next(iter(world.machine.models))
-        world.answer = lambda group, command: (
+        world.respond = lambda group, command: (
             Refusal(Reason.NOT_READY, "no leader")
             if isinstance(command, CreateShard) and command.model == waits
-            else world.well(group, command)
+            else world.healthy_reply(group, command)
         )
         other = await world.leader.lifecycle.create_model(world.caller(), replace(SPEC, name="other"))
         await world.leader.lifecycle.delete_model(world.caller(), other.model, 1, force=False)
         assert {one.settled for one in commands_sent(world, other, DeleteShard)} == {waits}  # type: ignore[union-attr]
         creating.cancel()
 
-    run(story)
+    run(scenario)
 
 
 # --- loading --------------------------------------------------------------------------------------------------------
@@ -189,7 +193,7 @@ def test_load_replaces_previous_generation_only_when_opened() -> None:
     old shards.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         before = await world.opened()
         model = await load(world)
         assert (model.generation, model.complete, model.open) == (2, True, False)
@@ -201,13 +205,13 @@ def test_load_replaces_previous_generation_only_when_opened() -> None:
         assert list(world.machine.models) == [model.model]
         assert len(commands_sent(world, before, DeleteShard)) == len(before.groups)
 
-    run(story)
+    run(scenario)
 
 
 def test_loaded_model_keeps_checkpoint_step_and_learning_rates() -> None:
     """The checkpoint's step and two learning rate changes reach the catalogue and every shard."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await open_(world, await load(world))
         assert (model.generation, model.loaded) == (1, FILE)
         assert [(one.number, one.step, one.learning_rate, one.stage) for one in model.rates] == [
@@ -216,64 +220,64 @@ def test_loaded_model_keeps_checkpoint_step_and_learning_rates() -> None:
         ]
         assert {command.loaded for command in commands_sent(world, model, CreateShard)} == {FILE}  # type: ignore[union-attr]
 
-    run(story)
+    run(scenario)
 
 
 def test_load_with_different_spec_fails_and_names_the_tensor() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.opened()
         other = replace(SPEC, tensors=(TensorSpec("w", (5,)),))
-        refusal = await refused(world.leader.lifecycle.load_model(world.caller(), other, FILE))
+        refusal = await rejection_of(world.leader.lifecycle.load_model(world.caller(), other, FILE))
         assert refusal.reason is Reason.SPEC_MISMATCH
         assert "'w' of shape (3072,)" in refusal.expected
         assert "'w' of shape (5,)" in refusal.received
 
-    run(story)
+    run(scenario)
 
 
 def test_concurrent_load_of_the_same_name_is_rejected() -> None:
     """During a load, another session can neither load nor create that model. The first load still completes."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await load(world)
         first, world.session = world.session, await open_other_session(world)
-        refusal = await refused(load(world))
+        refusal = await rejection_of(load(world))
         assert (refusal.reason, refusal.holder) == (Reason.CONFLICT, f"anna (session {first})")
         assert 0 < refusal.lease_ends_ms <= 1000
-        result = await refused(world.model())
+        result = await rejection_of(world.model())
         assert (result.reason, result.retryable) == (Reason.NOT_READY, True)
         world.session = first
         assert (await open_(world, model)).open
 
-    run(story)
+    run(scenario)
 
 
 def test_retried_load_creates_only_one_model() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         caller = world.caller()
         first = await world.leader.lifecycle.load_model(caller, SPEC, FILE)
         again = await world.leader.lifecycle.load_model(caller, SPEC, FILE)
         assert first.model == again.model
         assert len(world.machine.models) == 1
 
-    run(story)
+    run(scenario)
 
 
 def test_expired_load_keeps_the_previous_generation() -> None:
     """The loader's lease expires. Its incomplete model is deleted, the old model remains, and a new load can start."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         before = await world.opened()
         model = await load(world)
         world.now_ms += 1001
         await world.leader.expire_due()
         await until(lambda: not world.machine.leaving)
         assert list(world.machine.models) == [before.model]
-        late = await refused(open_(world, model))
+        late = await rejection_of(open_(world, model))
         assert late.reason is Reason.NOT_FOUND
         assert (await load(world)).generation == 2
 
-    run(story)
+    run(scenario)
 
 
 def test_only_the_loader_can_abort_a_load_before_it_opens() -> None:
@@ -281,16 +285,16 @@ def test_only_the_loader_can_abort_a_load_before_it_opens() -> None:
     rejected.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await load(world)
         foreign = await open_other_session(world)
         mine, world.session = world.session, foreign
-        other = await refused(
+        other = await rejection_of(
             world.leader.lifecycle.delete_model(world.caller(), model.model, model.generation, force=True, loading=True)
         )
         assert other.reason is Reason.CONFLICT
         world.session = mine
-        visible = await refused(
+        visible = await rejection_of(
             world.leader.lifecycle.delete_model(world.caller(), model.model, model.generation, force=True)
         )
         assert visible.reason is Reason.CONFLICT
@@ -299,7 +303,7 @@ def test_only_the_loader_can_abort_a_load_before_it_opens() -> None:
         )
         assert not world.machine.models
         model = await open_(world, await load(world))
-        late = await refused(
+        late = await rejection_of(
             world.leader.lifecycle.delete_model(
                 world.caller(), model.model, model.generation, force=False, loading=True
             )
@@ -307,18 +311,18 @@ def test_only_the_loader_can_abort_a_load_before_it_opens() -> None:
         assert late.reason is Reason.ALREADY_OPEN
         assert list(world.machine.models) == [model.model]
 
-    run(story)
+    run(scenario)
 
 
 def test_initialization_claim_is_rejected_during_a_load() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await load(world)
-        refusal = await refused(
+        refusal = await rejection_of(
             world.leader.lifecycle.claim_initialization(world.caller(), model.model, model.generation)
         )
         assert refusal.reason is Reason.CONFLICT
 
-    run(story)
+    run(scenario)
 
 
 def test_a_model_whose_groups_lack_values_is_not_opened() -> None:
@@ -326,18 +330,18 @@ def test_a_model_whose_groups_lack_values_is_not_opened() -> None:
     generation.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         before, model = await world.opened(), await load(world)
-        world.answer = lambda group, command: (
+        world.respond = lambda group, command: (
             ShardReply(False, "NOT_COMPLETE", "block 1 has no values of epoch 1")
             if isinstance(command, OpenShard)
-            else world.well(group, command)
+            else world.healthy_reply(group, command)
         )
-        refusal = await refused(open_(world, model))
+        refusal = await rejection_of(open_(world, model))
         assert refusal.reason is Reason.NOT_OPEN
         assert world.machine.named("m") == before
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize(
@@ -351,12 +355,12 @@ def test_a_model_whose_groups_lack_values_is_not_opened() -> None:
     ids=["step", "order", "twice", "rate"],
 )
 def test_checkpoint_with_invalid_step_or_rates_is_rejected(loaded: CheckpointOrigin) -> None:
-    async def story(world: World) -> None:
-        refusal = await refused(load(world, loaded))
+    async def scenario(world: World) -> None:
+        refusal = await rejection_of(load(world, loaded))
         assert refusal.reason is Reason.INVALID
         assert not world.machine.models
 
-    run(story)
+    run(scenario)
 
 
 # --- serialization --------------------------------------------------------------------------------------------------
@@ -372,10 +376,10 @@ def test_load_and_delete_commands_round_trip() -> None:
 def test_snapshot_includes_loads_and_pending_deletions() -> None:
     """A snapshot with a finished load, an unfinished load and an unfinished deletion restores all three."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await open_(world, await load(world))
         await load(world, CheckpointOrigin(8))
-        world.answer = lambda _group, _command: Refusal(Reason.NOT_READY, "no leader")
+        world.respond = lambda _group, _command: Refusal(Reason.NOT_READY, "no leader")
         other = asyncio.create_task(world.leader.lifecycle.create_model(world.caller(), replace(SPEC, name="other")))
         await until(lambda: world.machine.named("other") is not None)
         gone = world.machine.named("other")
@@ -390,7 +394,7 @@ def test_snapshot_includes_loads_and_pending_deletions() -> None:
         for task in (other, deleting):
             task.cancel()
 
-    run(story)
+    run(scenario)
 
 
 def test_deleting_a_model_releases_its_accounted_size() -> None:
@@ -398,7 +402,7 @@ def test_deleting_a_model_releases_its_accounted_size() -> None:
     deleted.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         held = dict(world.machine._held)
         for _ in range(3):
@@ -411,7 +415,7 @@ def test_deleting_a_model_releases_its_accounted_size() -> None:
         assert set(world.machine._held.values()) == {0}
         assert world.machine._specs_bytes == 0
 
-    run(story)
+    run(scenario)
 
 
 # --- names ----------------------------------------------------------------------------------------------------------
@@ -423,7 +427,7 @@ def test_name_is_found_in_either_unicode_normal_form() -> None:
     """
     composed, decomposed = "caf\u00e9", "cafe\u0301"
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         old = await stored(world, decomposed)
         assert world.leader.describe(name=composed) == world.leader.describe(name=decomposed) == old
         again = await world.leader.lifecycle.create_model(world.caller(), replace(SPEC, name=composed))
@@ -436,8 +440,8 @@ def test_name_is_found_in_either_unicode_normal_form() -> None:
         assert world.leader.describe(name=composed) == old
 
     async def stored(world: World, name: str) -> ModelRecord:
-        answer = await world.leader.commit_for(world.caller(), CreateModel(replace(SPEC, name=name)))
-        await world.leader._leadership.reconciler.everywhere(answer.value, lambda group: group.view >= 1)  # type: ignore[union-attr]
-        return world.leader.describe(model=answer.value)
+        result = await world.leader.commit_for(world.caller(), CreateModel(replace(SPEC, name=name)))
+        await world.leader._leadership.reconciler.everywhere(result.value, lambda group: group.view >= 1)  # type: ignore[union-attr]
+        return world.leader.describe(model=result.value)
 
-    run(story)
+    run(scenario)

@@ -12,7 +12,7 @@ import pytest
 from paramserver.common.errors import Reason
 from paramserver.server.catalogue.commands import RollBack
 from paramserver.server.catalogue.machine import CatalogueMachine
-from tests.unit.server.catalogue.leader_helpers import SECRET, World, refused, run
+from tests.unit.server.catalogue.leader_helpers import SECRET, World, rejection_of, run
 from tests.unit.server.catalogue.publishing_helpers import Publishing
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-parts.snapshot"
@@ -47,14 +47,14 @@ def test_first_rollback_call_rolls_back_all_parts() -> None:
     changes nothing.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         one = await PartPublishers(world).started(1, 2)
         first, second = one.parts
         await first.publish(3)
         await second.roll_back(1)
         assert one.versions() == [[(2, 1)], [(2, 1)], [(2, 1)]]
-        assert (await refused(first.publish(4))).reason is Reason.STALE_LEASE
-        assert (await refused(one.whole.publish(4))).reason is Reason.STALE_LEASE
+        assert (await rejection_of(first.publish(4))).reason is Reason.STALE_LEASE
+        assert (await rejection_of(one.whole.publish(4))).reason is Reason.STALE_LEASE
         await second.publish(2)
         await first.started()
         assert (await first.roll_back(1)).rollbacks == 1, "this call only acknowledges the rollback"
@@ -62,7 +62,7 @@ def test_first_rollback_call_rolls_back_all_parts() -> None:
         assert (await second.roll_back(1)).rollbacks == 2
         assert one.versions() == [[(2, 1)], [(2, 1)], [(3, 1)]]
 
-    run(story)
+    run(scenario)
 
 
 def test_rollback_to_newest_version_blocks_an_upload_in_progress() -> None:
@@ -70,15 +70,15 @@ def test_rollback_to_newest_version_blocks_an_upload_in_progress() -> None:
     published.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         one = await PartPublishers(world).started(1)
         first, second = one.parts
         weights = await first.staged(2)
         await second.roll_back(1)
-        assert (await refused(first.publish(2, weights=weights))).reason is Reason.STALE_LEASE
+        assert (await rejection_of(first.publish(2, weights=weights))).reason is Reason.STALE_LEASE
         assert one.versions() == [[(1, 1)]] * 3
 
-    run(story)
+    run(scenario)
 
 
 def test_combined_version_requires_and_retains_all_its_parts() -> None:
@@ -86,25 +86,25 @@ def test_combined_version_requires_and_retains_all_its_parts() -> None:
     get.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         one = await PartPublishers(world).started(1, 2)
         await one.parts[0].publish(3)
-        assert "part 1 of 'p' does not have version 3" in (await refused(one.whole.publish(3, parts=2))).message
+        assert "part 1 of 'p' does not have version 3" in (await rejection_of(one.whole.publish(3, parts=2))).message
         for version in range(4, 9):
             await one.parts[0].publish(version)
-        assert one.parts[0].versions() == [(1, 1), (1, 2), (1, 7), (1, 8)], "readers have 1 and 2"
+        assert one.parts[0].versions() == [(1, 1), (1, 2), (1, 7), (1, 8)], "versions 1 and 2 must stay readable"
 
-    run(story)
+    run(scenario)
 
 
 def test_parts_roll_back_separately_while_an_older_server_runs() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         one = await PartPublishers(world).started(1, 2)
         world.older = [2]
         await one.parts[1].roll_back(1)
         assert one.versions() == [[(1, 1), (1, 2)], [(1, 1), (1, 2)], [(2, 1)]]
 
-    run(story)
+    run(scenario)
 
 
 def test_stored_snapshot_with_parts_round_trips() -> None:
@@ -131,7 +131,7 @@ def test_parts_that_readers_cannot_see_are_discarded(visible: tuple[int, ...]) -
     publisher's lease; version 2 can then be published again.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         one = await PartPublishers(world).started(*visible)
         first, second = one.parts
         await first.publish(2)
@@ -139,20 +139,20 @@ def test_parts_that_readers_cannot_see_are_discarded(visible: tuple[int, ...]) -
         in_flight = await second.staged(3)
         await discard(first)
         assert one.versions() == [[(epoch, version) for version in visible] for epoch in (1, 2, 2)]
-        assert (await refused(second.publish(3, weights=in_flight))).reason is Reason.STALE_LEASE
-        assert (await refused(discard(second))).reason is Reason.STALE_LEASE
+        assert (await rejection_of(second.publish(3, weights=in_flight))).reason is Reason.STALE_LEASE
+        assert (await rejection_of(discard(second))).reason is Reason.STALE_LEASE
         assert (await second.started()).model.rollbacks == 0
         await one.publish(2)
 
-    run(story)
+    run(scenario)
 
 
 def test_nothing_is_discarded_while_an_older_server_runs() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         one = await PartPublishers(world).started(1)
         await one.parts[1].publish(2)
         world.older = [2]
-        assert "node 2 may be unable to discard parts" in (await refused(discard(one.parts[0]))).message
+        assert "node 2 may be unable to discard parts" in (await rejection_of(discard(one.parts[0]))).message
         assert one.parts[1].versions() == [(1, 1), (1, 2)]
 
-    run(story)
+    run(scenario)

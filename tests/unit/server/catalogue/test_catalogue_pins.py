@@ -17,7 +17,7 @@ from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import ModelRecord, PinStage
 from paramserver.server.shard.commands import HoldShard, Small
-from tests.unit.server.catalogue.leader_helpers import World, refused, run
+from tests.unit.server.catalogue.leader_helpers import World, rejection_of, run
 from tests.unit.server.catalogue.pins_helpers import Groups
 
 
@@ -28,7 +28,7 @@ def current_record(world: World, model: ModelRecord) -> ModelRecord:
 def test_pin_returns_when_all_groups_have_pinned_the_same_step() -> None:
     """The groups keep advancing while the pin is placed. The leader finds a later step that all of them accept."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 5, 2: 5, 3: 6}, runs=2)
         pin = await world.leader.changes.pin(world.caller(), model.model, 1, None)
@@ -36,82 +36,82 @@ def test_pin_returns_when_all_groups_have_pinned_the_same_step() -> None:
         assert set(groups.pins.values()) == {(1, pin.step)}
         assert pin.stage is PinStage.PLACED
 
-    run(story)
+    run(scenario)
 
 
 def test_pin_succeeds_when_the_learning_rate_schedule_is_full() -> None:
     """The groups have 256 pending learning rate changes. Another change is rejected, but a pin succeeds."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 5, 2: 5, 3: 5})
 
         def full(group: int, command: Small) -> ShardReply | Refusal:
             if isinstance(command, HoldShard):
                 return ShardReply(False, "TOO_MANY", "256 changes lie ahead", highest_version=5)
-            return groups.answer(group, command)
+            return groups.respond(group, command)
 
-        world.answer = full
+        world.respond = full
         assert (await world.leader.changes.pin(world.caller(), model.model, 1, None)).step == 5
-        change = await refused(world.leader.changes.set_learning_rate(world.caller(), model.model, 1, 0.1, 9))
+        change = await rejection_of(world.leader.changes.set_learning_rate(world.caller(), model.model, 1, 0.1, 9))
         assert (change.reason, change.retryable) == (Reason.CONFLICT, False)
         assert "256 changes lie ahead" in change.message
 
-    run(story)
+    run(scenario)
 
 
 def test_idle_model_is_pinned_at_its_current_step() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 5, 2: 5, 3: 5})
         assert (await world.leader.changes.pin(world.caller(), model.model, 1, None)).step == 5
 
-    run(story)
+    run(scenario)
 
 
 def test_pins_are_limited_per_model_and_per_cluster() -> None:
     """A second pin of the same model is rejected, and so is a pin beyond the cluster's limit."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 5, 2: 5, 3: 5})
         await world.leader.changes.pin(world.caller(), model.model, 1, 7)
-        second = await refused(world.leader.changes.pin(world.caller(), model.model, 1, 8))
+        second = await rejection_of(world.leader.changes.pin(world.caller(), model.model, 1, 8))
         assert (second.reason, second.retryable) == (Reason.CONFLICT, False)
         assert "version 7 of model 'm' is being saved" in second.message
         pinned = current_record(world, model)
-        _, answer = pins.place(await other(pinned), PinModel(9, 1, 3), 1, [pinned] * pins.PINS_MAX)
-        assert "the cluster's limit" in answer.message
+        _, result = pins.place(await other(pinned), PinModel(9, 1, 3), 1, [pinned] * pins.PINS_MAX)
+        assert "the cluster's limit" in result.message
 
     async def other(model: ModelRecord) -> ModelRecord:
         from dataclasses import replace
 
         return replace(model, model=9, pin=None)
 
-    run(story)
+    run(scenario)
 
 
 def test_pin_rejects_past_step_and_unopened_or_unknown_model() -> None:
     """Each of the three requests fails with its own error. The error for a past step includes the current version."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         unopened = await world.model()
-        early = await refused(world.leader.changes.pin(world.caller(), unopened.model, 1, None))
+        early = await rejection_of(world.leader.changes.pin(world.caller(), unopened.model, 1, None))
         assert "no initial values yet" in early.message
         model = await world.opened()
         Groups(world, {1: 5, 2: 5, 3: 5})
-        past = await refused(world.leader.changes.pin(world.caller(), model.model, 1, 4))
+        past = await rejection_of(world.leader.changes.pin(world.caller(), model.model, 1, 4))
         assert (past.code, past.field, past.version) == ("FAILED_PRECONDITION", "step", 5)
-        unknown = await refused(world.leader.changes.pin(world.caller(), 99, 1, None))
+        unknown = await rejection_of(world.leader.changes.pin(world.caller(), 99, 1, None))
         assert unknown.reason is Reason.NOT_FOUND
 
-    run(story)
+    run(scenario)
 
 
 def test_a_released_pin_ends_in_every_group() -> None:
     """Releasing a pin unpins all three groups, and the next pin gets a new number."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 5, 2: 5, 3: 5})
         pin = await world.leader.changes.pin(world.caller(), model.model, 1, None)
@@ -122,7 +122,7 @@ def test_a_released_pin_ends_in_every_group() -> None:
         assert current_record(world, model).pinned is None
         assert (await world.leader.changes.pin(world.caller(), model.model, 1, None)).number == 2
 
-    run(story)
+    run(scenario)
 
 
 def test_pin_expires_unless_its_lease_is_renewed() -> None:
@@ -130,7 +130,7 @@ def test_pin_expires_unless_its_lease_is_renewed() -> None:
     group.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 5, 2: 5, 3: 5})
         caller = world.caller()
@@ -149,13 +149,13 @@ def test_pin_expires_unless_its_lease_is_renewed() -> None:
         while len(groups.ended) < 3:  # noqa: ASYNC110
             await asyncio.sleep(0)
 
-    run(story)
+    run(scenario)
 
 
 def test_pin_expires_at_its_maximum_lifetime_despite_renewals() -> None:
     """A pin that is renewed every 900 ms still ends after `PIN_LIFE_MS`."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 5, 2: 5, 3: 5})
         caller = world.caller()
@@ -169,13 +169,13 @@ def test_pin_expires_at_its_maximum_lifetime_despite_renewals() -> None:
             await world.leader.expire_due()
         assert world.now_ms - began_ms >= PIN_LIFE_MS
 
-    run(story)
+    run(scenario)
 
 
 def test_new_leader_restarts_the_pin_lease() -> None:
     """The leader changes 900 ms into a 1,000 ms lease. The pin expires 1,000 ms after that change."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 5, 2: 5, 3: 5})
         await world.leader.changes.pin(world.caller(), model.model, 1, None)
@@ -188,7 +188,7 @@ def test_new_leader_restarts_the_pin_lease() -> None:
         await world.leader.expire_due()
         assert current_record(world, model).pinned is None
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize("command", [PinModel(1, 2, 7), PinAdvanced(1, 2, 3, 7, PinStage.PLACED), ReleasePin(1, 2, 3)])
@@ -197,11 +197,11 @@ def test_pin_commands_round_trip(command: PinModel | PinAdvanced | ReleasePin) -
 
 
 def test_a_snapshot_holds_the_pin() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 5, 2: 5, 3: 5})
         await world.leader.changes.pin(world.caller(), model.model, 1, 7)
         contents = snapshots.read(world.machine.snapshot())
         assert contents.models[0].pin == current_record(world, model).pin is not None
 
-    run(story)
+    run(scenario)

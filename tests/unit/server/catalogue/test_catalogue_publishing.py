@@ -27,7 +27,7 @@ from paramserver.server.catalogue.publishing.versions import _kept, available
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import ModelRecord, VersionRecord
 from paramserver.server.shard.commands import OpenShard
-from tests.unit.server.catalogue.leader_helpers import SECRET, World, refused, run
+from tests.unit.server.catalogue.leader_helpers import SECRET, World, rejection_of, run
 from tests.unit.server.catalogue.publishing_helpers import DIGEST, LAYOUT, Publishing
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-published.snapshot"
@@ -42,7 +42,7 @@ def test_versions_only_rise_and_two_are_kept() -> None:
     starts a new epoch.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         for version in (3, 5, 9):
             await publisher.publish(version)
@@ -50,17 +50,18 @@ def test_versions_only_rise_and_two_are_kept() -> None:
         assert names(world) == {"p", "p@5", "p@9"}
         late = await publisher.staged(8)
         assert (
-            "version 8 of 'p' is not above the newest, 9" in (await refused(publisher.publish(8, weights=late))).message
+            "version 8 of 'p' is not above the newest, 9"
+            in (await rejection_of(publisher.publish(8, weights=late))).message
         )
         assert publisher.versions() == [(1, 5), (1, 9)]
         await publisher.publish(10, layout=b"other layout 16b")
         assert publisher.versions() == [(1, 9), (2, 10)]
         await publisher.roll_back(9)
         assert publisher.versions() == [(3, 9)]
-        assert "not kept; there are: 9" in (await refused(publisher.roll_back(5))).message
+        assert "not kept; there are: 9" in (await rejection_of(publisher.roll_back(5))).message
         assert (await publisher.roll_back(9)).published[-1].epoch == 3
 
-    run(story)
+    run(scenario)
 
 
 def test_full_weights_can_be_attached_to_a_delta_version_later() -> None:
@@ -68,7 +69,7 @@ def test_full_weights_can_be_attached_to_a_delta_version_later() -> None:
     version are discarded.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         await publisher.publish(1)
 
@@ -108,27 +109,27 @@ def test_full_weights_can_be_attached_to_a_delta_version_later() -> None:
         await publish_delta(4, later_whole=gone.model, later_epoch=gone.initialization.epoch, later_version=1)
         assert "p@21" not in names(world), "that version is not kept any more"
 
-    run(story)
+    run(scenario)
 
 
 def test_publish_requires_complete_weights_in_every_group() -> None:
     """Publishing fails while a block is missing, and succeeds once all groups are complete."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         weights = await publisher.staged(1)
-        world.answer = lambda group, command: (
+        world.respond = lambda group, command: (
             ShardReply(False, message="block 3 has no value")
             if isinstance(command, OpenShard) and command.model == weights.model
-            else world.well(group, command)
+            else world.healthy_reply(group, command)
         )
-        assert "block 3 has no value" in (await refused(publisher.publish(1, weights=weights))).message
+        assert "block 3 has no value" in (await rejection_of(publisher.publish(1, weights=weights))).message
         assert publisher.versions() == []
-        world.answer = world.well
+        world.respond = world.healthy_reply
         await publisher.publish(1, weights=weights)
         assert publisher.versions() == [(1, 1)]
 
-    run(story)
+    run(scenario)
 
 
 def test_publisher_with_expired_lease_is_fenced() -> None:
@@ -136,7 +137,7 @@ def test_publisher_with_expired_lease_is_fenced() -> None:
     another publisher takes over.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         first = await Publishing(world, world.session).started()
         await first.publish(1)
         weights = await first.staged(2)
@@ -145,15 +146,15 @@ def test_publisher_with_expired_lease_is_fenced() -> None:
             await other.started()
         await world.propose(encode(CommandEnvelope(ExpireLease(first.model.model, 0, first.lease_epoch))))
         assert "p@2" in names(world)
-        assert (await refused(first.publish(2, weights=weights))).reason is Reason.STALE_LEASE
+        assert (await rejection_of(first.publish(2, weights=weights))).reason is Reason.STALE_LEASE
         await other.started()
         assert names(world) == {"p", "p@1"}
-        assert (await refused(first.publish(2, weights=weights))).reason is Reason.NOT_FOUND
-        assert (await refused(first.roll_back(1))).reason is Reason.STALE_LEASE
+        assert (await rejection_of(first.publish(2, weights=weights))).reason is Reason.NOT_FOUND
+        assert (await rejection_of(first.roll_back(1))).reason is Reason.STALE_LEASE
         await other.publish(2)
         assert other.versions() == [(1, 1), (1, 2)]
 
-    run(story)
+    run(scenario)
 
 
 def test_versions_are_snapshotted_and_deleted_with_their_model() -> None:
@@ -161,7 +162,7 @@ def test_versions_are_snapshotted_and_deleted_with_their_model() -> None:
     deleting the model removes all of them.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         await publisher.publish(1)
         await publisher.staged(2)
@@ -171,18 +172,18 @@ def test_versions_are_snapshotted_and_deleted_with_their_model() -> None:
         version = world.machine.named("p@1")
         assert version is not None
         lifecycle = world.leader.lifecycle
-        refusal = await refused(lifecycle.delete_model(publisher.caller(), version.model, 1, force=True))
+        refusal = await rejection_of(lifecycle.delete_model(publisher.caller(), version.model, 1, force=True))
         assert "'p@1' is a version of 'p'" in refusal.message
         await lifecycle.delete_model(publisher.caller(), publisher.model.model, 1, force=True)
         assert names(world) == set()
 
-    run(story)
+    run(scenario)
 
 
 def test_version_is_retained_while_a_reader_holds_it() -> None:
     """A held version outlasts three newer ones. The first publication after the hold expires evicts it."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         await publisher.publish(1)
         for others in range(-4, 0):
@@ -196,7 +197,7 @@ def test_version_is_retained_while_a_reader_holds_it() -> None:
         assert publisher.versions() == [(1, 4), (1, 5)]
         assert names(world) == {"p", "p@4", "p@5"}
 
-    run(story)
+    run(scenario)
 
 
 def test_backup_cut_retains_its_version_despite_concurrent_publishing() -> None:
@@ -204,7 +205,7 @@ def test_backup_cut_retains_its_version_despite_concurrent_publishing() -> None:
     used to restart the backup forever.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         for version in range(1, 7):
             await publisher.publish(version)
@@ -227,7 +228,7 @@ def test_backup_cut_retains_its_version_despite_concurrent_publishing() -> None:
         await cutting
         assert (1, 6) in publisher.versions()
 
-    run(story)
+    run(scenario)
 
 
 def test_stored_snapshot_with_versions_round_trips() -> None:
@@ -248,7 +249,7 @@ def test_reader_wait_ends_on_timeout_new_version_or_leader_change() -> None:
     deposed.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         publisher = await Publishing(world, world.session).started()
         await publisher.publish(1)
         await world.leader.newer_published("p", (1, 1), 1)
@@ -260,18 +261,18 @@ def test_reader_wait_ends_on_timeout_new_version_or_leader_change() -> None:
         waiting = asyncio.create_task(world.leader.newer_published("p", (1, 2), 2000))
         await asyncio.sleep(0)
         world.leader.deposed(2)
-        assert (await refused(waiting)).reason is Reason.NOT_LEADER
+        assert (await rejection_of(waiting)).reason is Reason.NOT_LEADER
 
-    run(story)
+    run(scenario)
 
 
 def test_publishing_is_rejected_while_an_older_server_runs() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.older = [2]
-        refusal = await refused(Publishing(world, world.session).started())
+        refusal = await rejection_of(Publishing(world, world.session).started())
         assert "needs published, which node 2 may lack: " in refusal.message
 
-    run(story)
+    run(scenario)
 
 
 def test_retention_obeys_limits_and_keeps_newest_version_readable() -> None:
@@ -291,7 +292,7 @@ def test_retention_obeys_limits_and_keeps_newest_version_readable() -> None:
     assert kept(1, 3) == ["3", "4d", "5d", "6wd"]
     assert kept(2, 10) == ["1d", "2d", "3d", "4d", "5wd", "6wd"]
     assert kept(2, 10, 125) == ["4", "5d", "6wd"]
-    assert kept(2, 10, 1) == ["6w"], "the newest stays"
+    assert kept(2, 10, 1) == ["6w"], "the newest version must be kept"
     resting = (held[0], *(replace(one, weights=0) for one in held[1:5]), held[5])
     assert kept(1, 0, there=resting[:5]) == ["1w", "2d", "3d", "4d", "5d"], "a delta keeps its base"
     assert kept(1, 2, 1, there=resting[:3]) == ["1w", "2d", "3d"]

@@ -19,7 +19,7 @@ from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import ModelRecord, RateChange, RateStage
 from paramserver.server.shard.commands import HoldShard, SetRate, Small
 from paramserver.server.shard.results import RejectReason
-from tests.unit.server.catalogue.leader_helpers import World, refused, run
+from tests.unit.server.catalogue.leader_helpers import World, rejection_of, run
 
 
 class Groups:
@@ -33,9 +33,9 @@ class Groups:
         self.holds: dict[int, tuple[int, int]] = {}
         self.rates: dict[int, SetRate] = {}
         self.two_hold = asyncio.Event()
-        world.answer = self.answer
+        world.respond = self.respond
 
-    def answer(self, group: int, command: Small) -> ShardReply | Refusal:
+    def respond(self, group: int, command: Small) -> ShardReply | Refusal:
         if isinstance(command, HoldShard):
             if not command.check_only and group not in self.holds:
                 self.versions[group] += self.runs
@@ -51,7 +51,7 @@ class Groups:
             assert self.holds.get(group) == (command.number, command.step)
             assert set(self.holds.values()) == {(command.number, command.step)}, "all groups must hold the same step"
             self.rates[group] = command
-        return self.world.well(group, command)
+        return self.world.healthy_reply(group, command)
 
 
 def test_every_group_holds_before_any_gets_the_new_rate() -> None:
@@ -59,7 +59,7 @@ def test_every_group_holds_before_any_gets_the_new_rate() -> None:
     marked as done.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 5, 2: 4, 3: 5})
         step = await world.leader.changes.set_learning_rate(world.caller(), model.model, 1, 0.1, 9)
@@ -71,13 +71,13 @@ def test_every_group_holds_before_any_gets_the_new_rate() -> None:
         assert done.rates == (RateChange(1, 9, float32(0.1), RateStage.DONE),)
         assert done.rate_under_way is None
 
-    run(story)
+    run(scenario)
 
 
 def test_change_moves_to_a_later_step_when_training_overtakes_it() -> None:
     """The groups advance past the first step that the leader tries. All of them get the rate at the same later step."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 5, 2: 5, 3: 5}, runs=3)
         step = await world.leader.changes.set_learning_rate(world.caller(), model.model, 1, 0.1, None)
@@ -85,45 +85,45 @@ def test_change_moves_to_a_later_step_when_training_overtakes_it() -> None:
         assert {one.step for one in groups.rates.values()} == {step}
         assert set(groups.holds.values()) == {(1, step)}
 
-    run(story)
+    run(scenario)
 
 
 def test_past_step_is_rejected_with_the_earliest_possible_step() -> None:
     """One group is already at step 7. A change at step 6 fails permanently and is not recorded."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 5, 2: 7, 3: 6})
-        refusal = await refused(world.leader.changes.set_learning_rate(world.caller(), model.model, 1, 0.1, 6))
+        refusal = await rejection_of(world.leader.changes.set_learning_rate(world.caller(), model.model, 1, 0.1, 6))
         assert (refusal.code, refusal.field, refusal.version) == ("FAILED_PRECONDITION", "from_step", 7)
         assert not refusal.retryable
         assert "expected 7 (the earliest possible step)" in refusal.message
         assert world.machine.models[model.model].rates == ()
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize("value", [math.nan, -0.1, math.inf, 1e39])
 def test_invalid_rate_is_rejected_before_it_is_logged(value: float) -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         before = world.index
-        refusal = await refused(world.leader.changes.set_learning_rate(world.caller(), model.model, 1, value, 9))
+        refusal = await rejection_of(world.leader.changes.set_learning_rate(world.caller(), model.model, 1, value, 9))
         assert (refusal.reason, refusal.field) == (Reason.INVALID, "learning_rate")
         assert world.index == before
 
-    run(story)
+    run(scenario)
 
 
 def test_unknown_model_or_generation_is_rejected() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
-        unknown = await refused(world.leader.changes.set_learning_rate(world.caller(), 99, 1, 0.1, 9))
+        unknown = await rejection_of(world.leader.changes.set_learning_rate(world.caller(), 99, 1, 0.1, 9))
         assert unknown.reason is Reason.NOT_FOUND
-        other = await refused(world.leader.changes.set_learning_rate(world.caller(), model.model, 2, 0.1, 9))
+        other = await rejection_of(world.leader.changes.set_learning_rate(world.caller(), model.model, 2, 0.1, 9))
         assert (other.code, other.field, other.retryable) == ("FAILED_PRECONDITION", "generation", False)
 
-    run(story)
+    run(scenario)
 
 
 def test_new_leader_completes_an_interrupted_rate_change() -> None:
@@ -131,42 +131,42 @@ def test_new_leader_completes_an_interrupted_rate_change() -> None:
     at the original step.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 5, 2: 5, 3: 5})
         cut_off = {3}
 
-        def answer(group: int, command: Small) -> ShardReply | Refusal:
+        def respond(group: int, command: Small) -> ShardReply | Refusal:
             if group in cut_off and not getattr(command, "check_only", False):
                 return Refusal(Reason.NOT_READY, "cut off")
-            return groups.answer(group, command)
+            return groups.respond(group, command)
 
-        world.answer = answer
+        world.respond = respond
         caller = world.caller()
         first = asyncio.create_task(world.leader.changes.set_learning_rate(caller, model.model, 1, 0.1, 8))
         await groups.two_hold.wait()
         assert not groups.rates
         world.leader.leading(2)
-        assert (await refused(first)).retryable
+        assert (await rejection_of(first)).retryable
         groups.versions = dict.fromkeys((1, 2, 3), 8)  # The holds stop training at step 8.
         cut_off.clear()
         assert await world.leader.changes.set_learning_rate(caller, model.model, 1, 0.1, 8) == 8
         assert len(groups.rates) == 3
 
-    run(story)
+    run(scenario)
 
 
 def test_concurrent_rate_changes_each_complete_or_fail() -> None:
     """Two changes are requested at once. At least one succeeds, and only successful requests take effect."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         groups = Groups(world, {1: 0, 2: 0, 3: 0})
-        asked = [
+        requests = [
             world.leader.changes.set_learning_rate(world.caller(), model.model, 1, 0.5 / number, 10 * number)
             for number in (1, 2)
         ]
-        results = await asyncio.gather(*asked, return_exceptions=True)
+        results = await asyncio.gather(*requests, return_exceptions=True)
         # A request may be rejected because the other is in progress.
         assert all(step in (10, 20) or isinstance(step, Refusal) for step in results)
         assert [one.stage for one in world.machine.models[model.model].rates] == [RateStage.DONE] * sum(
@@ -178,7 +178,7 @@ def test_concurrent_rate_changes_each_complete_or_fail() -> None:
         expected = (succeeded[-1], {10: 0.5, 20: 0.25}[succeeded[-1]])
         assert [(rate.step, rate.learning_rate) for rate in groups.rates.values()] == [expected] * 3
 
-    run(story)
+    run(scenario)
 
 
 # --- what commands do -----------------------------------------------------------------------------------------------
@@ -186,12 +186,12 @@ def test_concurrent_rate_changes_each_complete_or_fail() -> None:
 
 def apply_commands(world: World, *commands: RateAdvanced | ChangeRate, model: ModelRecord) -> list[bool]:
     """Apply the commands in order, and return whether each one was accepted."""
-    answers = []
+    results = []
     for command in commands:
         change = rates.change if isinstance(command, ChangeRate) else rates.advance
-        model, answer = change(model, command)  # type: ignore[arg-type]
-        answers.append(answer.ok)
-    return answers
+        model, result = change(model, command)  # type: ignore[arg-type]
+        results.append(result.ok)
+    return results
 
 
 def test_rate_change_stages_only_advance() -> None:
@@ -202,7 +202,7 @@ def test_rate_change_stages_only_advance() -> None:
     def advanced(step: int, stage: RateStage, number: int = 1) -> RateAdvanced:
         return RateAdvanced(1, 1, number, step, stage)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         assert apply_commands(
             world,
@@ -222,7 +222,7 @@ def test_rate_change_stages_only_advance() -> None:
             model=model,
         ) == [True, False, False, True, False, False, True, False, False, True, False, True, False]
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize("command", [ChangeRate(1, 2, float32(0.1), 7), RateAdvanced(1, 2, 3, 7, RateStage.SETTLED)])
@@ -231,11 +231,11 @@ def test_rate_commands_round_trip(command: ChangeRate | RateAdvanced) -> None:
 
 
 def test_a_snapshot_holds_the_changes() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 0, 2: 0, 3: 0})
         await world.leader.changes.set_learning_rate(world.caller(), model.model, 1, 0.1, 3)
         contents = snapshots.read(world.machine.snapshot())
         assert contents.models[0].rates == world.machine.models[model.model].rates != ()
 
-    run(story)
+    run(scenario)

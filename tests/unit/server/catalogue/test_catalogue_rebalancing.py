@@ -50,9 +50,9 @@ def administration(cluster):
 
 async def request(cluster, admin, wanted):
     async def commit(reshape):
-        answer = cluster.reshape(reshape)
-        assert answer.ok, answer
-        return answer
+        result = cluster.reshape(reshape)
+        assert result.ok, result
+        return result
 
     while True:
         try:
@@ -76,7 +76,7 @@ def finish(cluster, *wanted, requests=200):
                 return True
         return False
 
-    async def story():
+    async def scenario():
         admin = administration(cluster)
         admin.mover.poke()
         try:
@@ -85,7 +85,7 @@ def finish(cluster, *wanted, requests=200):
             admin.mover.end()
 
     finished = []
-    skipping.run(story())
+    skipping.run(scenario())
     return all(finished)
 
 

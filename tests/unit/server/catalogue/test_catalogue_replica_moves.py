@@ -113,19 +113,19 @@ def test_move_waits_for_an_unavailable_target() -> None:
     request_move(cluster)
     cluster.down.add(4)
 
-    async def story() -> None:
-        asks = 0
+    async def scenario() -> None:
+        creates = 0
 
-        def asked(what: str) -> None:
-            nonlocal asks
-            asks += what == "create"
-            if asks == 3:
+        def count_creates(what: str) -> None:
+            nonlocal creates
+            creates += what == "create"
+            if creates == 3:
                 cluster.down.discard(4)
 
-        cluster.before = asked
+        cluster.before = count_creates
         await drive(cluster)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert cluster.nodes_of(1) == {1, 2, 4}
 
 
@@ -137,7 +137,7 @@ def test_lagging_learner_is_not_promoted_until_it_catches_up() -> None:
     request_move(cluster)
     cluster.slow.add(4)
 
-    async def story() -> None:
+    async def scenario() -> None:
         mover = cluster.mover()
         mover.poke()
         for _ in range(STEPS_MAX):
@@ -151,7 +151,7 @@ def test_lagging_learner_is_not_promoted_until_it_catches_up() -> None:
         mover.end()
         await drive(cluster)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert cluster.nodes_of(1) == {1, 2, 4}
 
 
@@ -161,12 +161,12 @@ def test_cancelled_move_removes_and_deletes_the_learner() -> None:
     request_move(cluster)
     cluster.slow.add(4)
 
-    async def story() -> None:
+    async def scenario() -> None:
         await drive(cluster, lambda: bool(cluster.groups[1].configuration.learners))
         assert cluster.reshape(Reshape("test", cancel=(1,))).ok
         await drive(cluster)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert cluster.nodes_of(1) == {1, 2, 3}
     assert (uuid(4), 1, FIRST_REPLICA) in cluster.tombstones
     assert not cluster.groups[1].configuration.learners
@@ -194,14 +194,14 @@ def test_a_dead_node_is_replaced_by_another_and_removed() -> None:
     cluster.reshape(Reshape("add", (fourth,)))
     cluster.down.add(3)
 
-    async def story() -> None:
+    async def scenario() -> None:
         survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
         plan = planning.replace_node(cluster.placement, survey, 3, fourth)
         assert plan.reshape is not None
         assert cluster.reshape(plan.reshape).ok
         await drive(cluster, lambda: cluster.placement.nodes[3].state is NodeState.REMOVED)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert all(cluster.nodes_of(group) == {1, 2, 4} for group in cluster.groups)
     assert not cluster.placement.leftovers, "a lost data directory needs no cleanup"
     cluster.check()
@@ -214,7 +214,7 @@ def test_wiped_node_rejoins_with_same_id_and_new_replicas() -> None:
     cluster = FakeCluster()
     wiped = cluster.start(3, life=1)
 
-    async def story() -> None:
+    async def scenario() -> None:
         survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
         assert survey.up == {1, 2}
         plan = planning.replace_node(cluster.placement, survey, 3, wiped)
@@ -222,10 +222,10 @@ def test_wiped_node_rejoins_with_same_id_and_new_replicas() -> None:
         assert cluster.reshape(plan.reshape).ok
         await drive(cluster)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     for group in cluster.groups:
         assert cluster.nodes_of(group) == {1, 2, 3}
-        assert 3 not in cluster.groups[group].configuration.voters, "the old replica's id never comes back"
+        assert 3 not in cluster.groups[group].configuration.voters, "the old replica's ID must not be reused"
     cluster.check()
 
 
@@ -233,11 +233,11 @@ def test_every_node_is_notified_of_a_membership_change() -> None:
     cluster = FakeCluster()
     cluster.reshape(Reshape("add", (cluster.start(4),)))
 
-    async def story() -> None:
-        await drive(cluster, lambda: len(cluster.told) == 4)
+    async def scenario() -> None:
+        await drive(cluster, lambda: len(cluster.directory_versions) == 4)
 
-    asyncio.run(story())
-    assert set(cluster.told.values()) == {cluster.placement.directory}
+    asyncio.run(scenario())
+    assert set(cluster.directory_versions.values()) == {cluster.placement.directory}
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -257,7 +257,7 @@ def test_placement_stays_consistent_under_random_changes_and_crashes(seed: int) 
             crashes += 1
             raise Crash
 
-    async def story() -> None:
+    async def scenario() -> None:
         for number in range(6):
             cluster.before = event
             survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
@@ -286,9 +286,9 @@ def test_placement_stays_consistent_under_random_changes_and_crashes(seed: int) 
                     return  # The wiped node cannot be replaced, so the scenario ends.
                 continue
             if plan.reshape is not None:
-                answer = cluster.reshape(plan.reshape)
-                assert answer.ok or answer.reason == Reason.CONFLICT, answer
+                result = cluster.reshape(plan.reshape)
+                assert result.ok or result.reason == Reason.CONFLICT, result
             await drive(cluster)
             cluster.check()
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -10,7 +10,7 @@ from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.state import AccessToken, TokenRole
 from paramserver.server.rpc.backup import BackupService
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.unit.server.catalogue.leader_helpers import World, refused, run
+from tests.unit.server.catalogue.leader_helpers import World, rejection_of, run
 
 ADMIN = AccessToken("aa", bytes(range(32)), TokenRole.ADMIN)
 ENDING = AccessToken("bb", bytes(32), TokenRole.ADMIN, ends_s=1_800_000_000)
@@ -26,7 +26,7 @@ def test_restore_creates_the_non_expiring_admin_token_first() -> None:
     next backup includes.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         service = BackupService(world.leader, world.machine, secured=True)
 
         async def change_token_locally(token: AccessToken) -> tuple[int, ...]:
@@ -42,7 +42,7 @@ def test_restore_creates_the_non_expiring_admin_token_first() -> None:
         backup = await service.backup(pb.BackupRequest())
         assert [protos.to_token(one) for one in backup.tokens] == [ADMIN, ENDING, READER]
 
-    run(story)
+    run(scenario)
 
 
 def test_unsafe_token_restore_is_rejected() -> None:
@@ -50,19 +50,19 @@ def test_unsafe_token_restore_is_rejected() -> None:
     an unknown role.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         service = BackupService(world.leader, world.machine, secured=True)
-        assert "no non-expiring admin token" in (await refused(service.restore(request(ENDING, READER)))).message
+        assert "no non-expiring admin token" in (await rejection_of(service.restore(request(ENDING, READER)))).message
         await world.leader.commit(ADMIN)
-        own = await refused(service.restore(request(AccessToken("dd", bytes(32), TokenRole.ADMIN))))
+        own = await rejection_of(service.restore(request(AccessToken("dd", bytes(32), TokenRole.ADMIN))))
         assert own.message == "the cluster already has access tokens, such as aa"
         plain = BackupService(world.leader, world.machine, secured=False)
-        assert "without certificates" in (await refused(plain.restore(request(ADMIN)))).message
+        assert "without certificates" in (await rejection_of(plain.restore(request(ADMIN)))).message
         unknown = pb.RestoreRequest(tokens=[pb.AccessToken(token="aa", role=9)])
-        assert (await refused(service.restore(unknown))).field == "tokens.role"
+        assert (await rejection_of(service.restore(unknown))).field == "tokens.role"
         assert list(world.machine.placement.tokens.values()) == [ADMIN]
 
-    run(story)
+    run(scenario)
 
 
 def test_history_restore_rejects_older_nodes_and_invalid_input() -> None:
@@ -70,17 +70,17 @@ def test_history_restore_rejects_older_nodes_and_invalid_input() -> None:
     view number.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         service = BackupService(world.leader, world.machine, secured=False)
         model = await world.opened()
         history = pb.RestoreHistory(model=model.model, generation=1, rounds=[pb.RoundRecord(round=0, view=2)])
         world.older = [2]
-        older = await refused(service.restore(pb.RestoreRequest(history=history)))
+        older = await rejection_of(service.restore(pb.RestoreRequest(history=history)))
         assert older.message.startswith("an older version may be running on node 2:")
         world.older = []
-        fixed = await refused(service.restore(pb.RestoreRequest(history=history)))
+        fixed = await rejection_of(service.restore(pb.RestoreRequest(history=history)))
         assert fixed.reason is Reason.CONFLICT
         history.rounds[0].view = 2**63
-        assert (await refused(service.restore(pb.RestoreRequest(history=history)))).reason is Reason.INVALID
+        assert (await rejection_of(service.restore(pb.RestoreRequest(history=history)))).reason is Reason.INVALID
 
-    run(story)
+    run(scenario)

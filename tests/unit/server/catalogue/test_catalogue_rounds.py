@@ -29,7 +29,7 @@ def test_a_round_closes_at_once_when_all_are_ready() -> None:
 def test_round_closes_a_grace_period_after_min_workers_are_ready() -> None:
     readiness = RoundReadiness()
     readiness.ready(MODEL, 0, member(0), 0)
-    assert readiness.standing(MODEL, 5000).closes_in_ms is None, "one is too few"
+    assert readiness.standing(MODEL, 5000).closes_in_ms is None, "one worker cannot close a round"
     readiness.ready(MODEL, 0, member(2), 5000)
     standing = readiness.standing(MODEL, 5400)
     assert (standing.missing, standing.closes_in_ms) == ((1,), 600)
@@ -62,10 +62,10 @@ def test_late_worker_is_assigned_the_round_it_can_rejoin() -> None:
     assert readiness.begin_with(model, 1, 5000) == 0, "the duration of a round is not known yet"
     model = after(model, roster(member(0), member(2), round_=1, view=2))
     readiness.ready(model, 0, member(1), 60_000)
-    assert readiness.begin_with(model, 1, 61_000) == 2, "it can still catch up"
+    assert readiness.begin_with(model, 1, 61_000) == 2, "the worker can still catch up"
     assert readiness.begin_with(model, 1, 61_001) == 3
     assert readiness.begin_with(model, 1, 121_000) == 3
-    assert readiness.begin_with(model, 1, 121_001) == 0, "the others take longer than before; they may never be done"
+    assert readiness.begin_with(model, 1, 121_001) == 0, "the other workers are overdue and may never finish"
     alone = replace(model, leases=(MODEL.leases[0], MODEL.leases[1], Lease(3, 9), Lease()))
     assert readiness.begin_with(alone, 1, 70_000) == 0, "the only other worker needs this one"
     readiness.ready(model, 1, member(0), 61_000)
@@ -163,8 +163,8 @@ def test_invalid_roster_is_rejected() -> None:
         (roster(member(0), replace(member(2), lease_epoch=2), round_=1, view=2), Reason.STALE_LEASE),
         (roster(member(0), member(2, 2**24 + 1), round_=1, view=2), Reason.INVALID),
     ):
-        changed, answer = set_roster(first, command)
-        assert (changed, answer.ok, answer.reason) == (first, False, reason)
+        changed, result = set_roster(first, command)
+        assert (changed, result.ok, result.reason) == (first, False, reason)
 
 
 def test_roster_command_round_trips() -> None:

@@ -28,14 +28,14 @@ def busiest_over_mean(spec, parts):
     return max(loads) * parts / sum(loads)
 
 
-@pytest.mark.parametrize(("sizes", "parts", "most"), [([1000] * 24, 12, 1.0), (CRITEO, 3, 1.15), (CRITEO, 12, 1.6)])
-def test_small_tables_spread_evenly(sizes, parts, most):
+@pytest.mark.parametrize(("sizes", "parts", "limit"), [([1000] * 24, 12, 1.0), (CRITEO, 3, 1.15), (CRITEO, 12, 1.6)])
+def test_small_tables_spread_evenly(sizes, parts, limit):
     """Shifting each table's buckets across the groups reduces the load of the busiest group. Every bucket is still
     assigned exactly once.
     """
     spec = spec_of(sizes)
     shifted = with_shifts(spec, even_shifts(spec, parts))
-    assert busiest_over_mean(shifted, parts) <= most < 1.7 < busiest_over_mean(spec, parts)
+    assert busiest_over_mean(shifted, parts) <= limit < 1.7 < busiest_over_mean(spec, parts)
     assert (shifted, SHIFTED_TABLES in needed(shifted)) == (spec, True)
     for table in shifted.tables:
         assert sorted(bucket for part in range(parts) for bucket in table.part(part, parts)) == [*range(table.buckets)]

@@ -19,8 +19,8 @@ STORED = Path(__file__).parents[3] / "compat" / "catalogue-5.snapshot"
 def with_both() -> Placement:
     placement = Placement()
     for token in (ADMIN, WORKER):
-        placement, answer = change(placement, token)
-        assert answer.ok
+        placement, result = change(placement, token)
+        assert result.ok
     return placement
 
 
@@ -38,8 +38,8 @@ def test_token_changes_are_distributed_and_idempotent() -> None:
     assert placement.directory == Placement().directory + 2
     assert [protos.to_token(one) for one in protos.from_directory(placement).tokens] == [ADMIN, WORKER]
     assert change(placement, ADMIN) == (placement, records.CommandResult(ok=True))
-    left, answer = change(placement, RevokeToken("aa"))
-    assert (answer.ok, list(left.tokens), left.directory) == (True, ["bb"], placement.directory + 1)
+    left, result = change(placement, RevokeToken("aa"))
+    assert (result.ok, list(left.tokens), left.directory) == (True, ["bb"], placement.directory + 1)
     assert change(left, RevokeToken("aa")) == (left, records.CommandResult(ok=True))
 
 
@@ -51,11 +51,11 @@ def test_duplicate_malformed_and_excess_tokens_are_rejected() -> None:
         Reason.INVALID: AccessToken("cc", b"short", TokenRole.READER),
     }
     for reason, token in wrong.items():
-        same, answer = change(placement, token)
-        assert (same, answer.reason) == (placement, reason)
+        same, result = change(placement, token)
+        assert (same, result.reason) == (placement, reason)
     for number in range(TOKENS_MAX):
-        placement, answer = change(placement, AccessToken(str(number), bytes(32), TokenRole.READER))
-    assert answer.reason == Reason.TOO_LARGE
+        placement, result = change(placement, AccessToken(str(number), bytes(32), TokenRole.READER))
+    assert result.reason == Reason.TOO_LARGE
 
 
 def test_token_commands_round_trip() -> None:

@@ -27,7 +27,7 @@ BARE = ModelRecord(
     leases=(Lease(), Lease()),
 )
 HELD = {1: replace(BARE, leases=(Lease(1, 7, held=True), Lease()))}
-INITIALISING = {1: replace(BARE, initialization=InitializationLease(epoch=3, session=7))}
+INITIALIZING = {1: replace(BARE, initialization=InitializationLease(epoch=3, session=7))}
 
 
 @pytest.fixture
@@ -79,6 +79,6 @@ def test_new_leader_grants_a_full_lease_period(clock: LeaseClock) -> None:
 
 
 def test_initialization_lease_expires_unless_the_model_is_open(clock: LeaseClock) -> None:
-    clock.leading(INITIALISING, 0)
-    assert clock.due(INITIALISING, 1000) == [ExpireLease(1, 0, 3, initialization=True)]
-    assert clock.due({1: replace(INITIALISING[1], open=True)}, 1000) == []
+    clock.leading(INITIALIZING, 0)
+    assert clock.due(INITIALIZING, 1000) == [ExpireLease(1, 0, 3, initialization=True)]
+    assert clock.due({1: replace(INITIALIZING[1], open=True)}, 1000) == []

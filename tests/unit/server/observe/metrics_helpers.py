@@ -46,7 +46,7 @@ def metrics(shards: list[Any], load: Load, steps: StepFigures) -> Metrics:
     )
 
 
-def everything() -> str:
+def full_scrape() -> str:
     """Return a scrape that contains every metric at least once."""
     steps, load = StepFigures(Clock()), Load()
     load.stream(1, 7).pushed(10)

@@ -14,7 +14,7 @@ from paramserver.server.observe.load import MODELS_MAX as LOADS_MAX
 from paramserver.server.observe.load import Load
 from paramserver.server.observe.metrics import MODELS_MAX, RANK_SERIES_MAX
 from paramserver.server.observe.steps import RANKS_MAX, StepFigures
-from tests.unit.server.observe.metrics_helpers import Clock, asynchronous_shard, everything, metrics, shard
+from tests.unit.server.observe.metrics_helpers import Clock, asynchronous_shard, full_scrape, metrics, shard
 
 
 def text_of(*args: Any) -> str:
@@ -23,7 +23,7 @@ def text_of(*args: Any) -> str:
 
 def test_group_without_a_local_replica_has_a_leadership_series() -> None:
     """The series must exist so that the loss of all the group's replicas raises an alert."""
-    assert 'paramserver_group_leading{group="0"} 0.0' in everything()
+    assert 'paramserver_group_leading{group="0"} 0.0' in full_scrape()
 
 
 def test_waiting_time_is_attributed_to_the_straggler() -> None:
@@ -84,7 +84,7 @@ def test_series_count_is_limited_for_many_models_and_ranks() -> None:
         load.stream(1, model).pushed(10)
         for rank in range(RANKS_MAX + 10):
             steps.contributed(model, rank, first=rank == 0, last=False)
-    assert load.of(1).pushed_bytes == 50 * LOADS_MAX, "the group counts all of it"
+    assert load.of(1).pushed_bytes == 50 * LOADS_MAX, "the group's total must include every model"
     text = text_of(shards, load, steps)
     assert text.count("paramserver_model_steps_total{") == MODELS_MAX
     models_with_rank_series = RANK_SERIES_MAX // (RANKS_MAX + 1)
@@ -135,12 +135,12 @@ def test_scrape_yields_to_the_event_loop_between_metric_families(monkeypatch: py
         await scrape
 
     asyncio.run(run())
-    assert len({turn for turn, _ in parts}) == len(parts) > 20, "each family has a turn of its own"
+    assert len({turn for turn, _ in parts}) == len(parts) > 20, "the scrape must yield between metric families"
     assert max(lines for _, lines in parts) < 2 * RANK_SERIES_MAX
 
 
 def test_round_metrics_report_late_ranks_of_the_latest_round() -> None:
-    assert re.findall(r"^paramserver_(\w*round.*)", everything(), re.MULTILINE) == [
+    assert re.findall(r"^paramserver_(\w*round.*)", full_scrape(), re.MULTILINE) == [
         'model_rounds_total{model="mine"} 5.0',
         'round_members{model="mine"} 2.0',
         'round_late{model="mine",rank="1"} 1.0',

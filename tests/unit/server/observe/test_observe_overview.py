@@ -113,7 +113,7 @@ def test_http_server_closes_excess_connections_and_recovers() -> None:
             silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(http.CONNECTIONS_MAX)]
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             try:
-                assert await reader.read() == b"", "one more is closed at once"
+                assert await reader.read() == b"", "a connection above the limit must be closed"
             except ConnectionResetError:
                 pass
             for _, other in (*silent, (reader, writer)):
@@ -132,7 +132,7 @@ def test_http_server_closes_excess_connections_and_recovers() -> None:
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs node")
 @pytest.mark.parametrize(
-    ("model", "said"),
+    ("model", "expected_text"),
     [
         ({"idle_s": 0.2, "rates": [3, 10]}, "10.0 steps/s"),
         ({"idle_s": 12, "rates": [1 / 15, None, None]}, "4.0 steps/min"),
@@ -141,9 +141,9 @@ def test_http_server_closes_excess_connections_and_recovers() -> None:
         ({"idle_s": 600, "idle_exact": False}, "no new step for at least 10 min"),
     ],
 )
-def test_the_page_shows_the_step_rate_or_the_idle_time(model: dict[str, Any], said: str) -> None:
+def test_the_page_shows_the_step_rate_or_the_idle_time(model: dict[str, Any], expected_text: str) -> None:
     functions = re.findall(r"^function (?:duration|activity)\(.*?^}", PAGE, re.DOTALL | re.MULTILINE)
     shown = json.dumps({"open": True, "steps": 5, "idle_exact": True, **model})
     script = "\n".join([*functions, f"console.log(activity({shown}, 'step', 5))"])
     reported = subprocess.run(["node", "-e", script], capture_output=True, text=True, check=True)
-    assert reported.stdout == f"{said}\n"
+    assert reported.stdout == f"{expected_text}\n"

@@ -37,11 +37,11 @@ class Status:
 
 
 class Handle:
-    """A mock group handle. Read index requests wait in `asked`, unless `answer` supplies an immediate response."""
+    """A mock group handle. Read index requests wait in `read_requests`, unless `answer` supplies a response."""
 
     def __init__(self) -> None:
         self.current = Status()
-        self.asked: list[Callable[[Any], None]] = []
+        self.read_requests: list[Callable[[Any], None]] = []
         self.answer: Any = None
 
     def status(self) -> Status:
@@ -51,7 +51,7 @@ class Handle:
         return 0, 0, 4
 
     def read_index(self, done: Callable[[Any], None]) -> None:
-        self.asked.append(done)
+        self.read_requests.append(done)
         if self.answer is not None:
             done(self.answer)
 

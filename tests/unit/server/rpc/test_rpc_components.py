@@ -83,9 +83,9 @@ def test_slow_subscriber_keeps_only_the_latest_notice_per_group() -> None:
     [({"version": 2**62}, "version"), ({"blocks": (1, 1)}, "blocks[1]"), ({"blocks": (0, 2, 1)}, "blocks[2]")],
 )
 def test_pull_with_invalid_version_or_block_order_is_rejected(fields: dict[str, Any], field: str) -> None:
-    usual: dict[str, Any] = {"blocks": (), "version": 0, "exact": True}
+    defaults: dict[str, Any] = {"blocks": (), "version": 0, "exact": True}
     with pytest.raises(Refusal) as caught:
-        checked(PullRequirement(group=1, model=1, generation=1, placement_epoch=1, **{**usual, **fields}))
+        checked(PullRequirement(group=1, model=1, generation=1, placement_epoch=1, **{**defaults, **fields}))
     assert caught.value.field == field
 
 

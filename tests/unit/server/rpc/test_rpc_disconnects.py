@@ -26,10 +26,10 @@ CLIENT = """
 import asyncio, contextlib, grpc.aio, os, signal, sys
 from paramserver.net.channels import open_async_channel
 
-async def once(address, method, goes, deadline_s):
+async def once(address, method, disconnect, deadline_s):
     channel = open_async_channel(address, (("grpc.use_local_subchannel_pool", 1),))
     await channel.channel_ready()
-    timeout_s = deadline_s if goes == "deadline" else None
+    timeout_s = deadline_s if disconnect == "deadline" else None
     if method == "Pull":
         call = channel.unary_stream("/t.S/Pull")(b"", timeout=timeout_s)
     else:
@@ -40,20 +40,20 @@ async def once(address, method, goes, deadline_s):
         if method == "Push":
             await call.write(b"x")
         began = bool(await call.read())
-    if goes == "deadline":
+    if disconnect == "deadline":
         await call.code()
-    elif goes == "cancel":
+    elif disconnect == "cancel":
         await asyncio.sleep(0.01)
         call.cancel()
-    elif goes == "kill":
+    elif disconnect == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
     await channel.close()
     return began
 
-async def main(address, method, goes):
+async def main(address, method, disconnect):
     deadline_s = 0.2
     for _ in range(3):
-        if not await once(address, method, goes, deadline_s):
+        if not await once(address, method, disconnect, deadline_s):
             deadline_s *= 5  # the deadline must expire during a write, not before the first
 
 asyncio.run(main(*sys.argv[1:]))
@@ -96,7 +96,7 @@ class Server:
         while True:
             await context.write(PIECE)
 
-    async def left_alone(self) -> None:
+    async def wait_until_idle(self) -> None:
         """Wait until no call is active."""
         while self.admission.calls:
             self.admission.left.clear()
@@ -104,46 +104,46 @@ class Server:
 
 
 @pytest.mark.parametrize("method", ["Pull", "Push"])
-@pytest.mark.parametrize("goes", ["deadline", "cancel", "close", "kill"])
+@pytest.mark.parametrize("disconnect", ["deadline", "cancel", "close", "kill"])
 def test_client_disconnect_during_a_write_is_not_an_internal_error(
-    goes: str, method: str, caplog: pytest.LogCaptureFixture
+    disconnect: str, method: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The client times out, cancels, closes or is killed. The server logs no warning; it used to log gRPC's
     ExecuteBatchError and count it as INTERNAL.
     """
 
-    async def story() -> None:
+    async def scenario() -> None:
         server = Server()
         await server.server.start()
-        arguments = (server.address, method, goes)
+        arguments = (server.address, method, disconnect)
         client = await asyncio.create_subprocess_exec(sys.executable, "-c", CLIENT, *arguments)
-        assert await client.wait() == (-signal.SIGKILL if goes == "kill" else 0)
-        await server.left_alone()
+        assert await client.wait() == (-signal.SIGKILL if disconnect == "kill" else 0)
+        await server.wait_until_idle()
         await server.server.stop(0)
         assert server.streams >= 1
         assert server.admission.connections == 0
         assert set(server.counters.all()) <= {"calls_broken_off"}
 
     with caplog.at_level(logging.WARNING):
-        asyncio.run(story())
+        asyncio.run(scenario())
     assert caplog.text == ""
 
 
 def test_server_shutdown_during_a_write_logs_no_handler_failure(caplog: pytest.LogCaptureFixture) -> None:
     """The server stops while it streams to a client. The call is released and is not counted as an internal error."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         server = Server()
         await server.server.start()
         async with open_async_channel(server.address) as channel:
             call: Any = channel.unary_stream("/t.S/Pull")(b"")
             assert await call.read() == PIECE
             await server.server.stop(0)
-            await server.left_alone()
+            await server.wait_until_idle()
         assert set(server.counters.all()) <= {"calls_broken_off"}
 
     with caplog.at_level(logging.WARNING):
-        asyncio.run(story())
+        asyncio.run(scenario())
     assert "handler failed" not in caplog.text
 
 
@@ -169,12 +169,12 @@ def test_failed_write_to_a_connected_client_is_an_internal_error(
     async def handler(context: Any) -> None:
         await context.write(b"")
 
-    async def story() -> None:
+    async def scenario() -> None:
         counters, context = Counters(), Context()
         with pytest.raises(grpc.aio.AbortError, match="a bug in the server"):
             await MethodHandlers(counters).stream(handler).stream_stream(None, context)
         assert context.status is grpc.StatusCode.INTERNAL
         assert counters.all() == {"calls_broken_off": 1, "refused_internal": 1}
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     assert "start_batch: 8" in caplog.text

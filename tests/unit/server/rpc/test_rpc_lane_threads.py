@@ -100,7 +100,7 @@ def test_frames_pass_under_tls(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("data", "finish", "why"),
+    ("data", "finish", "expected_text"),
     [
         (b"", True, None),
         (b"LF", True, "ended within"),
@@ -108,14 +108,18 @@ def test_frames_pass_under_tls(tmp_path):
         (b"GET / HT", False, "not a frame"),
     ],
 )
-def test_the_end_of_a_lane_is_reported_with_its_reason(data, finish, why):
+def test_the_end_of_a_lane_is_reported_with_its_reason(data, finish, expected_text):
     with serving() as serve:
         served = serve(connected(stall_ms=0 if finish else 50))
         served.client.connection.sendall(data)
         if finish:
             served.client.finish()
         problem = served.ends.get(timeout=WAIT_S)
-        assert problem is None if why is None else isinstance(problem, LaneBroken) and why in str(problem)
+        assert (
+            problem is None
+            if expected_text is None
+            else isinstance(problem, LaneBroken) and expected_text in str(problem)
+        )
 
 
 def test_lane_fails_when_the_client_stops_reading():

@@ -28,11 +28,11 @@ class Parked:
 
     def __init__(self) -> None:
         self.held: list[Admitted] = []
-        self.came = asyncio.Event()
+        self.arrived = asyncio.Event()
 
     def offer(self, frame: PushFrame, admitted: Admitted) -> None:
         self.held.append(admitted)
-        self.came.set()
+        self.arrived.set()
 
     def close(self) -> None:
         for admitted in self.held:
@@ -60,7 +60,7 @@ async def ended_early() -> list[str]:
     for block in range(20):
         client.send(push_header(PushFrame(step=0, block=block, kind=PushKind.SKIP)), b"")
     serving = asyncio.create_task(lane.serve())
-    await stream.came.wait()
+    await stream.arrived.wait()
     outbox.end(Refusal(Reason.NOT_LEADER, "another leads"))
     await serving
     stream.close()
@@ -95,7 +95,7 @@ def test_lane_times_out_when_buffered_replies_are_not_delivered() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "why"),
+    ("data", "expected_text"),
     [
         (b"GET / HTTP/1.1", "not a frame"),
         (struct.pack("<2sHI", b"LF", 8, 3 << 20), "3145728"),
@@ -103,10 +103,10 @@ def test_lane_times_out_when_buffered_replies_are_not_delivered() -> None:
         (struct.pack("<2sHI", b"LF", 8, 0) + b"half", "stalled within a frame"),
     ],
 )
-def test_malformed_frame_is_rejected_with_a_retryable_error(data: bytes, why: str) -> None:
+def test_malformed_frame_is_rejected_with_a_retryable_error(data: bytes, expected_text: str) -> None:
     """The client sends another protocol, an oversized frame or a truncated frame. The error names the problem."""
 
-    async def story() -> Refusal | None:
+    async def scenario() -> Refusal | None:
         client, server = connected(stall_ms=50)
         client._connection.sendall(data)
         outbox = StreamOutbox(RetainedBuffers(1 << 20), Limits())
@@ -114,9 +114,9 @@ def test_malformed_frame_is_rejected_with_a_retryable_error(data: bytes, why: st
         client.close()
         return outbox.refusal
 
-    refusal = asyncio.run(story())
+    refusal = asyncio.run(scenario())
     assert refusal is not None
-    assert why in refusal.message
+    assert expected_text in refusal.message
     assert refusal.retryable, "bytes may have been lost in transit, so a new lane may work"
 
 

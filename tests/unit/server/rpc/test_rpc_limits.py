@@ -119,9 +119,9 @@ def test_frames_are_not_read_while_many_replies_wait() -> None:
 # --- the memory budget for pull responses
 
 
-def run(story: Callable[[], Coroutine[Any, Any, None]]) -> None:
+def run(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
-        await story()
+        await scenario()
 
     skipping.run(main())
 
@@ -157,7 +157,7 @@ def test_pulls_wait_for_the_budget_in_arrival_order() -> None:
     the end.
     """
 
-    async def story() -> None:
+    async def scenario() -> None:
         room = WritingRoom(2 * BLOCK, timeout_ms=5000, patience_ms=5000)
         pulls = [Pull(room) for _ in range(4)]
         await run_pending_tasks()
@@ -173,13 +173,13 @@ def test_pulls_wait_for_the_budget_in_arrival_order() -> None:
         assert (room.bytes, room.waiting) == (0, 0)
         assert room.bytes_most == 2 * BLOCK
 
-    run(story)
+    run(scenario)
 
 
 def test_budget_of_a_cancelled_pull_goes_to_the_next() -> None:
     """A pull is cancelled after it is granted the budget but before it runs. The next pull proceeds."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         room = WritingRoom(2 * BLOCK, timeout_ms=5000, patience_ms=5000)
         async with room.room(2 * BLOCK):
             ended = Pull(room, 2 * BLOCK)
@@ -193,13 +193,13 @@ def test_budget_of_a_cancelled_pull_goes_to_the_next() -> None:
         await last.task
         assert (room.bytes, room.waiting) == (0, 0)
 
-    run(story)
+    run(scenario)
 
 
 def test_a_small_block_does_not_overtake_a_large_one_that_waits() -> None:
     """A small pull would fit in the remaining budget, but it waits behind an earlier large pull."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         room = WritingRoom(3 * BLOCK, timeout_ms=5000, patience_ms=5000)
         first, large, small = Pull(room, 2 * BLOCK), Pull(room, 2 * BLOCK), Pull(room, BLOCK)
         await run_pending_tasks()
@@ -213,13 +213,13 @@ def test_a_small_block_does_not_overtake_a_large_one_that_waits() -> None:
             await pull.task
         assert room.bytes == 0
 
-    run(story)
+    run(scenario)
 
 
 def test_pull_is_rejected_when_the_wait_queue_is_full() -> None:
     """With a budget of one block, one pull writes, one waits and the third is rejected."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         room = WritingRoom(BLOCK, timeout_ms=5000, patience_ms=5000)
         pulls = [Pull(room) for _ in range(3)]
         await run_pending_tasks()
@@ -229,24 +229,24 @@ def test_pull_is_rejected_when_the_wait_queue_is_full() -> None:
         await asyncio.gather(*(pull.task for pull in pulls))
         assert (room.bytes, room.waiting) == (0, 0)
 
-    run(story)
+    run(scenario)
 
 
 def test_block_larger_than_the_budget_is_still_written() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         pull = Pull(WritingRoom(1, timeout_ms=5000, patience_ms=5000))
         await run_pending_tasks()
         assert pull.writes
         pull.read.set()
         await pull.task
 
-    run(story)
+    run(scenario)
 
 
 def test_stalled_reader_times_out_when_another_pull_waits() -> None:
     """A stalled pull holds the entire budget. It times out after `patience_ms`, and the waiting pull completes."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         room = WritingRoom(BLOCK, timeout_ms=60_000, patience_ms=20)
         simulated_time = asyncio.get_running_loop().time
         started_s = simulated_time()
@@ -260,34 +260,34 @@ def test_stalled_reader_times_out_when_another_pull_waits() -> None:
         await waiting.task
         assert waiting.ended == "read"
 
-    run(story)
+    run(scenario)
 
 
 def test_stalled_reader_times_out_without_contention() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         room = WritingRoom(BLOCK, timeout_ms=20, patience_ms=20)
         stalled = Pull(room)
         await stalled.task
         assert stalled.ended == "too slow"
         assert room.bytes == 0
 
-    run(story)
+    run(scenario)
 
 
 # --- admission of calls and connections
 
 
 def test_excess_calls_and_connections_are_rejected_with_retry_delay() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         check_admission_limits(Admission(Limits(calls_max=3, connections_max=2, retry_after_ms=70)))
 
-    run(story)
+    run(scenario)
 
 
 def test_one_identity_is_limited_to_its_share_of_calls_and_connections() -> None:
     """One host is stopped at 64 connections and 100 calls. Another host can use the remaining connections."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         admission = Admission(Limits(calls_max=200, connections_max=100, identity_percent=50, retry_after_ms=70))
         for call in range(64):
             admission.enter(f"ipv4:10.0.0.1:{call}")
@@ -305,7 +305,7 @@ def test_one_identity_is_limited_to_its_share_of_calls_and_connections() -> None
             admission.enter("ipv4:10.0.0.2:36")
         assert (admission.calls, admission.connections) == (136, 100)
 
-    run(story)
+    run(scenario)
 
 
 def test_calls_with_a_token_count_against_the_token_not_the_host() -> None:
@@ -317,7 +317,7 @@ def test_calls_with_a_token_count_against_the_token_not_the_host() -> None:
         CALLER.set(Caller(f"token {token} (worker)", TokenRole.WORKER, token))
         admission.enter(f"ipv4:{host}:1")
 
-    async def story() -> None:
+    async def scenario() -> None:
         admission = Admission(Limits(calls_max=100))
         for number in range(67):
             await asyncio.create_task(call(admission, "a1", f"10.0.0.{number % 3}"))
@@ -325,7 +325,7 @@ def test_calls_with_a_token_count_against_the_token_not_the_host() -> None:
             await asyncio.create_task(call(admission, "a1", "10.0.0.9"))
         await asyncio.create_task(call(admission, "b2", "10.0.0.1"))
 
-    run(story)
+    run(scenario)
 
 
 def test_identity_share_never_restricts_a_client_below_64() -> None:
@@ -342,7 +342,7 @@ def test_only_idle_connections_above_a_hosts_share_are_closed() -> None:
     ones and another host's.
     """
 
-    async def story() -> None:
+    async def scenario() -> None:
         with contextlib.ExitStack() as opened:
             listening = opened.enter_context(socket.create_server(("127.0.0.1", 0)))
             where = listening.getsockname()
@@ -361,7 +361,7 @@ def test_only_idle_connections_above_a_hosts_share_are_closed() -> None:
             assert busy <= left
             assert {(host, str(port)) for host, port in (one.getsockname() for one in few)} <= left
 
-    run(story)
+    run(scenario)
 
 
 def test_retry_delay_adapts_to_load(
@@ -372,7 +372,7 @@ def test_retry_delay_adapts_to_load(
     """
     now = [0.0]
 
-    async def story() -> None:
+    async def scenario() -> None:
         monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now[0])
         busy = OverloadPolicy(Limits(retry_after_ms=100, retry_after_ms_max=5000, refusals_per_s=100))
         clients, rates = 400, []
@@ -397,7 +397,7 @@ def test_retry_delay_adapts_to_load(
         assert busy.retry_after_ms == 5000
         monkeypatch.undo()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def check_admission_limits(admission: Admission) -> None:
@@ -436,7 +436,7 @@ class Context:
 def test_excess_call_is_rejected_before_its_handler_runs() -> None:
     """With a limit of one call, a second call gets RESOURCE_EXHAUSTED and never reaches the handler."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         begun: list[bytes] = []
         over = asyncio.Event()
 
@@ -459,7 +459,7 @@ def test_excess_call_is_rejected_before_its_handler_runs() -> None:
         assert admission.calls == 0
         assert counters.all() == {"refused_busy": 1}
 
-    run(story)
+    run(scenario)
 
 
 def test_client_that_never_reads_the_status_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -470,7 +470,7 @@ def test_client_that_never_reads_the_status_is_disconnected(monkeypatch: pytest.
     async def handler(_: Any) -> None:
         raise Refusal(Reason.BUSY, "too slow")
 
-    async def story() -> None:
+    async def scenario() -> None:
         counters, admission = Counters(), Admission(Limits())
         method = MethodHandlers(counters, admission, part_ms=20).stream(handler).stream_stream
         with pytest.raises(asyncio.CancelledError):
@@ -479,7 +479,7 @@ def test_client_that_never_reads_the_status_is_disconnected(monkeypatch: pytest.
         assert admission.calls == 0
         assert counters.all() == {"refused_busy": 1, "connections_closed_unread": 1}
 
-    run(story)
+    run(scenario)
 
 
 def test_rejecting_a_disconnected_client_is_not_an_internal_error() -> None:
@@ -494,14 +494,14 @@ def test_rejecting_a_disconnected_client_is_not_an_internal_error() -> None:
     async def handler(_: Any) -> None:
         raise Refusal(Reason.BUSY, "too slow")
 
-    async def story() -> None:
+    async def scenario() -> None:
         counters, admission = Counters(), Admission(Limits())
         with pytest.raises(asyncio.CancelledError):
             await MethodHandlers(counters, admission).stream(handler).stream_stream(None, Gone())
         assert admission.calls == 0
         assert counters.all() == {"refused_busy": 1}
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize(("family", "host", "name"), [(socket.AF_INET, "127.0.0.1", "ipv4:127.0.0.1:{}")])

@@ -34,7 +34,7 @@ def test_write_times_out_when_the_client_stops_reading() -> None:
     ends.
     """
 
-    async def story() -> None:
+    async def scenario() -> None:
         client, lane, ended = await lane_of(stall_ms=200, room=4096)
 
         async def write() -> None:
@@ -46,13 +46,13 @@ def test_write_times_out_when_the_client_stops_reading() -> None:
         await ended.wait()
         client.close()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_write_to_a_broken_lane_raises_not_ready() -> None:
     """The client has closed the lane. NOT_READY makes a client try another replica."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         client, lane, ended = await lane_of()
         client.end()
         client.close()
@@ -61,11 +61,11 @@ def test_write_to_a_broken_lane_raises_not_ready() -> None:
             await lane.write(BLOCK)
         assert raised.value.reason is Reason.NOT_READY
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_both_lane_threads_exit_when_the_client_closes_an_idle_lane() -> None:
-    async def story() -> list[threading.Thread]:
+    async def scenario() -> list[threading.Thread]:
         before = set(threading.enumerate())
         client, _, ended = await lane_of()
         started = [one for one in set(threading.enumerate()) - before if one.name.startswith("lane ")]
@@ -73,14 +73,14 @@ def test_both_lane_threads_exit_when_the_client_closes_an_idle_lane() -> None:
         await ended.wait()
         return started
 
-    threads = asyncio.run(story())
+    threads = asyncio.run(scenario())
     for thread in threads:
         thread.join(20)
     assert [thread.is_alive() for thread in threads] == [False, False]
 
 
 class Client:
-    """Opens each lane that it is offered."""
+    """A mock client that opens each lane that it is offered."""
 
     def __init__(self) -> None:
         self.opened: list[Awaitable[lanes.Lane]] = []
@@ -94,13 +94,13 @@ class Client:
         self.offers.append(offer.key)
 
 
-def run(story: Callable[[ServedPullLanes, Client], Awaitable[None]]) -> None:
+def run(scenario: Callable[[ServedPullLanes, Client], Awaitable[None]]) -> None:
     async def main() -> None:
         listener, client = LaneListener(lanes_max=8, stall_ms=60_000, counters=Counters()), Client()
         listener.listen("127.0.0.1:0")
         post = Mailbox(asyncio.get_running_loop().call_soon_threadsafe).post
         try:
-            await story(ServedPullLanes(listener, post), client)
+            await scenario(ServedPullLanes(listener, post), client)
         finally:
             for opened in client.opened:
                 (await opened).close()
@@ -110,21 +110,21 @@ def run(story: Callable[[ServedPullLanes, Client], Awaitable[None]]) -> None:
 
 
 def test_lane_is_reused_only_after_its_pull_has_finished() -> None:
-    async def story(served: ServedPullLanes, client: Client) -> None:
+    async def scenario(served: ServedPullLanes, client: Client) -> None:
         lane = await served.take(b"", client)
         assert lane is not None
-        assert await served.take(lane.key, client) is not lane, "it is in use"
+        assert await served.take(lane.key, client) is not lane, "a busy lane must not be reused"
         served.give_back(lane)
         assert await served.take(lane.key, client) is lane
         assert len(client.opened) == 2
 
-    run(story)
+    run(scenario)
 
 
 def test_only_an_idle_lane_is_evicted_at_the_limit() -> None:
     """While both allowed lanes are busy, a third is denied. Once one is idle, it is closed to make room."""
 
-    async def story(served: ServedPullLanes, client: Client) -> None:
+    async def scenario(served: ServedPullLanes, client: Client) -> None:
         first, second = await served.take(b"", client), await served.take(b"", client)
         assert first is not None
         assert second is not None
@@ -132,6 +132,6 @@ def test_only_an_idle_lane_is_evicted_at_the_limit() -> None:
         served.give_back(first)
         assert await served.take(b"", client) is not None
         assert (await client.opened[0]).receive() is None
-        assert await served.take(first.key, client) is None, "there is no such lane any more"
+        assert await served.take(first.key, client) is None, "an evicted lane must not be reused"
 
-    run(story)
+    run(scenario)

@@ -24,14 +24,14 @@ from tests.unit.server.rpc.reads_helpers import GROUP, Core, World
 NO_LEADER = Refused(0, 4, reason="no leader can confirm the read now; try again")
 
 
-def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
+def run(scenario: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
         world = World()
         loop: Any = asyncio.get_running_loop()
         beginning = loop.time()
         real = loop.time
         loop.time = lambda: world.now_s + real() - beginning  # Tests advance `now_s`.
-        await story(world)
+        await scenario(world)
 
     skipping.run(main())
 
@@ -49,29 +49,29 @@ def test_a_linearizable_pull_serves_nothing_before_it_is_confirmed() -> None:
     includes the wait.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         pulled = asyncio.ensure_future(world.frame(linearizable=True))
         await run_pending_tasks()
-        assert len(world.handle.asked) == 1
+        assert len(world.handle.read_requests) == 1
         assert not world.replica.reads
         world.now_s += 0.2
         world.replica.version = 6
-        world.handle.asked[0](ReadIndex(10, age_ms=30))
+        world.handle.read_requests[0](ReadIndex(10, age_ms=30))
         frame = await pulled
         assert frame.version == 6
         assert 230 <= frame.age_ms <= 300
 
-    run(story)
+    run(scenario)
 
 
 def test_each_linearizable_pull_needs_exactly_one_confirmation() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
         for _ in range(3):
             assert [frame.block async for frame in world.pull(blocks=(0, 1), linearizable=True)] == [0, 1]
-        assert len(world.handle.asked) == 3
+        assert len(world.handle.read_requests) == 3
 
-    run(story)
+    run(scenario)
 
 
 def test_linearizable_pull_does_not_reuse_an_earlier_confirmation() -> None:
@@ -79,7 +79,7 @@ def test_linearizable_pull_does_not_reuse_an_earlier_confirmation() -> None:
     explains why.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
         await world.frame(bounded_ms=1000)
         world.handle.answer = NO_LEADER
@@ -92,26 +92,26 @@ def test_linearizable_pull_does_not_reuse_an_earlier_confirmation() -> None:
         assert refusal.retry_after_ms > 0
         assert world.puller.pulls == 0
 
-    run(story)
+    run(scenario)
 
 
 def test_pull_times_out_and_ignores_a_late_confirmation() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         refusal = await world.refusal(linearizable=True, time_left_s=0.01)
         assert refusal.reason is Reason.DEADLINE
-        world.handle.asked[0](ReadIndex(10, age_ms=0))
+        world.handle.read_requests[0](ReadIndex(10, age_ms=0))
         assert not world.replica.reads
 
-    run(story)
+    run(scenario)
 
 
 def test_pull_fails_as_busy_when_too_many_reads_are_pending() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.handle.answer = Refused(1, 4, busy=True, reason="too many reads are pending")
         assert (await world.refusal(linearizable=True)).reason is Reason.BUSY
         assert (await world.refusal(bounded_ms=10)).reason is Reason.BUSY
 
-    run(story)
+    run(scenario)
 
 
 # --- bounded ----------------------------------------------------------------------------------------------------------
@@ -120,24 +120,24 @@ def test_pull_fails_as_busy_when_too_many_reads_are_pending() -> None:
 def test_bounded_pull_reuses_a_recent_confirmation_and_reports_its_age() -> None:
     """A 130 ms old confirmation satisfies a staleness limit of 200 ms. A limit of 120 ms needs a new one."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=30)
         first = await world.frame(bounded_ms=200)
         assert 30 <= first.age_ms <= 100
         world.now_s += 0.1
         second = await world.frame(bounded_ms=200)
         assert 130 <= second.age_ms <= 200
-        assert len(world.handle.asked) == 1, "the second pull reuses the confirmation"
+        assert len(world.handle.read_requests) == 1, "the second pull reuses the confirmation"
         await world.frame(bounded_ms=120)
-        assert len(world.handle.asked) == 2, "a stricter limit needs a new confirmation"
+        assert len(world.handle.read_requests) == 2, "a stricter limit needs a new confirmation"
 
-    run(story)
+    run(scenario)
 
 
 def test_bounded_pull_works_without_quorum_until_its_limit() -> None:
     """A majority is lost. With a staleness limit of 1 s, a pull succeeds after 0.9 s and fails after 1.1 s."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
         await world.frame(linearizable=True)
         world.handle.answer = NO_LEADER
@@ -151,32 +151,32 @@ def test_bounded_pull_works_without_quorum_until_its_limit() -> None:
         assert "the staleness limit is 1000 ms" in refusal.message
         assert "majority" in refusal.hint
 
-    run(story)
+    run(scenario)
 
 
 def test_bounded_pull_fails_if_the_replica_was_never_confirmed() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.handle.answer = NO_LEADER
         assert "never been confirmed" in (await world.refusal(bounded_ms=BOUNDED_MS_MAX)).message
         assert not world.replica.reads
 
-    run(story)
+    run(scenario)
 
 
 def test_confirmation_older_than_the_staleness_limit_is_rejected() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=50)
         refusal = await world.refusal(bounded_ms=20)
         assert refusal.reason is Reason.UNCONFIRMED
         assert "more staleness" in refusal.hint
 
-    run(story)
+    run(scenario)
 
 
 def test_bounded_pull_is_reconfirmed_after_waiting_for_a_version() -> None:
     """The pull waits 600 ms with a staleness limit of 500 ms, so it requests a second confirmation."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
         pulled = asyncio.ensure_future(world.frame(version=6, bounded_ms=500))
         await run_pending_tasks()
@@ -185,24 +185,24 @@ def test_bounded_pull_is_reconfirmed_after_waiting_for_a_version() -> None:
         world.replica.version = 6
         world.replica.wake()
         frame = await pulled
-        assert len(world.handle.asked) == 2
+        assert len(world.handle.read_requests) == 2
         assert frame.age_ms <= 500
 
-    run(story)
+    run(scenario)
 
 
 def test_a_slow_reader_gets_no_block_that_is_too_old() -> None:
     """The staleness limit passes between two blocks of one pull. The second block gets a new confirmation."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
         frames = world.pull(blocks=(0, 1), bounded_ms=500)
         await anext(frames)
         world.now_s += 0.6
         assert (await anext(frames)).age_ms <= 500
-        assert len(world.handle.asked) == 2
+        assert len(world.handle.read_requests) == 2
 
-    run(story)
+    run(scenario)
 
 
 # --- the replica underneath -------------------------------------------------------------------------------------------
@@ -223,7 +223,7 @@ def test_confirmation_is_invalidated_when_replica_state_changes(change: Callable
     confirmation.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
         await world.frame(bounded_ms=60_000)
         change(world)
@@ -231,44 +231,44 @@ def test_confirmation_is_invalidated_when_replica_state_changes(change: Callable
         await world.refusal(bounded_ms=60_000)
         assert len(world.replica.reads) == 1
 
-    run(story)
+    run(scenario)
 
 
 def test_a_replica_that_is_being_deleted_redirects_a_pull() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         del world.groups.hosted[GROUP]
         assert (await world.refusal()).reason is Reason.NOT_LEADER
 
-    run(story)
+    run(scenario)
 
 
 def test_distrusted_replica_rejects_pulls() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.handle.current.distrusted = "its digest is odd"
         refusal = await world.refusal()
         assert refusal.reason is Reason.DAMAGED
         assert "its digest is odd" in refusal.message
 
-    run(story)
+    run(scenario)
 
 
 def test_replica_that_may_have_lost_entries_rejects_pulls() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.handle.current.core = Core(forgetful=True)
         refusal = await world.refusal()
         assert refusal.reason is Reason.DAMAGED
         assert "may have lost entries" in refusal.message
 
-    run(story)
+    run(scenario)
 
 
 def test_ordinary_pull_needs_no_confirmation() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         frame = await world.frame()
         assert frame.age_ms == 0
-        assert not world.handle.asked
+        assert not world.handle.read_requests
 
-    run(story)
+    run(scenario)
 
 
 def test_conditional_pull_sends_weights_only_if_they_are_newer() -> None:
@@ -276,27 +276,27 @@ def test_conditional_pull_sends_weights_only_if_they_are_newer() -> None:
     requests a confirmation.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for newest, status in ((4, BlockStatus.VALUE), (5, BlockStatus.NOT_NEWER), (6, BlockStatus.NOT_NEWER)):
             frame = await world.frame(if_newer_than=newest)
             assert (frame.status, frame.version) == (status, 5)
             assert bool(len(frame.payload)) == (status is BlockStatus.VALUE)
         asking = asyncio.ensure_future(world.frame(if_newer_than=5, linearizable=True))
         await asyncio.sleep(0)
-        assert len(world.handle.asked) == 1, "a quorum is asked first, here too"
+        assert len(world.handle.read_requests) == 1, "a conditional read also needs a quorum"
         asking.cancel()
 
-    run(story)
+    run(scenario)
 
 
 def test_blocks_are_returned_in_the_requested_codec() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         for codec, size in ((Codec.FP32, 4), (Codec.BF16, 2), (Codec.FP16, 2)):
             frame = decode_block(encode_block(await world.frame(codec=codec)))
             assert (frame.codec, len(frame.payload)) == (codec, size)
             assert frame.crc == crc32c(frame.payload) or codec is Codec.FP32
 
-    run(story)
+    run(scenario)
 
 
 # --- validation -------------------------------------------------------------------------------------------------------
@@ -315,9 +315,9 @@ def test_blocks_are_returned_in_the_requested_codec() -> None:
     ],
 )
 def test_conflicting_or_out_of_range_consistency_options_are_rejected(fields: dict[str, Any], field: str) -> None:
-    usual: dict[str, Any] = {"blocks": (), "version": 0, "exact": False}
+    defaults: dict[str, Any] = {"blocks": (), "version": 0, "exact": False}
     with pytest.raises(Refusal) as caught:
-        checked(PullRequirement(group=1, model=1, generation=1, placement_epoch=1, **{**usual, **fields}))
+        checked(PullRequirement(group=1, model=1, generation=1, placement_epoch=1, **{**defaults, **fields}))
     assert (caught.value.reason, caught.value.field) == (Reason.INVALID, field)
 
 
@@ -332,7 +332,7 @@ def test_block_frame_preserves_its_age() -> None:
 def test_follower_waits_only_for_the_next_version() -> None:
     """A follower at version 5 waits for version 6, but rejects a pull of version 7 with NOT_READY."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         waiting = asyncio.ensure_future(world.frame(version=6))
         await run_pending_tasks()
         assert not waiting.done()
@@ -345,16 +345,16 @@ def test_follower_waits_only_for_the_next_version() -> None:
         wake()
         assert (await waiting).version == 6
 
-    run(story)
+    run(scenario)
 
 
 def test_leader_waits_for_a_future_version_until_the_deadline() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.replica.leading_now = True
         refusal = await world.refusal(version=9, time_left_s=0.02)
         assert refusal.reason is Reason.DEADLINE
 
-    run(story)
+    run(scenario)
 
 
 def test_waiter_is_removed_after_timeout_rejection_or_cancellation() -> None:
@@ -362,7 +362,7 @@ def test_waiter_is_removed_after_timeout_rejection_or_cancellation() -> None:
     active.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         await world.refusal(version=6, time_left_s=0.02)
         await world.refusal(version=9, time_left_s=0.02)  # A follower rejects this version immediately.
         cancelled_pull = asyncio.ensure_future(world.frame(version=6))
@@ -372,4 +372,4 @@ def test_waiter_is_removed_after_timeout_rejection_or_cancellation() -> None:
         assert [waiter.cancelled for waiter in world.replica.waiters] == [True] * 3
         assert world.puller.pulls == 0
 
-    run(story)
+    run(scenario)

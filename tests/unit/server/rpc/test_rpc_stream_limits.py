@@ -156,11 +156,11 @@ async def run_pending_tasks() -> None:
         await asyncio.sleep(0)
 
 
-def run(story: Callable[[World], Coroutine[Any, Any, None]], **limits: int) -> None:
+def run(scenario: Callable[[World], Coroutine[Any, Any, None]], **limits: int) -> None:
     async def main() -> None:
         world = World(**limits)
         try:
-            await story(world)
+            await scenario(world)
         finally:
             for task in world.tasks:
                 task.cancel()
@@ -170,17 +170,18 @@ def run(story: Callable[[World], Coroutine[Any, Any, None]], **limits: int) -> N
 
 
 @pytest.mark.parametrize(
-    ("method", "words"), [("PushPull", "1 push streams are open"), ("Initialize", "1 initialization streams are open")]
+    ("method", "expected_text"),
+    [("PushPull", "1 push streams are open"), ("Initialize", "1 initialization streams are open")],
 )
-def test_stream_above_the_limit_is_rejected_until_another_ends(method: str, words: str) -> None:
+def test_stream_above_the_limit_is_rejected_until_another_ends(method: str, expected_text: str) -> None:
     """With a limit of one stream, the second gets a retry delay. A third opens after the first is cancelled."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         first, second, third = Call(), Call(), Call()
         begun = world.push(first, method)
         await first.opened.wait()
         refusal = await await_error(world.push(second, method), second)
-        assert words in refusal.message
+        assert expected_text in refusal.message
         assert (refusal.reason, refusal.code) == (Reason.BUSY, "RESOURCE_EXHAUSTED")
         assert refusal.retry_after_ms == 70
         begun.cancel()
@@ -189,19 +190,19 @@ def test_stream_above_the_limit_is_rejected_until_another_ends(method: str, word
         await third.opened.wait()
         assert world.leader.streams[0].closed
 
-    run(story, streams_max=1, initial_streams_max=1, retry_after_ms=70)
+    run(scenario, streams_max=1, initial_streams_max=1, retry_after_ms=70)
 
 
 def test_stream_without_a_hello_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(data_module, "HELLO_TIMEOUT_MS", 10)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         call = Call(hello=False)
         refusal = await await_error(world.push(call), call)
         assert refusal.code == "DEADLINE_EXCEEDED"
         assert "no hello within 10 ms" in refusal.message
 
-    run(story)
+    run(scenario)
 
 
 def test_unread_push_stream_times_out_and_frees_its_replies() -> None:
@@ -209,7 +210,7 @@ def test_unread_push_stream_times_out_and_frees_its_replies() -> None:
     zero.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         call = Call(reads=False)
         task = world.push(call)
         await run_pending_tasks()
@@ -225,11 +226,11 @@ def test_unread_push_stream_times_out_and_frees_its_replies() -> None:
         gauges = world.service.gauges()
         assert (gauges["replies_bytes"], gauges["push_streams"]) == (0, 0)
 
-    run(story, reader_timeout_ms=20)
+    run(scenario, reader_timeout_ms=20)
 
 
 def test_replies_are_freed_when_the_worker_disconnects() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         task = world.push(Call(reads=False))
         await run_pending_tasks()
         world.leader.sinks[0].reply(applied(weights()))
@@ -238,7 +239,7 @@ def test_replies_are_freed_when_the_worker_disconnects() -> None:
         await asyncio.gather(task, return_exceptions=True)
         assert world.service.gauges()["replies_bytes"] == 0
 
-    run(story)
+    run(scenario)
 
 
 def test_unread_pull_holds_the_budget_until_it_times_out() -> None:
@@ -246,11 +247,11 @@ def test_unread_pull_holds_the_budget_until_it_times_out() -> None:
     first times out.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         slow, next_one, third = (Call(reads=False) for _ in range(3))
         first, second = world.pull(slow), world.pull(next_one)
         await run_pending_tasks()
-        assert world.service.gauges()["pulls_bytes"] == BLOCK, "one is written, one waits"
+        assert world.service.gauges()["pulls_bytes"] == BLOCK, "only the first pull may be writing"
         refusal = await await_error(world.pull(third), third)
         assert (refusal.reason, refusal.code) == (Reason.BUSY, "RESOURCE_EXHAUSTED")
         assert refusal.retry_after_ms > 0
@@ -261,13 +262,13 @@ def test_unread_pull_holds_the_budget_until_it_times_out() -> None:
         assert next_one.written == 1
         assert world.service.gauges()["pulls_bytes"] == 0
 
-    run(story, pulls_bytes_max=BLOCK, reader_timeout_ms=10_000, reader_patience_ms=500)
+    run(scenario, pulls_bytes_max=BLOCK, reader_timeout_ms=10_000, reader_patience_ms=500)
 
 
 def test_pushed_returned_and_pulled_bytes_are_counted() -> None:
     """Three bf16 pushes, their fp32 replies and one pull are each counted at their payload size."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         call = Call()
         call.frames = [PushFrame(block=block, codec=Codec.BF16, payload=bytes(BLOCK // 2)) for block in range(3)]
         world.push(call)
@@ -277,7 +278,7 @@ def test_pushed_returned_and_pulled_bytes_are_counted() -> None:
         assert (load.pushes, load.pushed_bytes, load.returned_bytes) == (3, 3 * BLOCK // 2, 3 * BLOCK)
         assert (load.pulls, load.pulled_bytes) == (1, BLOCK)
 
-    run(story)
+    run(scenario)
 
 
 def test_oversized_pull_request_is_rejected_before_parsing() -> None:
@@ -285,27 +286,27 @@ def test_oversized_pull_request_is_rejected_before_parsing() -> None:
     there.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         method = world.calls.server_stream(
             pb.PullRequest, world.service._pull, bounded=world.service._check_pull_bytes
         ).unary_stream
-        most, call = PULL_REQUEST_BYTES + PULL_BLOCK_BYTES * 3, Call()
+        limit, call = PULL_REQUEST_BYTES + PULL_BLOCK_BYTES * 3, Call()
         with pytest.raises(grpc.aio.AbortError):
-            await method(b"\xff" * (most + 1), call)
+            await method(b"\xff" * (limit + 1), call)
         assert call.refusal is not None
         assert (call.refusal.field, call.refusal.expected) == ("blocks", "at most 3")
         with pytest.raises(grpc.aio.AbortError):
-            await method(b"\xff" * most, call)
+            await method(b"\xff" * limit, call)
         assert call.refusal.field == "request", "the size is allowed, but parsing fails"
 
-    run(story, pull_blocks_max=3)
+    run(scenario, pull_blocks_max=3)
 
 
 def test_unary_call_is_limited_by_the_server_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     """A handler never returns. The call fails with DEADLINE_EXCEEDED."""
     monkeypatch.setattr(calls_module, "SERVER_DEADLINE_MS", 10)
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         async def never(*_: Any) -> Any:
             await asyncio.Event().wait()
 
@@ -315,4 +316,4 @@ def test_unary_call_is_limited_by_the_server_deadline(monkeypatch: pytest.Monkey
         assert call.refusal is not None
         assert call.refusal.code == "DEADLINE_EXCEEDED"
 
-    run(story)
+    run(scenario)

@@ -130,11 +130,11 @@ class World:
         return str(caught.value)
 
 
-def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
+def run(scenario: Callable[[World], Coroutine[Any, Any, None]]) -> None:
     async def main() -> None:
         world = World()
         try:
-            await story(world)
+            await scenario(world)
         finally:
             world.task.cancel()
             await asyncio.gather(world.task, return_exceptions=True)
@@ -145,7 +145,7 @@ def run(story: Callable[[World], Coroutine[Any, Any, None]]) -> None:
 def test_replies_come_in_order_and_half_close_waits_for_the_last() -> None:
     """The client sends five blocks and half-closes. It gets all five replies in order, and the stream is released."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.hello()
         for block in range(5):
             world.push(block)
@@ -157,13 +157,13 @@ def test_replies_come_in_order_and_half_close_waits_for_the_last() -> None:
         assert world.leader.stream.closed
         assert world.service.streams.taken == 0
 
-    run(story)
+    run(scenario)
 
 
 def test_next_frame_is_read_only_after_the_previous_is_admitted() -> None:
     """The leader holds the first of three frames. The other two are read only after it admits that frame."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.hello()
         await world.until(lambda: world.call.received)
         stream = world.leader.stream
@@ -180,13 +180,13 @@ def test_next_frame_is_read_only_after_the_previous_is_admitted() -> None:
         stream.held()
         await world.until(lambda: world.call.frames_read == 4)
 
-    run(story)
+    run(scenario)
 
 
 def test_server_stops_reading_while_replies_are_unread() -> None:
     """Reading pauses once about `REPLIES_MAX` replies are queued, and resumes when the client reads them."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.hello()
         await world.until(lambda: world.call.received)
         world.call.reads.clear()
@@ -198,7 +198,7 @@ def test_server_stops_reading_while_replies_are_unread() -> None:
         world.call.reads.set()
         await world.until(lambda: len(world.call.received) == 10 * REPLIES_MAX + 1)
 
-    run(story)
+    run(scenario)
 
 
 def test_queued_replies_are_sent_before_the_error_status() -> None:
@@ -206,7 +206,7 @@ def test_queued_replies_are_sent_before_the_error_status() -> None:
     error.
     """
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.hello()
         world.push(0)
         await world.until(lambda: len(world.call.received) == 2)
@@ -221,23 +221,23 @@ def test_queued_replies_are_sent_before_the_error_status() -> None:
         assert stream.closed
         assert world.counters.all() == {"refused_view_changed": 1}
 
-    run(story)
+    run(scenario)
 
 
 def test_rejected_hello_ends_the_stream() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.leader.refusal = Refusal(Reason.NOT_OPEN, "no values yet")
         world.hello()
         assert await world.ended() == "no values yet"
         assert world.call.status is grpc.StatusCode.UNAVAILABLE
 
-    run(story)
+    run(scenario)
 
 
 def test_internal_error_is_logged_but_hidden_from_the_client(caplog: pytest.LogCaptureFixture) -> None:
     """The handler raises a TypeError. The client gets INTERNAL, and only the server's log has the details."""
 
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.hello()
         await world.until(lambda: world.call.received)
         world.leader.stream.offer = None  # type: ignore[union-attr, method-assign, assignment]
@@ -246,25 +246,25 @@ def test_internal_error_is_logged_but_hidden_from_the_client(caplog: pytest.LogC
         assert world.call.status is grpc.StatusCode.INTERNAL
         assert "NoneType" not in message
 
-    run(story)
+    run(scenario)
     assert "NoneType" in caplog.text
 
 
 def test_malformed_frame_ends_the_stream() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.hello()
         await world.until(lambda: world.call.received)
         world.call.sent.put_nowait(b"\xff\xff")
         await world.ended()
         assert world.call.status is grpc.StatusCode.INVALID_ARGUMENT
 
-    run(story)
+    run(scenario)
 
 
 def test_second_hello_ends_the_stream() -> None:
-    async def story(world: World) -> None:
+    async def scenario(world: World) -> None:
         world.hello()
         world.hello()
         assert "hello" in await world.ended()
 
-    run(story)
+    run(scenario)

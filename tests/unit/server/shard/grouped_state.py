@@ -36,7 +36,7 @@ def commands() -> list[bytes]:
     blocks = ((0, 300, 0b10), (1, 2, 0))
     rank = {**MODEL, "rank": 0, "lease_epoch": 1}
     step = {**MODEL, "view": 1, "step": 0, "kind": PushKind.GRADIENT, "contributors": 1, "count": 1}
-    made = [
+    all_commands = [
         log.CreateShard(**MODEL, spec=SPEC, first_block=0, blocks=2, placement_epoch=1),
         *(log.InitialBlock(**MODEL, epoch=1, block=b, elements=n, values=np.zeros(n, "f")) for b, n, _ in blocks),
         log.OpenShard(**MODEL, epoch=1),
@@ -50,7 +50,7 @@ def commands() -> list[bytes]:
             for b, n, no in blocks
         ),
     ]
-    return [bytes(log.encode(command)) for command in made]
+    return [bytes(log.encode(command)) for command in all_commands]
 
 
 def built(payloads: list[bytes]) -> ShardMachine:

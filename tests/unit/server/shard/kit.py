@@ -342,12 +342,12 @@ def started(
     **spec: Any,
 ) -> tuple[Node, ModelSpec]:
     """A leading node with an open model in view 1."""
-    made = model_spec(ranks=ranks, blocks=blocks, **spec)
+    built_spec = model_spec(ranks=ranks, blocks=blocks, **spec)
     log = Log()
-    log.add(*opening_commands(made))
+    log.add(*opening_commands(built_spec))
     node = Node(log, options=options, voters=voters)
     node.lead()
-    return node, made
+    return node, built_spec
 
 
 def expected_weights(spec: ModelSpec, block: int, steps: int) -> Flat:

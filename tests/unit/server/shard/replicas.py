@@ -38,7 +38,7 @@ class Replicas:
             if not node.distrusted:
                 node.apply()
 
-    def talk(self, *replicas: int) -> None:
+    def exchange_digests(self, *replicas: int) -> None:
         """Deliver digests and reports among the given replicas, or among all of them by default."""
         for replica in replicas or tuple(self.nodes):
             while replica != self.leads and (note := self.nodes[replica].leader.note()):
@@ -59,7 +59,7 @@ class Replicas:
             self.now_ms += 100
             for node in self.nodes.values():
                 node.leader.tick(self.now_ms)
-            self.talk()
+            self.exchange_digests()
 
     def rebuild(self, replica: int, *, after: int) -> None:
         """Resynchronize `replica` from a snapshot of replica `after`, as `GroupHandle.distrust` would."""

@@ -26,7 +26,7 @@ TABLE = TableSpec(64, sgd(1.0), max_rows=100, init_scale=0.0, buckets=2).named("
 SPEC = replace(model_spec(ranks=1, blocks=1), tables=(TABLE,))
 PART = 1
 KEYS = np.arange(40)
-"""Their gradients take three frames, and three log entries."""
+"""The gradients of these keys fill three frames and three log entries."""
 
 
 def load_command(key: int, value: float, epoch: int = EPOCH) -> LoadRows:
@@ -88,8 +88,8 @@ def revised() -> Node:
 
 
 if __name__ == "__main__":
-    made = stored()
-    payloads = [bytes(entry.payload) for entry in made.log.committed]
+    stored_node = stored()
+    payloads = [bytes(entry.payload) for entry in stored_node.log.committed]
     (COMPAT / "shard-6.commands").write_bytes(b"".join(len(one).to_bytes(4, "little") + one for one in payloads))
-    (COMPAT / "shard-6.snapshot").write_bytes(b"".join(map(bytes, made.machine.snapshot())))
+    (COMPAT / "shard-6.snapshot").write_bytes(b"".join(map(bytes, stored_node.machine.snapshot())))
     (COMPAT / "shard-8.snapshot").write_bytes(b"".join(map(bytes, revised().machine.snapshot())))

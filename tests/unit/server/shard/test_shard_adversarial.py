@@ -90,7 +90,7 @@ class RandomScenario:
         if rank.replies.refusal is not None:
             self.refused.add(rank.replies.refusal.reason)
 
-    def happen(self) -> None:
+    def random_event(self) -> None:
         chance = self.source.random()
         if chance < 0.12 or not self.streams:
             self.open()
@@ -146,14 +146,14 @@ def test_leader_recovers_from_random_invalid_pushes_and_faults(first: int) -> No
     """
     reasons: set[Reason] = set()
     for seed in range(first, first + 50):
-        story = RandomScenario(seed)
+        scenario = RandomScenario(seed)
         for _ in range(80):
-            story.happen()
-        story.end()
-        assert story.sum_window.bytes == 0, f"seed {seed}"
-        assert story.node.alarms == [], f"seed {seed}"
-        story.train_on()
-        assert story.sum_window.bytes == 0, f"seed {seed}"
-        reasons |= story.refused
+            scenario.random_event()
+        scenario.end()
+        assert scenario.sum_window.bytes == 0, f"seed {seed}"
+        assert scenario.node.alarms == [], f"seed {seed}"
+        scenario.train_on()
+        assert scenario.sum_window.bytes == 0, f"seed {seed}"
+        reasons |= scenario.refused
     assert reasons <= EXPECTED_REASONS
     assert len(reasons) > 5, "the scenarios must trigger a variety of errors"

@@ -242,11 +242,11 @@ class Encoder:
     """Counts what is encoded."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.made: list[Codec] = []
+        self.codecs_used: list[Codec] = []
         monkeypatch.setattr(encodings, "encode", self)
 
     def __call__(self, codec: Codec, values: Flat) -> memoryview:
-        self.made.append(codec)
+        self.codecs_used.append(codec)
         return codecs.encode(codec, values)
 
 
@@ -263,7 +263,7 @@ def test_reply_weights_are_encoded_once_per_version_and_codec(codec: Codec, monk
     node.log.commit()
     node.apply()
     assert not node.thread.waiting, "apply has already encoded the weights"
-    assert encoder.made == [codec]
+    assert encoder.codecs_used == [codec]
     frames = [rank.replies.frames[0] for rank in ranks]
     assert frames[0] is frames[1], "a shared frame is serialized only once"
     assert [frame.codec for frame in frames] == [codec, codec, Codec.FP32]
@@ -291,7 +291,7 @@ def test_apply_encodes_only_for_open_streams_that_want_weights(monkeypatch: pyte
     rank = Rank(node, spec, weights_codec=Codec.FP16)
     rank.push(0, 0)
     node.settle()
-    assert encoder.made == [Codec.FP16]
+    assert encoder.codecs_used == [Codec.FP16]
     rank.stream.close()
     again = Rank(node, spec)
     again.push(0, 1)
@@ -299,7 +299,7 @@ def test_apply_encodes_only_for_open_streams_that_want_weights(monkeypatch: pyte
     silent = Rank(node, spec, weights_codec=Codec.BF16, want_weights=False)
     silent.push(0, 2)
     node.settle()
-    assert encoder.made == [Codec.FP16]
+    assert encoder.codecs_used == [Codec.FP16]
     assert silent.replies.frames[0].payload == b""
     assert silent.replies.frames[0].codec is Codec.FP32
 
@@ -340,7 +340,7 @@ def test_skipped_step_reuses_the_encoded_weights(monkeypatch: pytest.MonkeyPatch
     node.settle()
     rank.push(1, 0, kind=PushKind.SKIP)
     node.settle()
-    assert len(encoder.made) == 3
+    assert len(encoder.codecs_used) == 3
     frames = [frame for frame in rank.replies.frames if frame.block == 0]
     assert [frame.version for frame in frames] == [1, 2]
     assert bytes(frames[0].payload) == bytes(frames[1].payload)
@@ -372,7 +372,7 @@ def test_replicas_encode_identically_and_cache_only_the_newest_version(
             one.leader.encoded(read(one, version), Codec.BF16, got.append)
         assert len({bytes(encoded.payload) for encoded in got}) == 1
         assert len(got) == 4
-        assert len(encoder.made) == encode_count, "only the newest version is cached"
+        assert len(encoder.codecs_used) == encode_count, "only the newest version is cached"
         weights = np.frombuffer(read(node, version).payload, np.float32)
         assert bytes(got[0].payload) == bytes(codecs.encode(Codec.BF16, weights))
 

@@ -18,7 +18,7 @@ from tests.unit.server.shard.replicas import Replicas
 def corrupt_after_first_step(replicas: Replicas, replica: int, block: int = 1) -> None:
     """Apply and compare step 0, and then flip one bit of the replica's weights."""
     replicas.step(0)
-    replicas.talk()
+    replicas.exchange_digests()
     flip(replicas[replica].weights(block))
 
 
@@ -29,7 +29,7 @@ def test_divergent_follower_rejects_reads_until_it_is_rebuilt() -> None:
     replicas = Replicas()
     corrupt_after_first_step(replicas, 3)
     replicas.step(1)
-    replicas.talk()
+    replicas.exchange_digests()
     assert len(replicas[3].distrusted) == 1
     assert "model 7 block 1 version 2: equal last at version 1" in replicas[3].distrusted[0]
     with pytest.raises(Refusal) as raised:
@@ -38,13 +38,13 @@ def test_divergent_follower_rejects_reads_until_it_is_rebuilt() -> None:
     assert replicas[1].distrusted == replicas[2].distrusted == []
     replicas.step(2)
     assert replicas.rank.replies.seen[-1] == (2, 3, "APPLIED"), "the other replicas continue"
-    replicas.talk()
+    replicas.exchange_digests()
     replicas.rebuild(3, after=2)
-    replicas.talk()
+    replicas.exchange_digests()
     replicas.read(3, version=3)
     compared, unequal = (replicas[1].leader.counters[name] for name in ("digests_compared", "digests_unequal"))
     replicas.step(3)
-    replicas.talk()
+    replicas.exchange_digests()
     assert replicas[1].leader.counters["digests_compared"] > compared
     assert replicas[1].leader.counters["digests_unequal"] == unequal
     assert replicas[3].leader.counters["replicas_rebuilt"] == 1
@@ -60,7 +60,7 @@ def test_divergent_leader_stops_serving_and_reports_affected_reads() -> None:
     replicas.step(1)
     replicas.read(1, block=1, version=2)
     replicas.read(1, block=1, version=2)
-    replicas.talk()
+    replicas.exchange_digests()
     assert len(replicas[1].distrusted) == 1
     alarm = replicas[1].alarms[-1]
     for part in ("model 7 block 1 version 2", "equal last at version 1", "2 pulls", "versions 2 to 2", "its workers"):
@@ -78,7 +78,7 @@ def test_divergent_leader_stops_serving_and_reports_affected_reads() -> None:
     replicas.rank = Rank(replicas[3], replicas.spec)
     replicas.step(2)
     replicas.rebuild(1, after=3)
-    replicas.talk()
+    replicas.exchange_digests()
     assert same_bits(replicas[1].weights(1), expected_weights(replicas.spec, 1, 3))
     assert not replicas[2].distrusted + replicas[3].distrusted
 
@@ -90,7 +90,7 @@ def test_two_replicas_that_disagree_stop_writes() -> None:
     replicas = Replicas(2)
     corrupt_after_first_step(replicas, 2)
     replicas.step(1)
-    replicas.talk()
+    replicas.exchange_digests()
     assert not replicas[1].distrusted + replicas[2].distrusted
     assert any("no majority" in alarm for alarm in replicas[1].alarms)
     assert replicas.rank.replies.refusal is not None
@@ -113,7 +113,7 @@ def test_leader_requests_a_lost_digest_to_break_a_tie() -> None:
     replicas.step(1)
     while replicas[3].leader.note():
         pass
-    replicas.talk(2)
+    replicas.exchange_digests(2)
     assert replicas.rank.replies.refusal is not None, "a tie must stop writes"
     assert not replicas[1].distrusted + replicas[2].distrusted
     replicas.pass_time(200)
@@ -145,7 +145,7 @@ def test_known_divergent_replica_does_not_stop_writes_again() -> None:
     """
     replicas = replicas_with_lost_verdict()
     replicas.step(2)
-    replicas.talk(2)
+    replicas.exchange_digests(2)
     assert not any("no majority" in alarm for alarm in replicas[1].alarms)
     assert replicas.rank.replies.refusal is None
     replicas.step(3)
@@ -177,15 +177,15 @@ def test_window_advances_over_updates_applied_while_writes_are_stopped() -> None
     replicas[2].apply()
     replicas[1].apply(1)
     replicas[1].apply(1)
-    replicas.talk(2)
+    replicas.exchange_digests(2)
     assert replicas.rank.replies.refusal is not None
     replicas[1].apply()
     replicas[3].apply()
-    replicas.talk()
+    replicas.exchange_digests()
     replicas.rank = Rank(replicas[1], replicas.spec)
     for step in range(2, 30):
         replicas.step(step)
-        replicas.talk()
+        replicas.exchange_digests()
     assert replicas.rank.replies.seen[-1] == (2, 30, "APPLIED")
 
 
@@ -202,23 +202,23 @@ def test_majority_on_a_newer_version_resolves_an_earlier_tie() -> None:
     while replicas[3].leader.note():
         pass
     replicas[1].log.add(update_command(replicas.spec, 0, 2))
-    replicas.talk(2)
+    replicas.exchange_digests(2)
     assert replicas.rank.replies.refusal is not None
     replicas.apply()
-    replicas.talk(3)
+    replicas.exchange_digests(3)
     replicas.rank = Rank(replicas[1], replicas.spec)
     assert replicas.rank.replies.opened
-    replicas.talk(1, 2)
+    replicas.exchange_digests(1, 2)
     assert len(replicas[2].distrusted) == 1
 
 
 def test_corrupt_optimizer_state_is_detected() -> None:
     replicas = Replicas(optimizer=momentum(0.1, 0.9))
     replicas.step(0)
-    replicas.talk()
+    replicas.exchange_digests()
     flip(replicas[3].machine.shards[MODEL].private[2].slots[0])
     replicas.step(1)
-    replicas.talk()
+    replicas.exchange_digests()
     assert "block 2 version 2" in replicas[3].distrusted[0]
 
 
@@ -228,9 +228,9 @@ def test_divergent_learner_is_distrusted_without_stopping_writes() -> None:
         node.voters = (1, 2)
     corrupt_after_first_step(replicas, 3)
     replicas.step(1)
-    replicas.talk(3)
+    replicas.exchange_digests(3)
     assert replicas.rank.replies.refusal is None
-    replicas.talk()
+    replicas.exchange_digests()
     assert len(replicas[3].distrusted) == 1
     assert not replicas[1].distrusted + replicas[2].distrusted
 
@@ -285,6 +285,6 @@ def test_new_leader_detects_an_earlier_divergence() -> None:
     replicas.new_leader(3, term=2)
     replicas.rank = Rank(replicas[3], replicas.spec)
     replicas.step(2)
-    replicas.talk()
+    replicas.exchange_digests()
     assert len(replicas[2].distrusted) == 1
     assert not replicas[1].distrusted + replicas[3].distrusted

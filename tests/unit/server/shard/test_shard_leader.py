@@ -469,7 +469,7 @@ def test_in_flight_update_of_the_old_view_is_rejected() -> None:
     ranks = [Rank(node, spec, 0, view=2), Rank(node, spec, 1, view=2, lease_epoch=2)]
     ranks[0].push(0, 0)
     node.settle()
-    assert node.versions()[0] == 0, "the old view's command came after the view"
+    assert node.versions()[0] == 0, "a command from the old view must not apply after the view change"
     assert ranks[0].replies.refusal is None
     ranks[1].push(0, 0)
     node.settle()

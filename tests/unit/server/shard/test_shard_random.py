@@ -38,7 +38,7 @@ STEPS, BLOCKS, NODES = 6, 5, 3
 
 
 class Group:
-    """A log with one leader at a time. What a deposed leader appended is committed up to a random point."""
+    """A log with one leader at a time. A random prefix of a deposed leader's entries is committed."""
 
     def __init__(self, rng: random.Random, spec: ModelSpec) -> None:
         self.rng, self.spec, self.term = rng, spec, 0
@@ -46,12 +46,12 @@ class Group:
         self.log.add(*opening_commands(spec))
         self.view = RankView(1, 0, (1,) * spec.ranks)
         self.pending: list[tuple[Any, int, Callable[[Outcome], None]]] = []
-        self.unheard: dict[int, list[Applied]] = {}
+        self.unreported: dict[int, list[Applied]] = {}
         self.nodes = [Node(self.log, number, options=LeaderOptions(window_blocks=2)) for number in range(1, NODES + 1)]
         for node in self.nodes:
             node.thread.at_once = False
             node.propose = self._hold_back  # type: ignore[method-assign]
-            self.unheard[node.replica] = []
+            self.unreported[node.replica] = []
         self.leader: Node | None = None
         self.behind = False
         self._expected: dict[tuple[int, int], Flat] = {}
@@ -76,13 +76,13 @@ class Group:
         self.view = view
 
     def apply(self, node: Node, count: int) -> None:
-        """Apply up to `count` entries. The node's listener is not notified until `hear` is called."""
+        """Apply up to `count` entries. The node's listener is not notified until `notify_listener` is called."""
         for entry in self.log.committed[node.applied : node.applied + count]:
-            self.unheard[node.replica].append(Applied(1, entry.index, node.machine.apply(entry)))
+            self.unreported[node.replica].append(Applied(1, entry.index, node.machine.apply(entry)))
             node.applied += 1
 
-    def hear(self, node: Node) -> None:
-        batch, self.unheard[node.replica] = self.unheard[node.replica], []
+    def notify_listener(self, node: Node) -> None:
+        batch, self.unreported[node.replica] = self.unreported[node.replica], []
         node.leader.applied(batch)
 
     def elect(self, node: Node) -> None:
@@ -100,11 +100,11 @@ class Group:
         self.behind = True
 
     def ready(self) -> None:
-        """The new leader's no-op is applied, and so is everything before it."""
+        """Apply all committed entries on a new leader, and let it start serving."""
         if self.leader is not None and self.behind:
             self.behind = False
             self.apply(self.leader, len(self.log.committed))
-            self.hear(self.leader)
+            self.notify_listener(self.leader)
             self.leader.leader.leading(self.term)
 
 
@@ -153,7 +153,7 @@ class Worker:
     def spec(self) -> ModelSpec:
         return self.group.spec
 
-    def heard(self, frame: BlockFrame) -> None:
+    def handle_reply(self, frame: BlockFrame) -> None:
         if frame.status is BlockStatus.STREAM_OPEN:
             return
         assert frame.version <= frame.step + 1 or frame.step < self.step
@@ -195,7 +195,7 @@ class _Sink:
 
     def reply(self, frame: BlockFrame) -> None:
         if self.current():
-            self.worker.heard(frame)
+            self.worker.handle_reply(frame)
 
     def end(self, refusal: Refusal) -> None:
         assert refusal.reason in (Reason.NOT_LEADER, Reason.VIEW_CHANGED, Reason.SUPERSEDED), refusal
@@ -220,7 +220,7 @@ def random_event(rng: random.Random, group: Group, workers: list[Worker], *, fau
     elif kind == 5:
         group.apply(node, rng.randint(0, 3))
     elif kind == 6:
-        group.hear(node)
+        group.notify_listener(node)
         if rng.random() < 0.3:
             group.ready()
 
@@ -228,7 +228,7 @@ def random_event(rng: random.Random, group: Group, workers: list[Worker], *, fau
 @pytest.mark.parametrize("seed", range(25))
 def test_any_fault_schedule_gives_bit_identical_weights(seed: int) -> None:
     """After 1,500 random events, the faults stop. Every rank finishes, and all replicas have the weights of a
-    fault-free run (P4).
+    fault-free run (P4 bounded-versions).
     """
     rng = random.Random(seed)
     spec = model_spec(ranks=rng.choice([1, 2, 3]), blocks=BLOCKS, optimizer=adam(0.01))

@@ -46,11 +46,11 @@ def test_round_applies_the_weighted_mean() -> None:
 def test_roster_is_valid_for_one_round_only() -> None:
     """An update is rejected without a roster and accepted with one. The next round cannot reuse that roster."""
     machine = machine_with(opening_commands(SPEC))
-    none_yet = machine.apply(as_entry(update_command(SPEC, 0, 0, contributors=0b111, count=3)))
-    assert isinstance(none_yet, Rejected)
+    before_roster = machine.apply(as_entry(update_command(SPEC, 0, 0, contributors=0b111, count=3)))
+    assert isinstance(before_roster, Rejected)
     machine.apply(as_entry(roster(2, 0, 4, 0, 1)))
-    on_it = {"view": 2, "contributors": 0b101, "count": 5}
-    assert isinstance(machine.apply(as_entry(update_command(SPEC, 0, 0, **on_it))), Updated)
-    next_one = machine.apply(as_entry(update_command(SPEC, 0, 1, **on_it)))
+    roster_fields = {"view": 2, "contributors": 0b101, "count": 5}
+    assert isinstance(machine.apply(as_entry(update_command(SPEC, 0, 0, **roster_fields))), Updated)
+    next_one = machine.apply(as_entry(update_command(SPEC, 0, 1, **roster_fields)))
     assert isinstance(next_one, Rejected)
     assert next_one.reason is RejectReason.VIEW

@@ -19,7 +19,7 @@ def test_scrubber_finds_a_flipped_bit_in_an_idle_block(replica: int, part: str) 
     replicas = Replicas(optimizer=momentum(0.1, 0.9))
     for step in range(2):
         replicas.step(step)
-    replicas.talk()
+    replicas.exchange_digests()
     shard = replicas[replica].machine.shards[MODEL]
     values = {
         "weights": shard.published[2].weights,
@@ -42,7 +42,7 @@ def test_scrubber_finds_a_flipped_bit_in_an_idle_block(replica: int, part: str) 
 def test_idle_replicas_keep_comparing_digests_without_alarms() -> None:
     replicas = Replicas()
     replicas.step(0)
-    replicas.talk()
+    replicas.exchange_digests()
     compared = replicas[1].leader.counters["digests_compared"]
     replicas.pass_time(3500)
     assert replicas[1].leader.counters["digests_compared"] >= compared + 2 * 3 * 3

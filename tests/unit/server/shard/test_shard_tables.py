@@ -37,7 +37,7 @@ from tests.unit.server.shard.table_state import (
     values,
 )
 
-OF_MODEL = {"model": MODEL, "generation": 1}
+MODEL_FIELDS = {"model": MODEL, "generation": 1}
 
 
 def pieces(value: float = 1.0) -> list[memoryview]:
@@ -47,11 +47,11 @@ def pieces(value: float = 1.0) -> list[memoryview]:
     return [entry.payload for entry, _ in node.log.pending[1:]]
 
 
-def applied(node: Node, *payloads) -> list[type]:
+def apply_for_types(node: Node, *payloads) -> list[type]:
     return [type(node.machine.apply(as_entry(payload))) for payload in payloads]
 
 
-def trained(node: Node, steps: range) -> None:
+def train(node: Node, steps: range) -> None:
     rank = Rank(node, SPEC)
     for step in steps:
         push(rank, step)
@@ -63,19 +63,19 @@ def test_pieces_are_applied_atomically_in_any_order():
     arrives.
     """
     node, (first, second, third) = leading(), pieces()
-    assert applied(node, third, third, first) == [Stored] * 3
+    assert apply_for_types(node, third, third, first) == [Stored] * 3
     assert values(node) == {0}
-    assert applied(node, second, second) == [Updated, Duplicate]
+    assert apply_for_types(node, second, second) == [Updated, Duplicate]
     assert (values(node), values(node, version=0)) == ({-1}, {0})
 
 
 def test_pieces_of_a_new_attempt_replace_an_incomplete_update():
     """Pieces of two different gradients are never mixed. A view change also prevents the old update from completing."""
     node, old, new = leading(), pieces(1.0), pieces(2.0)
-    assert applied(node, *old[:2], new[2], *new[:2]) == [Stored] * 4 + [Updated]
+    assert apply_for_types(node, *old[:2], new[2], *new[:2]) == [Stored] * 4 + [Updated]
     assert values(node) == {-2}
     node = leading()
-    applied(node, *old[:2], encode(SetView(**OF_MODEL, view=view_of(SPEC, 2))))
+    apply_for_types(node, *old[:2], encode(SetView(**MODEL_FIELDS, view=view_of(SPEC, 2))))
     assert node.machine.apply(as_entry(old[2])).reason is RejectReason.VIEW
 
 
@@ -87,11 +87,11 @@ def test_a_busy_log_and_a_hold_delay_all_pieces():
     rank, node.log.busy = Rank(node, SPEC), True
     push(rank, 0)
     node.log.busy = False
-    node.log.add(HoldShard(**OF_MODEL, number=1, step=0))
+    node.log.add(HoldShard(**MODEL_FIELDS, number=1, step=0))
     node.apply()
     node.settle()
     assert node.versions() == [0, 0]
-    node.log.add(SetRate(**OF_MODEL, number=1, step=0, learning_rate=0.125))
+    node.log.add(SetRate(**MODEL_FIELDS, number=1, step=0, learning_rate=0.125))
     node.apply()
     assert len(node.log.pending) == 1 + 3
     node.settle()
@@ -103,7 +103,7 @@ def with_payload(frame, payload):
 
 
 @pytest.mark.parametrize(
-    ("change", "reason", "words"),
+    ("change", "reason", "expected_text"),
     [
         (lambda frames: [replace(frames[0], crc=1), *frames[1:]], Reason.CHECKSUM, "CRC32C"),
         (lambda frames: [frames[0], frames[2]], Reason.INVALID, "has a length of"),
@@ -116,7 +116,7 @@ def with_payload(frame, payload):
         (lambda _: row_frames(0, np.nan), Reason.NON_FINITE, "from rank 0 in table 'ids'"),
     ],
 )
-def test_a_bad_contribution_is_rejected_and_can_be_sent_again(monkeypatch, change, reason, words):
+def test_a_bad_contribution_is_rejected_and_can_be_sent_again(monkeypatch, change, reason, expected_text):
     """Each kind of invalid frame gets a specific error and leaves the table's version unchanged. A valid retry is
     applied once.
     """
@@ -126,8 +126,8 @@ def test_a_bad_contribution_is_rejected_and_can_be_sent_again(monkeypatch, chang
     push(rank, 0, frames)
     node.settle()
     assert (rank.replies.refusal.reason, node.versions()) == (reason, [1, 0])
-    assert words in rank.replies.refusal.message
-    trained(node, range(1))
+    assert expected_text in rank.replies.refusal.message
+    train(node, range(1))
     assert values(node) == {-1}
 
 
@@ -145,6 +145,7 @@ def test_malformed_commands_change_nothing():
 
 
 def test_only_the_rows_of_the_opening_epoch_count():
+    """Rows loaded in an older initialization epoch are discarded. A load after the model opens is rejected."""
     loads = [load_command(1, 1.0, EPOCH - 1), load_command(2, 2.0), load_command(3, 3.0, EPOCH - 1)]
     node = leading(opened_log(*loads))
     assert values(node, [1, 2, 3]) == {0, 2}
@@ -153,21 +154,23 @@ def test_only_the_rows_of_the_opening_epoch_count():
 
 
 def test_a_pin_keeps_its_version_until_it_ends():
+    """Pinned version 2 is still readable after five steps. Unpinning releases it."""
     node = leading()
-    node.log.add(PinShard(**OF_MODEL, number=1, step=2))
+    node.log.add(PinShard(**MODEL_FIELDS, number=1, step=2))
     node.apply()
-    trained(node, range(5))
+    train(node, range(5))
     assert [values(node, version=version) for version in (1, 2, 3, 4)] == [None, {-2}, None, {-4}]
-    node.log.add(UnpinShard(**OF_MODEL, number=1))
+    node.log.add(UnpinShard(**MODEL_FIELDS, number=1))
     node.apply()
     assert (values(node, version=2), node.machine.shards[MODEL].stores[0].views) == (None, [])
 
 
 def test_a_snapshot_shows_its_step_while_training_continues():
+    """A snapshot starts at version 2 and is read two steps later. It restores version 2."""
     node, other = leading(), Node(Log())
-    trained(node, range(2))
+    train(node, range(2))
     chunks = node.machine.snapshot()
-    trained(node, range(2, 4))
+    train(node, range(2, 4))
     other.machine.restore(iter([memoryview(bytes(chunk)) for chunk in chunks]))
     assert (other.versions(), values(other), values(other, version=1)) == ([2, 2], {-2}, {-1})
     node.machine.snapshot()
@@ -180,9 +183,9 @@ def test_snapshot_fails_without_spill_space_and_training_continues(monkeypatch, 
     node = Node(opened_log())
     node.machine._spill = tmp_path / "missing"
     node.lead()
-    trained(node, range(1))
+    train(node, range(1))
     chunks = node.machine.snapshot()
-    trained(node, range(1, 2))
+    train(node, range(1, 2))
     with pytest.raises(StorageFull, match="temporary file"):
         list(chunks)
     assert values(node) == {-2}
@@ -197,7 +200,7 @@ def test_a_replica_with_a_corrupt_row_stops_serving(trains):
     leader, *followers = (Node(log, replica, options=options, voters=(1, 2, 3)) for replica in (1, 2, 3))
     leader.lead()
     for step in range(1 + trains):
-        trained(leader, range(step, step + 1))
+        train(leader, range(step, step + 1))
         for follower in followers:
             follower.leader.leader_changed(1, 1)
             follower.apply()
@@ -225,12 +228,12 @@ def test_the_stored_commands_and_snapshot_give_the_same_state():
         end = 4 + int.from_bytes(data[:4], "little")
         payloads, data = [*payloads, data[4:end]], data[end:]
     replayed, restored, snapshot = Node(Log()), Node(Log()), (COMPAT / "shard-6.snapshot").read_bytes()
-    applied(replayed, *payloads[:-2])
+    apply_for_types(replayed, *payloads[:-2])
     restored.machine.restore(iter([memoryview(snapshot)]))
     for node in (replayed, restored):
         assert b"".join(map(bytes, node.machine.snapshot())) == snapshot
         assert (node.versions(), values(node), values(node, [99])) == ([2, 1], {-1}, {5})
-        assert applied(node, *payloads[-2:]) == [Stored, Updated]
+        assert apply_for_types(node, *payloads[-2:]) == [Stored, Updated]
         assert values(node) == {-2}
     assert snapshot.startswith(b"PSSHARD\x06")
     assert bytes(next(ShardMachine(GROUP).snapshot())).startswith(b"PSSHARD\x03")
@@ -247,7 +250,7 @@ def test_revised_tables_have_their_own_snapshot_format():
 @pytest.mark.parametrize(("max_rows", "ok"), [((100,), True), ((5,), True), ((), False), ((2**40,), False)])
 def test_a_revision_that_changes_nothing_keeps_the_older_format(max_rows, ok):
     node = leading()
-    assert node.machine.apply(as_entry(ReviseTables(**OF_MODEL, max_rows=max_rows))).ok == ok
+    assert node.machine.apply(as_entry(ReviseTables(**MODEL_FIELDS, max_rows=max_rows))).ok == ok
     assert bytes(next(node.machine.snapshot())).startswith(b"PSSHARD\x06")
 
 
@@ -255,7 +258,7 @@ def test_a_follower_that_is_far_behind_rejects_a_lookup_instead_of_waiting():
     follower = Node(opened_log())
     follower.log.commit()
     follower.apply()
-    request = pb.LookupRequest(group=GROUP, **OF_MODEL, block=PART, version=5)
+    request = pb.LookupRequest(group=GROUP, **MODEL_FIELDS, block=PART, version=5)
     with pytest.raises(Refusal, match="at version 0, far behind 5") as raised:
         asyncio.run(anext(Lookup(request, None, {GROUP: follower.leader}, None).frames(None)))
     assert raised.value.reason is Reason.NOT_READY

@@ -44,12 +44,12 @@ def test_fast_rank_is_limited_by_the_node_window() -> None:
     fast.push(0, *range(6))
     assert sum_window.bytes == 2 * BLOCK
     assert fast.held
-    assert len(fast.queue) == 3, "two are taken, one is held at its stream"
+    assert len(fast.queue) == 3, "two blocks are accepted, and the third waits in its stream"
     slow.push(0, *range(6))
     node.settle()
     assert node.versions() == [1] * 6
     assert sum_window.bytes == 0
-    assert sum_window.bytes_most == 3 * BLOCK, "the lowest block is always taken"
+    assert sum_window.bytes_most == 3 * BLOCK, "the lowest block is always accepted"
 
 
 def test_waiting_group_resumes_when_another_frees_window_space() -> None:
@@ -162,7 +162,7 @@ def test_all_groups_finish_for_any_window_size(seed: int) -> None:
     source = random.Random(seed)
     sum_window = SumWindow(source.choice((1, BLOCK, 2 * BLOCK, 5 * BLOCK, 100 * BLOCK)))
     groups = [leading(sum_window, ranks=source.choice((1, 2, 3)), blocks=4) for _ in range(3)]
-    most = 0
+    peak = 0
     for step in range(2):
         turns = [(rank, block) for _, ranks in groups for rank in ranks for block in range(4)]
         order = sorted(range(len(turns)), key=lambda _: source.random())
@@ -170,13 +170,13 @@ def test_all_groups_finish_for_any_window_size(seed: int) -> None:
         for place in order:
             rank, _ = turns[place]
             rank.push(step, queues[id(rank)].pop(0))
-            most = max(most, sum_window.bytes)
+            peak = max(peak, sum_window.bytes)
         for node, _ in groups:
             node.settle()
         for node, _ in groups:  # Space freed by one group may have unblocked another.
             node.settle()
     lowest_of_all = sum(len(ranks) for _, ranks in groups) * BLOCK
-    assert most <= sum_window.bytes_max + lowest_of_all
+    assert peak <= sum_window.bytes_max + lowest_of_all
     for node, ranks in groups:
         assert node.versions() == [2] * 4
         for block in range(4):

@@ -35,7 +35,7 @@ def drawn(spec, draw, size=300, ids=1000):
     return batch_of(spec, keys, draw.standard_normal((len(keys), spec.dim), np.float32))
 
 
-def whole(spec, step=0):
+def unsharded_store(spec, step=0):
     """Return an empty store that owns all buckets of the table."""
     return RowStore(spec, range(spec.buckets), step)
 

@@ -19,7 +19,7 @@ from tests.unit.server.shard.rows.rows_helpers import (
     restored,
     rows_of,
     spec_of,
-    whole,
+    unsharded_store,
 )
 
 FTRL = paramserver.ftrl(0.5, l1=0.3, l2=0.1, initial_accumulator_value=0.2)
@@ -34,7 +34,7 @@ def test_ftrl_follows_the_paper_under_any_schedule():
     near-zero rate leaves them unchanged.
     """
     spec, draw = spec_of(8, FTRL, init_scale=0.0), np.random.default_rng(0)
-    store, (weights, linear, squares, inverse_rate) = whole(spec), np.zeros((4, 8))
+    store, (weights, linear, squares, inverse_rate) = unsharded_store(spec), np.zeros((4, 8))
     for rate in [0.5, 0.5, 0.1, 0.001, 0.3, 2.0, 0.05, 0.05]:
         gradient = draw.standard_normal(8, np.float32) + 0.5
         store.apply([batch_of(spec, [7], gradient[None])], learning_rate=rate)
@@ -52,7 +52,7 @@ def test_revised_rules_match_original_rules_at_a_constant_rate():
     steps.
     """
     spec, draw = spec_of(optimizer=FTRL, expire_after_steps=3), np.random.default_rng(1)
-    old, new = store_with_original_rules(spec), whole(spec)
+    old, new = store_with_original_rules(spec), unsharded_store(spec)
     for _ in range(20):
         batch = drawn(spec, draw)
         old.apply([batch])
@@ -62,7 +62,7 @@ def test_revised_rules_match_original_rules_at_a_constant_rate():
 
 def test_ftrl_keeps_pretrained_rows():
     spec, rows = spec_of(3, FTRL), np.array([[3.0, 0.0, -0.01]], np.float32)
-    store, hashes = whole(spec), hashed(np.array([7]))
+    store, hashes = unsharded_store(spec), hashed(np.array([7]))
     store.load(Page(hashes, np.zeros(1, np.int64), pretrained(FTRL, rows)))
     store.apply([batch_of(spec, [7], 0 * rows)])
     np.testing.assert_allclose(store.lookup(hashes)[1], rows, rtol=1e-5)
@@ -74,7 +74,7 @@ def test_keys_that_occur_once_get_no_row_at_any_batch_size(per_step):
     the filter overflows.
     """
     spec = spec_of(1, max_rows=10_000, admit_after=2)
-    store, frequent = whole(spec), -np.arange(1, 101)
+    store, frequent = unsharded_store(spec), -np.arange(1, 101)
     for step in range(6):
         store.apply([batch_of(spec, np.arange(per_step) + step * per_step)])
     assert store.counters.rows <= 3  # The false positive rate is about one in a million.
@@ -100,7 +100,7 @@ def test_steps_without_a_gradient_do_not_age_rows_or_hide_changes():
     resumes.
     """
     spec = spec_of(expire_after_steps=2)
-    store = whole(spec)
+    store = unsharded_store(spec)
     store.apply([batch_of(spec, [1, 2])])
     for _ in range(5):
         store.skip()
@@ -117,7 +117,7 @@ def test_growing_a_store_keeps_its_rows_and_open_views():
     its snapshot.
     """
     spec, draw = spec_of(max_rows=80, admit_after=2, expire_after_steps=4), np.random.default_rng(2)
-    store = whole(spec)
+    store = unsharded_store(spec)
     for _ in range(12):
         store.apply([drawn(spec, draw, 900)])
     before, view = rows_of(store), store.view()

@@ -9,7 +9,7 @@ import pytest
 from paramserver.common import scratch_file
 from paramserver.server.shard.tables.store import frozen
 from paramserver.worker.checkpoint.file_arrays import Spool
-from tests.unit.server.shard.rows.rows_helpers import batch_of, spec_of, whole
+from tests.unit.server.shard.rows.rows_helpers import batch_of, spec_of, unsharded_store
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def synced(monkeypatch):
 def test_a_view_syncs_its_rows_as_they_accumulate(tmp_path, monkeypatch, synced):
     monkeypatch.setattr(frozen, "MEMORY_BYTES", 0)
     spec = spec_of()
-    store = whole(spec)
+    store = unsharded_store(spec)
     store.apply([batch_of(spec, range(60))])
     with store.view(tmp_path) as view:
         for start in range(0, 60, 15):

@@ -17,7 +17,7 @@ from tests.unit.server.shard.rows.rows_helpers import (
     restored,
     rows_of,
     spec_of,
-    whole,
+    unsharded_store,
 )
 
 BUSY = {"max_rows": 80, "admit_after": 2, "expire_after_steps": 9}
@@ -60,10 +60,10 @@ def test_a_lookup_changes_nothing_and_reads_the_current_or_previous_step():
     raise StepGone.
     """
     spec, draw = spec_of(**BUSY), np.random.default_rng(2)
-    store, hashes = whole(spec), hashed(np.arange(-500, 500))
+    store, hashes = unsharded_store(spec), hashed(np.arange(-500, 500))
     seen = store.lookup(hashes)[1]
     assert seen.tobytes() == initial_rows(spec, hashes).tobytes()
-    assert store.digest() == whole(spec).digest()
+    assert store.digest() == unsharded_store(spec).digest()
     for step in range(30):
         store.skip() if step % 7 == 6 else store.apply([drawn(spec, draw)])
         assert store.lookup(hashes, step)[1].tobytes() == seen.tobytes()
@@ -77,7 +77,7 @@ def test_a_lookup_changes_nothing_and_reads_the_current_or_previous_step():
 
 def test_a_small_table_holds_exactly_max_rows_and_keeps_training_them():
     spec = spec_of(max_rows=100, buckets=None, optimizer=paramserver.sgd(1.0), init_scale=0)
-    store = whole(spec)
+    store = unsharded_store(spec)
     store.apply([batch_of(spec, range(99))])
     assert not store.full
     store.apply([batch_of(spec, range(150))])
@@ -89,7 +89,7 @@ def test_a_small_table_holds_exactly_max_rows_and_keeps_training_them():
 @pytest.mark.parametrize("max_rows", [32_768, 70_000, 300_000])
 def test_max_rows_keys_fit_into_a_large_table_and_at_most_five_percent_more(max_rows):
     spec = spec_of(1, paramserver.sgd(1.0), max_rows=max_rows, buckets=None)
-    store = whole(spec)
+    store = unsharded_store(spec)
     store.apply([batch_of(spec, np.arange(max_rows))])
     assert (store.counters.rows, store.full) == (max_rows, False)
     store.apply([batch_of(spec, -np.arange(max_rows // 4))])
@@ -99,7 +99,7 @@ def test_max_rows_keys_fit_into_a_large_table_and_at_most_five_percent_more(max_
 
 def test_a_key_gets_its_row_at_its_nth_occurrence():
     spec = spec_of(admit_after=3, expire_after_steps=2)
-    store = whole(spec)
+    store = unsharded_store(spec)
     for keys, expected in [([1, 2, 3, 3, 3], {3}), ([1, 2, 2], {2, 3}), ([1], {1, 2}), ([3], {1})]:
         store.apply([batch_of(spec, keys)])
         assert set(rows_of(store)) == expected
@@ -107,7 +107,7 @@ def test_a_key_gets_its_row_at_its_nth_occurrence():
 
 def test_rare_keys_do_not_saturate_the_admission_filter():
     spec = spec_of(1, max_rows=20_000, admit_after=2)
-    store = whole(spec)
+    store = unsharded_store(spec)
     for step in range(100):
         store.apply([batch_of(spec, [-1, *range(2000 * step, 2000 * step + 2000)])])
     assert -1 in rows_of(store)
@@ -121,7 +121,7 @@ def test_row_expires_after_the_configured_steps_and_is_reinitialized(after):
         spec_of(expire_after_steps=after, optimizer=paramserver.sgd(1.0), init_scale=0),
         np.random.default_rng(3),
     )
-    store, last, sums = whole(spec), {}, np.zeros(200)
+    store, last, sums = unsharded_store(spec), {}, np.zeros(200)
     for step in range(220):
         keys = np.unique(draw.integers(0, 200, 4)).tolist()
         store.apply([batch_of(spec, keys)])
@@ -150,7 +150,7 @@ def test_a_restored_part_continues_like_the_original():
     steps.
     """
     spec, draw = spec_of(optimizer=OPTIMIZERS[3], **BUSY), np.random.default_rng(4)
-    store, hashes = whole(spec), hashed(np.arange(-500, 500))
+    store, hashes = unsharded_store(spec), hashed(np.arange(-500, 500))
     for _ in range(20):
         store.apply([drawn(spec, draw)])
     copy = restored(store, b"".join(snapshots.dump(store.view())))
@@ -167,7 +167,7 @@ def test_a_restored_part_continues_like_the_original():
 
 def test_a_corrupt_or_truncated_snapshot_is_rejected():
     spec = spec_of()
-    store = whole(spec)
+    store = unsharded_store(spec)
     store.apply([batch_of(spec, range(50))])
     data = b"".join(snapshots.dump(store.view()))
     for at in range(1, 50 * (16 + 4 * spec.width), 97):
@@ -198,7 +198,7 @@ def test_pages_load_into_any_number_of_parts_and_training_continues(parts):
 
 def test_rows_that_do_not_fit_are_rejected_before_any_is_loaded():
     spec = spec_of()
-    source, small = whole(spec), whole(spec_of(max_rows=10, buckets=1), step=1)
+    source, small = unsharded_store(spec), unsharded_store(spec_of(max_rows=10, buckets=1), step=1)
     source.apply([batch_of(spec, range(11))])
     with pytest.raises(ValueError, match="do not fit into max_rows=10"):
         small.load(source.view().page())

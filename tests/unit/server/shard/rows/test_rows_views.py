@@ -17,13 +17,13 @@ from tests.unit.server.shard.rows.rows_helpers import (
     restored,
     rows_of,
     spec_of,
-    whole,
+    unsharded_store,
 )
 
 
 def trained(steps=12, **options):
     spec, draw = spec_of(**{"expire_after_steps": 4, **options}), np.random.default_rng(0)
-    store = whole(spec)
+    store = unsharded_store(spec)
 
     def step():
         store.apply([drawn(spec, draw)])
@@ -121,7 +121,7 @@ def test_incremental_pages_reproduce_the_table_including_evictions():
 
 def test_incremental_read_fails_beyond_the_eviction_history():
     spec = spec_of(1, max_rows=100_000, expire_after_steps=1)
-    store = whole(spec)
+    store = unsharded_store(spec)
     for step in range(4):
         store.apply([batch_of(spec, np.arange(30_000) + 30_000 * step)])
     with store.view() as view:
