@@ -94,3 +94,10 @@ def test_worker_and_consensus_are_imported_only_through_paramserver() -> None:
 def test_client_and_cli_imports_load_no_optional_dependency() -> None:
     statement = "import paramserver; paramserver.connect; paramserver.jax; import paramserver.cli"
     assert loaded_by(statement) & {"rich", "sklearn", "cupy", "torch", "jax", "psutil"} == set()
+
+
+def test_no_file_imports_a_test_module() -> None:
+    """Helpers that several tests share are in modules of their own."""
+    pattern = re.compile(r"^\s*(from|import) tests\S*(\.| import )test_", re.MULTILINE)
+    tests = Path(__file__).resolve().parents[1]
+    assert [path.name for path in tests.rglob("*.py") if pattern.search(path.read_text())] == []
