@@ -1,14 +1,14 @@
 """DiLoCo with FSDP2: each `torchrun` starts one group of processes, and each group is one worker.
 
-The model is a small next-character transformer, and the text comes with Python. It trains on GPUs with NCCL if there
-are any (give each group its own with CUDA_VISIBLE_DEVICES), and otherwise on the CPU with gloo. With three servers
-running, start two groups on this machine, each in its own terminal:
+The model is a small next-character transformer, which learns from Python's built-in help text. It trains on GPUs with
+NCCL if there are any, and otherwise on the CPU with gloo. Use CUDA_VISIBLE_DEVICES to give each group its own GPUs.
+With three servers running, start two groups on this machine, each in its own terminal:
 
     export PARAMSERVER_SERVERS=127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 GLOO_SOCKET_IFNAME=lo
     LOOPBACK="--rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0 --local-addr=127.0.0.1"
     torchrun $LOOPBACK --nproc-per-node=2 examples/diloco_fsdp.py
 
-Each group prints the ID of its first process. Kill one, and torchrun ends that group while the other continues. Then
+Each group prints the ID of its first process. Kill one, and torchrun stops that group while the other continues. Then
 start the group again with another size. It resumes with the run's weights and learning rate:
 
     kill -9 PID
@@ -67,17 +67,18 @@ def train(name: str, rounds: int, sync_every: int) -> None:
     if device == "cuda":
         torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     dist.init_process_group("nccl" if device == "cuda" else "gloo")
-    first, size = dist.get_rank() == 0, dist.get_world_size()
+    is_first, size = dist.get_rank() == 0, dist.get_world_size()
 
-    torch.manual_seed(0)  # The processes of a group must shard the same weights,
+    torch.manual_seed(0)  # All processes of a group must start from the same weights.
     net = Transformer()
-    torch.seed()  # but draw different batches.
+    torch.seed()  # From here on, each process draws different batches.
     mesh = init_device_mesh(device, (size,))
     for module in (*net.blocks, net):
         fully_shard(module, mesh=mesh)
     inner = torch.optim.AdamW(net.parameters(), lr=3e-3)
     windows = TRAINING.unfold(0, CONTEXT + 1, 1)
 
+    # DiLoCo hooks into the inner optimizer, and synchronizes the groups after every `sync_every` steps.
     with paramserver.torch.DiLoCo(net, inner, name=name, sync_every=sync_every) as diloco:
 
         def warmup_and_cosine(_: int) -> float:
@@ -85,18 +86,18 @@ def train(name: str, rounds: int, sync_every: int) -> None:
             return min(1.0, (step + 1) / WARMUP_STEPS) * (1 + math.cos(math.pi * step / (rounds * sync_every))) / 2
 
         scheduler = torch.optim.lr_scheduler.LambdaLR(inner, warmup_and_cosine)
-        if first:
+        if is_first:
             rate = scheduler.get_last_lr()[0]
             print(f"pid {os.getpid()}: group of {size} starts at step {diloco.global_step}, lr {rate:.3g}", flush=True)
         for _ in diloco.steps(rounds=rounds):
-            before = diloco.round
+            previous_round = diloco.round
             net(windows[torch.randint(len(windows), (math.ceil(GROUP_BATCH / size),))].to(device)).backward()
             inner.step()
             inner.zero_grad()
             scheduler.step()
-            if diloco.round > before:
+            if diloco.round > previous_round:
                 loss = held_out_loss(net, device)  # Every process takes part in a forward pass.
-                if first:
+                if is_first:
                     print(f"round {diloco.round}: held-out loss {loss:.4f}", flush=True)
     dist.destroy_process_group()
 

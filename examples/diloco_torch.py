@@ -1,8 +1,11 @@
-"""DiLoCo with PyTorch: a next-character model, trained by whatever workers there are. The text comes with Python.
+"""Elastic training with DiLoCo in PyTorch: any number of workers train a next-character model.
 
     paramserver launch -n 4 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python examples/diloco_torch.py
 
-The number of rounds and a name for the model may follow. Start more of them on other machines meanwhile; kill -9 any.
+Each worker takes 50 local steps per round, and then synchronizes through the servers. While the job runs, you can kill
+any worker or start more on other machines. The training data is Python's built-in help text.
+
+Two optional arguments set the number of rounds and the model's name.
 """
 
 import sys
@@ -14,7 +17,7 @@ import paramserver.torch
 
 CONTEXT, BATCH, LOCAL_STEPS = 16, 64, 50
 TEXT = torch.frombuffer(bytearray("\n".join(topics.values()), "ascii", "replace"), dtype=torch.uint8).long()
-SEEN, UNSEEN = TEXT[:-20_000], TEXT[-20_000:]
+TRAINING, HELD_OUT = TEXT[:-20_000], TEXT[-20_000:]
 
 
 def network() -> torch.nn.Module:
@@ -28,6 +31,7 @@ def network() -> torch.nn.Module:
 
 
 def loss_at(net: torch.nn.Module, text: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
+    """Return the loss of predicting the character after each window that begins at `starts`."""
     return torch.nn.functional.cross_entropy(net(text[starts[:, None] + torch.arange(CONTEXT)]), text[starts + CONTEXT])
 
 
@@ -35,15 +39,16 @@ def main(rounds: int, name: str) -> None:
     torch.set_num_threads(1)
     net = network()
     inner = torch.optim.AdamW(net.parameters(), lr=2e-3)
+    # DiLoCo hooks into the inner optimizer, so the loop below is an ordinary training loop.
     with paramserver.torch.DiLoCo(net, inner, name=name, sync_every=LOCAL_STEPS) as diloco:
         for _ in diloco.steps(rounds=rounds):
-            before = diloco.round
-            loss_at(net, SEEN, torch.randint(len(SEEN) - CONTEXT, (BATCH,))).backward()
+            previous_round = diloco.round
+            loss_at(net, TRAINING, torch.randint(len(TRAINING) - CONTEXT, (BATCH,))).backward()
             inner.step()
             inner.zero_grad()
-            if diloco.round > before:
+            if diloco.round > previous_round:  # This step completed a round, so `net` now has the shared weights.
                 with torch.no_grad():
-                    loss = loss_at(net, UNSEEN, torch.arange(0, len(UNSEEN) - CONTEXT, 10)).item()
+                    loss = loss_at(net, HELD_OUT, torch.arange(0, len(HELD_OUT) - CONTEXT, 10)).item()
                 print(f"round {diloco.round} loss {loss:.3f}", flush=True)
 
 

@@ -28,12 +28,14 @@ from torchrec.models.dlrm import DLRM
 import paramserver
 import paramserver.torch
 
-DENSE, DIM, RATE, EMPTY = 13, 16, 0.05, -1
+DENSE, DIM, LEARNING_RATE, EMPTY = 13, 16, 0.05, -1
 FEATURES = [f"C{number}" for number in range(1, 27)]
 
 
 class Samples:
-    """Parsed lines. An id becomes a row number below `rows`, and an empty field becomes an empty bag."""
+    """Samples parsed from Criteo lines. Each ID maps to a table row below `rows`, and an empty field to an empty
+    bag.
+    """
 
     def __init__(self, lines: Iterable[str], rows: int, *, labeled: bool = True) -> None:
         labels, dense, keys = [], [], []
@@ -46,35 +48,36 @@ class Samples:
                 if labeled and fields[0] not in ("0", "1"):
                     raise ValueError(f"expected the label 0 or 1, found {fields[0]!r}")
                 labels.append(float(labeled and fields[0]))
-                dense.append(np.array([math.log1p(max(int(one or 0), 0)) for one in fields[-39:-26]], np.float32))
-                keys.append(np.array([int(one, 16) % rows if one else EMPTY for one in fields[-26:]]))
+                dense.append(np.array([math.log1p(max(int(value or 0), 0)) for value in fields[-39:-26]], np.float32))
+                keys.append(np.array([int(value, 16) % rows if value else EMPTY for value in fields[-26:]]))
             except ValueError as error:
                 raise ValueError(f"line {number}: {error}") from None
-        if len(labels) < (least := 10 if labeled else 1):
-            raise ValueError(f"found {len(labels)} samples, but expected at least {least}")
+        if len(labels) < (minimum := 10 if labeled else 1):
+            raise ValueError(f"found {len(labels)} samples, but expected at least {minimum}")
         self.labels, self.dense, self.keys = torch.tensor(labels), torch.tensor(np.stack(dense)), np.stack(keys)
 
-    def sparse(self, chosen) -> torchrec.KeyedJaggedTensor:
-        keys = torch.from_numpy(self.keys[chosen].T.flatten())
+    def sparse(self, indices) -> torchrec.KeyedJaggedTensor:
+        keys = torch.from_numpy(self.keys[indices].T.flatten())
         return torchrec.KeyedJaggedTensor(FEATURES, keys[keys != EMPTY], lengths=(keys != EMPTY).int())
 
-    def logits(self, net: DLRM, chosen) -> torch.Tensor:
+    def logits(self, net: DLRM, indices) -> torch.Tensor:
         device = next(net.dense_arch.parameters()).device
-        return net(self.dense[chosen].to(device), self.sparse(chosen)).squeeze(1)
+        return net(self.dense[indices].to(device), self.sparse(indices)).squeeze(1)
 
-    def loss(self, net: DLRM, chosen) -> torch.Tensor:
-        logits = self.logits(net, chosen)
-        return binary_cross_entropy_with_logits(logits, self.labels[chosen].to(logits.device))
+    def loss(self, net: DLRM, indices) -> torch.Tensor:
+        logits = self.logits(net, indices)
+        return binary_cross_entropy_with_logits(logits, self.labels[indices].to(logits.device))
 
 
 def generated_lines(count: int = 20_000) -> Iterator[str]:
-    random = np.random.default_rng(0)
-    counts, ids = random.poisson(3, (count, DENSE)), random.zipf(1.5, (count, len(FEATURES))) % 1000
-    scores = random.normal(0, 1.5, 1000)[ids[:, :4]].sum(axis=1) + 0.3 * counts[:, 0]
-    labels = scores + random.logistic(size=count) > np.median(scores)
-    for label, numbers, own in zip(labels.tolist(), counts.tolist(), ids.tolist(), strict=True):
-        hexadecimal = (f"{one * 2654435761 % 2**32:08x}" if one != 3 else "" for one in own)
-        yield "\t".join([str(int(label)), *(str(one or "") for one in numbers), *hexadecimal])
+    """Yield synthetic samples in the Criteo format."""
+    rng = np.random.default_rng(0)
+    counts, ids = rng.poisson(3, (count, DENSE)), rng.zipf(1.5, (count, len(FEATURES))) % 1000
+    scores = rng.normal(0, 1.5, 1000)[ids[:, :4]].sum(axis=1) + 0.3 * counts[:, 0]
+    labels = scores + rng.logistic(size=count) > np.median(scores)
+    for label, numbers, sample_ids in zip(labels.tolist(), counts.tolist(), ids.tolist(), strict=True):
+        hexadecimal = (f"{value * 2654435761 % 2**32:08x}" if value != 3 else "" for value in sample_ids)
+        yield "\t".join([str(int(label)), *(str(value or "") for value in numbers), *hexadecimal])
 
 
 def new_model(rows: int, device: str = "cpu") -> DLRM:
@@ -85,13 +88,14 @@ def new_model(rows: int, device: str = "cpu") -> DLRM:
 
 
 def adagrad(net: DLRM) -> torch.optim.Optimizer:
-    return torch.optim.Adagrad(net.parameters(), RATE, initial_accumulator_value=1e-3)
+    return torch.optim.Adagrad(net.parameters(), LEARNING_RATE, initial_accumulator_value=1e-3)
 
 
 @torch.no_grad()
-def evaluate(net: DLRM, samples: Samples, chosen: np.ndarray) -> str:
-    parts = np.array_split(chosen, -(-len(chosen) // 4096))
-    logits, labels = torch.cat([samples.logits(net, part).cpu() for part in parts]), samples.labels[chosen]
+def evaluate(net: DLRM, samples: Samples, indices: np.ndarray) -> str:
+    """Return a line with the loss, the AUC and a digest of the predictions."""
+    parts = np.array_split(indices, -(-len(indices) // 4096))
+    logits, labels = torch.cat([samples.logits(net, part).cpu() for part in parts]), samples.labels[indices]
     clicks, others = logits[labels == 1], logits[labels == 0].sort().values
     below = (torch.searchsorted(others, clicks) + torch.searchsorted(others, clicks, right=True)) / 2
     loss, digest = binary_cross_entropy_with_logits(logits, labels), hashlib.sha256(logits.numpy()).hexdigest()
@@ -100,17 +104,19 @@ def evaluate(net: DLRM, samples: Samples, chosen: np.ndarray) -> str:
 
 def train(samples: Samples, options: argparse.Namespace) -> None:
     rank, ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
-    trained, held_out = np.split(np.arange(len(samples.labels)), [len(samples.labels) * 9 // 10])
+    training, held_out = np.split(np.arange(len(samples.labels)), [len(samples.labels) * 9 // 10])
 
     def batch(step: int) -> np.ndarray:
         """Return the samples of each rank. They depend only on the step, so a restarted worker repeats them."""
-        return np.random.default_rng(step).choice(trained, (ranks, options.batch_size))
+        return np.random.default_rng(step).choice(training, (ranks, options.batch_size))
 
+    # Replace TorchRec's embedding tables with tables that are stored on the servers.
     net = paramserver.torch.convert_collections(new_model(options.rows)).to(options.device)
     with paramserver.torch.DistributedOptimizer(adagrad(net), net, name=options.name) as optimizer:
         for step in optimizer.model.steps(options.steps):
             optimizer.zero_grad()
             (loss := samples.loss(net, batch(step)[rank])).backward()
+            # Request the next batch's rows early, so that the next forward pass waits less.
             net.sparse_arch.embedding_bag_collection.prefetch(samples.sparse(batch(step + 1)[rank]))
             optimizer.step()
             if rank == 0 and step % 20 == 0:
@@ -129,6 +135,7 @@ def train(samples: Samples, options: argparse.Namespace) -> None:
 
 @torch.no_grad()
 def serve(options: argparse.Namespace) -> None:
+    """Respond to each POST request with click probabilities from the newest weights."""
     net = paramserver.torch.convert_collections(new_model(options.rows, "meta")).to(options.device)
 
     class Handler(BaseHTTPRequestHandler):
@@ -156,18 +163,18 @@ def serve(options: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("file", nargs="?", type=Path, metavar="FILE", help="a text file, or one that ends in .gz")
-    parser.add_argument("--lines", type=int, default=1_000_000, help="the most lines to read (default: 1000000)")
-    parser.add_argument("--steps", type=int, default=200, help="(default: 200)")
-    parser.add_argument("--batch-size", type=int, default=256, help="per rank (default: 256)")
-    parser.add_argument("--rows", type=int, default=10_000, help="per table, also for --serve (default: 10000)")
-    parser.add_argument("--device", default="cpu", help="of the dense layers (default: cpu)")
-    parser.add_argument("--name", default="dlrm", help="of the model; use a new name for new data (default: dlrm)")
+    parser.add_argument("--lines", type=int, default=1_000_000, help="maximum lines to read (default: 1000000)")
+    parser.add_argument("--steps", type=int, default=200, help="optimizer steps (default: 200)")
+    parser.add_argument("--batch-size", type=int, default=256, help="samples per rank and step (default: 256)")
+    parser.add_argument("--rows", type=int, default=10_000, help="rows per table, also for --serve (default: 10000)")
+    parser.add_argument("--device", default="cpu", help="the device for the dense layers (default: cpu)")
+    parser.add_argument("--name", default="dlrm", help="the model's name; change it for new data (default: dlrm)")
     parser.add_argument("--compare", action="store_true", help="afterwards, train the same model with TorchRec alone")
     parser.add_argument("--serve", type=int, metavar="PORT", help="serve the newest step instead of training")
     options = parser.parse_args()
     if min(options.lines, options.batch_size, options.rows) < 1:
         parser.error("--lines, --batch-size and --rows must be at least 1")
-    options.name += f"-{options.rows}"  # Another number of rows maps the ids to other rows.
+    options.name += f"-{options.rows}"  # The mapping from IDs to rows depends on the number of rows.
     if options.serve is not None:
         serve(options)
     elif options.file is None:

@@ -1,6 +1,8 @@
-"""A batch too large to be computed at once, in pieces that the client adds up; then a part of the model by name.
+"""Gradient accumulation: train a linear regression on batches that are computed as several micro-batches.
 
-python examples/embed_accumulate.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 [STEPS]
+    python examples/embed_accumulate.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 [STEPS]
+
+The client sums the gradients of the micro-batches, and pushes the sum once per step.
 """
 
 import sys
@@ -9,7 +11,7 @@ import numpy as np
 
 import paramserver
 
-FEATURES, PIECES, ROWS, SEED = 32, 4, 16, 7
+FEATURES, MICRO_BATCHES, ROWS, SEED = 32, 4, 16, 7
 
 
 def main(servers: str, steps: int) -> None:
@@ -18,14 +20,15 @@ def main(servers: str, steps: int) -> None:
         model = client.model("embed-accumulate", zeros, optimizer=paramserver.sgd(0.1), rank=0, initial=zeros)
         weights = model.pull()
         for step in model.steps(steps):
-            random = np.random.default_rng([SEED, step])
-            for _ in range(PIECES):
-                x = random.standard_normal((ROWS, FEATURES), dtype=np.float32)
+            rng = np.random.default_rng([SEED, step])
+            for _ in range(MICRO_BATCHES):
+                x = rng.standard_normal((ROWS, FEATURES), dtype=np.float32)
                 error = x @ weights["w"] + weights["b"] - (x @ np.arange(FEATURES, dtype=np.float32) + 1)
-                # Added up in float32 in the order of these calls: the same calls give the same bits.
-                model.accumulate({"w": x.T @ error / ROWS, "b": error.mean(keepdims=True)}, weight=1 / PIECES)
-            pushed = model.push(step=step).result(timeout=60)  # no weights come back
+                # The client sums in float32 and in call order, so the result is reproducible.
+                model.accumulate({"w": x.T @ error / ROWS, "b": error.mean(keepdims=True)}, weight=1 / MICRO_BATCHES)
+            pushed = model.push(step=step).result(timeout=60)  # Unlike push_pull(), push() returns no weights.
             weights = model.pull(version=pushed.version, out=weights)
+        # You can also pull individual tensors by name.
         print(f"step {model.step}, b = {model.pull(['b'])['b'][0]:.4f}")
 
 

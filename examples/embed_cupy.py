@@ -1,9 +1,9 @@
-"""A training loop of your own on a GPU, one rank: gradients are on their way while the backward pass goes on.
+"""Train a small network on a GPU with CuPy, and copy gradients to the host while the backward pass still runs.
 
     python examples/embed_cupy.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 [STEPS]
 
-Without CuPy or without a GPU the same program runs on NumPy. Gradients and weights travel as bf16, encoded and decoded
-on the device.
+Gradients and weights are sent as bf16, and the GPU does the conversion. Without CuPy or a GPU, the same script runs on
+NumPy.
 """
 
 import sys
@@ -17,18 +17,18 @@ FEATURES, UNITS, BATCH, SEED = 16, 32, 64, 7
 
 
 def batch(xp: Any, step: int) -> tuple[Any, Any]:
-    """Made on the host, a function of (seed, step) alone; then copied to the device."""
-    random = np.random.default_rng([SEED, step])
-    x = random.standard_normal((BATCH, FEATURES), dtype=np.float32)
+    """Generate the batch for this step on the host, and copy it to the device."""
+    rng = np.random.default_rng([SEED, step])
+    x = rng.standard_normal((BATCH, FEATURES), dtype=np.float32)
     return xp.asarray(x), xp.asarray(np.tanh(x.sum(axis=1, keepdims=True)))
 
 
 def initial() -> dict[str, np.ndarray]:
-    random = np.random.default_rng(SEED)
+    rng = np.random.default_rng(SEED)
     return {
-        "w1": (random.standard_normal((FEATURES, UNITS)) / 4).astype(np.float32),
+        "w1": (rng.standard_normal((FEATURES, UNITS)) / 4).astype(np.float32),
         "b1": np.zeros(UNITS, np.float32),
-        "w2": (random.standard_normal((UNITS, 1)) / 4).astype(np.float32),
+        "w2": (rng.standard_normal((UNITS, 1)) / 4).astype(np.float32),
     }
 
 
@@ -46,24 +46,24 @@ def main(servers: str, steps: int) -> None:
             weights_codec="bf16",
         ) as model,
     ):
-        link = paramserver.Link(model)  # the first GPU, or NumPy
-        xp = link.device.xp
-        weights = link.pull()  # name -> arrays of the device, the same ones for good
+        link = paramserver.Link(model)  # A Link connects the model to the first GPU, or to NumPy if there is none.
+        xp = link.device.xp  # The array module: cupy or numpy.
+        weights = link.pull()  # Device arrays by name. Every step reuses these arrays.
         for step in model.steps(steps):
             x, y = batch(xp, step)
             hidden = xp.maximum(x @ weights["w1"] + weights["b1"], 0)
             error = hidden @ weights["w2"] - y
-            # The backward pass: each gradient is handed over as soon as its kernels were launched.
+            # In the backward pass, submit each gradient as soon as its kernels have been launched.
             link.put("w2", hidden.T @ error / BATCH)
-            below = error @ weights["w2"].T * (hidden > 0) / BATCH
-            link.put("b1", below.sum(axis=0))
-            link.put("w1", x.T @ below)
+            hidden_gradient = error @ weights["w2"].T * (hidden > 0) / BATCH
+            link.put("b1", hidden_gradient.sum(axis=0))
+            link.put("w1", x.T @ hidden_gradient)
             if step % 50 == 0:
                 print(f"step {step}, loss {float((error * error).mean()):.3f}")
-            # Waits for the device, not for the servers; an error of the device leaves the whole step unsent.
+            # push_pull() waits for the device, and sends nothing if the device fails. result() waits for the servers.
             link.push_pull(step=step).result(timeout=60)
             weights = link.load()
-        x, y = batch(xp, steps)  # one that was not trained on
+        x, y = batch(xp, steps)  # Evaluate on a batch that training did not use.
         error = xp.maximum(x @ weights["w1"] + weights["b1"], 0) @ weights["w2"] - y
         print(f"{link.device.name}: step {model.step}, loss {float((error * error).mean()):.3f}")
 

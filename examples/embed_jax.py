@@ -1,9 +1,9 @@
-"""A training loop in JAX whose optimizer runs on the servers; any number of ranks.
+"""Train a small network in JAX on any number of ranks, with the optimizer on the servers.
 
     paramserver launch -n 2 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python examples/embed_jax.py
 
-The number of steps and a name for the model may follow. Kill -9 a server, or a worker, which the launcher starts again:
-the result is the same to the bit.
+Try killing a server or a worker with `kill -9`. The launcher restarts the worker, and the final weights are
+bit-identical. Two optional arguments set the number of steps and the model's name.
 """
 
 import os
@@ -21,9 +21,9 @@ RANKS = os.environ.get("WORLD_SIZE", "1")
 
 
 def batch(rank: int, step: int) -> tuple[np.ndarray, np.ndarray]:
-    """A function of (seed, rank, step) and nothing else: a restarted worker computes the same gradient again."""
-    random = np.random.default_rng([SEED, rank, step])
-    x = random.standard_normal((BATCH, FEATURES), dtype=np.float32)
+    """Return a batch that depends only on the rank and the step, so that a restarted worker repeats it exactly."""
+    rng = np.random.default_rng([SEED, rank, step])
+    x = rng.standard_normal((BATCH, FEATURES), dtype=np.float32)
     return x, np.sin(x[:, :1] + x[:, 1:2])
 
 
@@ -42,12 +42,12 @@ def initial() -> Any:
 
 def main(steps: int, name: str) -> None:
     loss_and_gradient = jax.jit(jax.value_and_grad(loss))
-    with paramserver.connect() as client:  # servers, session file and rank are in the environment
+    with paramserver.connect() as client:  # The launcher sets the servers, session file and rank in the environment.
         # With optax alone: opt = optax.adam(1e-2)
         opt = paramserver.jax.optimizer(client, name, paramserver.adam(1e-2))
         params = initial()
         state = opt.init(params)
-        params = opt.pull()  # what the servers have: after a restart the weights of the step it goes on with
+        params = opt.pull()  # Start from the servers' weights, so that a restarted worker resumes the run.
         rank = opt.model.rank or 0
         for step in opt.model.steps(steps):
             value, grads = loss_and_gradient(params, *batch(rank, step))
@@ -55,8 +55,8 @@ def main(steps: int, name: str) -> None:
                 print(f"step {step}, loss {value:.4f}")
             # With optax alone: updates, state = opt.update(grads, state); params = optax.apply_updates(params, updates)
             params, state = opt.step(grads, state)
-        test = loss(params, *batch(opt.model.spec.ranks, 0))
-        print(f"step {state.step}, digest {opt.model.pull().digest()}, loss {test:.4f}")
+        test_loss = loss(params, *batch(opt.model.spec.ranks, 0))
+        print(f"step {state.step}, digest {opt.model.pull().digest()}, loss {test_loss:.4f}")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,11 @@
-"""A training loop for any number of ranks on this machine, started and restarted by `paramserver launch`.
+"""Train a linear regression in NumPy on any number of ranks, which `paramserver launch` starts and restarts.
 
     paramserver launch -n 4 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python examples/embed_launch.py
 
-The number of steps and a name for the model may follow. Kill -9 a worker or a server: the result is the same to the
-bit. The number of ranks is part of the model, so it is in the name: another -n begins another model.
+Try killing a worker or a server with `kill -9`: the final weights are bit-identical.
+
+Two optional arguments set the number of steps and the model's name. The default name includes the number of ranks, so a
+different `-n` trains a new model.
 """
 
 import os
@@ -14,11 +16,13 @@ import numpy as np
 import paramserver
 
 FEATURES, BATCH, SEED = 32, 64, 7
+# The launcher passes each worker its rank and the number of ranks.
 RANK, RANKS = int(os.environ.get("PARAMSERVER_RANK", "0")), int(os.environ.get("PARAMSERVER_RANKS", "1"))
 
 
 def main(steps: int, name: str) -> None:
-    with paramserver.connect(timeout=60) as client:  # servers and session file are in the environment as well
+    with paramserver.connect(timeout=60) as client:  # The launcher also sets the servers and the session file.
+        # The first worker to get here creates the model, and the others open it.
         model = client.model(
             name,
             {"w": (FEATURES,)},
@@ -28,12 +32,13 @@ def main(steps: int, name: str) -> None:
             initial={"w": np.zeros(FEATURES, np.float32)},
         )
         weights = model.pull()
-        for step in model.steps(steps):
+        for step in model.steps(steps):  # After a restart, this resumes at the model's current step.
             if step % 50 == 0:
                 print(f"step {step}")
-            random = np.random.default_rng([SEED, RANK, step])  # a restarted worker draws the same batch again
-            x = random.standard_normal((BATCH, FEATURES), dtype=np.float32)
+            rng = np.random.default_rng([SEED, RANK, step])  # A restarted worker draws the same batch again.
+            x = rng.standard_normal((BATCH, FEATURES), dtype=np.float32)
             error = x @ (weights["w"] - np.arange(FEATURES, dtype=np.float32))
+            # The servers average the gradients of all ranks, apply SGD, and return the new weights.
             weights = model.push_pull({"w": x.T @ error / BATCH}, step=step).result()
         print(f"step {model.step}, digest {weights.digest()}, w[1] = {weights['w'][1]:.4f}")
 

@@ -1,9 +1,9 @@
-"""A training loop of your own, two ranks, NumPy only: linear regression that survives any server.
+"""Write your own fault-tolerant training loop: two ranks train a linear regression in NumPy.
 
     python examples/embed_numpy.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 RANK [STEPS]
 
-Start it twice, with ranks 0 and 1. Kill -9 a server, or one of the two, and start it again: the result is the same to
-the bit.
+Run the script in two terminals, with RANK 0 and 1. Try killing a server or a worker with `kill -9` and starting it
+again: the final weights are bit-identical.
 """
 
 import sys
@@ -17,15 +17,17 @@ RANKS, FEATURES, BATCH, SEED = 2, 32, 64, 7
 
 
 def batch(rank: int, step: int) -> tuple[np.ndarray, np.ndarray]:
-    """A function of (seed, rank, step) and nothing else: a restarted worker computes the same gradient again."""
-    random = np.random.default_rng([SEED, rank, step])
-    x = random.standard_normal((BATCH, FEATURES), dtype=np.float32)
+    """Return a batch that depends only on the rank and the step, so that a restarted worker repeats it exactly."""
+    rng = np.random.default_rng([SEED, rank, step])
+    x = rng.standard_normal((BATCH, FEATURES), dtype=np.float32)
     return x, x @ np.arange(FEATURES, dtype=np.float32) + 1
 
 
 def main(servers: str, rank: int, steps: int) -> None:
-    session = Path(f"embed_numpy-rank{rank}.session")  # lets this very program take its rank back after a crash
+    # With a session file, a restarted worker reclaims its rank without waiting for its old lease to expire.
+    session = Path(f"embed_numpy-rank{rank}.session")
     with paramserver.connect(servers, session_file=session) as client:
+        # The first worker to get here creates the model, and the other opens it.
         model = client.model(
             "embed-numpy",
             {"w": (FEATURES,), "b": (1,)},
@@ -34,12 +36,12 @@ def main(servers: str, rank: int, steps: int) -> None:
             rank=rank,
             initial={"w": np.zeros(FEATURES, np.float32), "b": np.zeros(1, np.float32)},
         )
-        weights = model.pull()  # version `model.step` of everything
-        for step in model.steps(steps):
+        weights = model.pull()  # The weights for the current step.
+        for step in model.steps(steps):  # After a restart, this resumes at the model's current step.
             x, y = batch(rank, step)
             error = x @ weights["w"] + weights["b"] - y
             gradients = {"w": x.T @ error / BATCH, "b": error.mean(keepdims=True)}
-            # Returns when the update of all ranks is on the disks of a majority and applied.
+            # The new weights arrive once both ranks have pushed and a majority of the servers have stored the update.
             weights = model.push_pull(gradients, step=step).result(timeout=60)
         print(f"rank {rank}: step {model.step}, digest {weights.digest()}, b = {weights['b'][0]:.4f}")
 

@@ -1,10 +1,11 @@
-"""A convolutional network in PyTorch on any number of ranks: a script as one writes it for one process, but for the
-lines marked with `# +`.
+"""Train a convolutional network in PyTorch on any number of ranks, with `DistributedOptimizer`.
 
     paramserver launch -n 2 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python examples/embed_torch.py
 
-The number of steps and a name for the model may follow. Kill -9 a worker or a server: the same losses, and at the end
-the same bits.
+The lines marked with `# +` turn a single-process script into a distributed one. Try killing a worker or a server with
+`kill -9`: the losses and the final weights are bit-identical.
+
+Two optional arguments set the number of steps and the model's name.
 """
 
 import os
@@ -32,19 +33,19 @@ def network() -> torch.nn.Module:
 
 
 def batch(step: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """A function of (seed, rank, step) and nothing else: a restarted worker computes the same gradient again."""
-    shapes = torch.randn(10, 1, 8, 8, generator=torch.Generator().manual_seed(SEED))
-    draw = torch.Generator().manual_seed(1000 * step + RANK)
-    labels = torch.randint(10, (BATCH,), generator=draw)
-    return shapes[labels] + torch.randn(BATCH, 1, 8, 8, generator=draw), labels
+    """Return a batch that depends only on the rank and the step, so that a restarted worker repeats it exactly."""
+    class_patterns = torch.randn(10, 1, 8, 8, generator=torch.Generator().manual_seed(SEED))
+    generator = torch.Generator().manual_seed(1000 * step + RANK)
+    labels = torch.randint(10, (BATCH,), generator=generator)
+    return class_patterns[labels] + torch.randn(BATCH, 1, 8, 8, generator=generator), labels
 
 
 def main(steps: int, name: str) -> None:
-    torch.set_num_threads(1)  # sums in one order: for bits that can be compared
+    torch.set_num_threads(1)  # One thread always sums in the same order, which makes runs bit-identical.
     net = network()
-    # torch.optim.Adam(net.parameters(), lr=1e-3) in one process
+    # This replaces torch.optim.Adam(net.parameters(), lr=1e-3).
     optimizer = paramserver.torch.DistributedOptimizer(paramserver.adam(1e-3), net.named_parameters(), name=name)  # +
-    for step in optimizer.model.steps(steps):  # + not from 0: a restarted worker goes on where the model is
+    for step in optimizer.model.steps(steps):  # + A restarted worker resumes at the model's current step.
         images, labels = batch(step)
         optimizer.zero_grad()
         loss = torch.nn.functional.cross_entropy(net(images), labels)

@@ -1,4 +1,4 @@
-"""An ensemble on the digits: each process trains one model on the same cluster, and the first combines them all.
+"""Train an ensemble of digit classifiers on one cluster. Each process trains one model, and rank 0 combines them.
 
     paramserver launch -n 4 --local-servers ensemble -- python ensemble.py
 
@@ -19,22 +19,23 @@ import paramserver
 WIDTHS, BATCH = (16, 24, 32, 48), 32
 
 
-def initial(random: np.random.Generator, width: int) -> dict[str, np.ndarray]:
+def initial(rng: np.random.Generator, width: int) -> dict[str, np.ndarray]:
     shapes = {"w1": (64, width), "b1": (width,), "w2": (width, 10), "b2": (10,)}
-    return {name: random.normal(0, 0.15, shape).astype(np.float32) for name, shape in shapes.items()}
+    return {name: rng.normal(0, 0.15, shape).astype(np.float32) for name, shape in shapes.items()}
 
 
 def forward(weights: Mapping[str, np.ndarray], x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the hidden layer and the probability of each digit."""
     hidden = np.maximum(x @ weights["w1"] + weights["b1"], 0)
     logits = hidden @ weights["w2"] + weights["b2"]
-    odds = np.exp(logits - logits.max(axis=1, keepdims=True))
-    return hidden, odds / odds.sum(axis=1, keepdims=True)
+    scores = np.exp(logits - logits.max(axis=1, keepdims=True))
+    return hidden, scores / scores.sum(axis=1, keepdims=True)
 
 
 def train(client: paramserver.Client, name: str, x: np.ndarray, y: np.ndarray, steps: int, seed: list[int]) -> None:
-    random = np.random.default_rng(seed)
-    start, sample = initial(random, WIDTHS[seed[-1] % len(WIDTHS)]), random.integers(len(y), size=len(y))
+    """Train one member of the ensemble as a separate model on the servers."""
+    rng = np.random.default_rng(seed)
+    start, sample = initial(rng, WIDTHS[seed[-1] % len(WIDTHS)]), rng.integers(len(y), size=len(y))
     model = client.model(name, start, optimizer=paramserver.adam(0.01), rank=0, initial=start)
     weights = model.pull()
     for step in model.steps(steps):
@@ -46,8 +47,13 @@ def train(client: paramserver.Client, name: str, x: np.ndarray, y: np.ndarray, s
             print(f"{name}: step {step}/{steps}, loss {loss:.3f}", flush=True)
         error[np.arange(BATCH), y[rows]] -= 1
         error /= BATCH
-        back = error @ weights["w2"].T * (hidden > 0)
-        gradients = {"w1": x[rows].T @ back, "b1": back.sum(0), "w2": hidden.T @ error, "b2": error.sum(0)}
+        hidden_gradient = error @ weights["w2"].T * (hidden > 0)
+        gradients = {
+            "w1": x[rows].T @ hidden_gradient,
+            "b1": hidden_gradient.sum(0),
+            "w2": hidden.T @ error,
+            "b2": error.sum(0),
+        }
         weights = model.push_pull(gradients).result()
 
 
@@ -65,15 +71,15 @@ def combine(validation: np.ndarray, labels: np.ndarray, test: np.ndarray) -> dic
 
 
 def main(steps: int, seed: int) -> None:
-    me, members = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    rank, members = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
     images, labels = load_digits(return_X_y=True)
     images = (images / 16).astype(np.float32)
     test, validation, training = np.split(np.random.default_rng(seed).permutation(len(labels)), [360, 720])
     names = [f"ensemble-{seed}-{member}" for member in range(members)]
 
     with paramserver.connect(timeout=300) as client:
-        train(client, names[me], images[training], labels[training], steps, [seed, me])
-        if me != 0:
+        train(client, names[rank], images[training], labels[training], steps, [seed, rank])
+        if rank != 0:
             return
         # A subscriber waits until the model exists and has reached that step.
         trained = [paramserver.Subscriber(client, name).pull(min_version=steps) for name in names]
@@ -81,15 +87,15 @@ def main(steps: int, seed: int) -> None:
     def predict(rows: np.ndarray) -> np.ndarray:
         return np.stack([forward(weights, images[rows])[1] for weights in trained])
 
-    alone = 100 * (predict(test).argmax(axis=2) == labels[test]).mean(axis=1)
-    print("members:", ", ".join(f"{one:.1f} %" for one in alone))
+    accuracies = 100 * (predict(test).argmax(axis=2) == labels[test]).mean(axis=1)
+    print("members:", ", ".join(f"{accuracy:.1f} %" for accuracy in accuracies))
     combined = combine(predict(validation), labels[validation], predict(test))
     results = [f"{method} {100 * np.mean(digits == labels[test]):.1f} %" for method, digits in combined.items()]
-    print(f"result: members {alone.mean():.1f} %,", ", ".join(results))
+    print(f"result: members {accuracies.mean():.1f} %,", ", ".join(results))
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=400)
-    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--steps", type=int, default=400, help="optimizer steps per member")
+    parser.add_argument("--seed", type=int, default=1, help="the random seed, which is also part of the models' names")
     main(**vars(parser.parse_args()))

@@ -1,10 +1,12 @@
-"""Federated learning on the digits: each process is a client that has its own, differently distributed images.
+"""Train a digit classifier with federated learning. Each process is a client with its own distribution of images.
 
     paramserver launch -n 8 --local-servers federated -- python federated.py [--server adam]
 
 In each round half of the clients train locally and contribute the change of their weights, weighted by their number of
-images. Only that change and that number leave a client. This is not privacy: the servers see every client's update,
-updates can reveal training data, and nothing here adds noise or aggregates securely. Needs scikit-learn.
+images. Only that change and that number leave a client. Needs scikit-learn.
+
+This does not guarantee privacy. The servers see every client's update, which can reveal training data, and the example
+uses neither added noise nor secure aggregation.
 """
 
 import argparse
@@ -24,20 +26,20 @@ SERVER_OPTIMIZERS = {"fedavg": paramserver.sgd(1.0), "adam": paramserver.adam(0.
 def split(seed: int, clients: int) -> tuple[np.ndarray, np.ndarray, np.ndarray, list[np.ndarray]]:
     """Return images, labels, the held-out rows and each client's rows. A real client would load only its own files."""
     images, labels = load_digits(return_X_y=True)
-    random = np.random.default_rng(seed)
-    held_out, training = np.split(random.permutation(len(labels)), [360])
+    rng = np.random.default_rng(seed)
+    held_out, training = np.split(rng.permutation(len(labels)), [360])
     owners = np.empty(len(training), int)
     for digit in range(10):  # each digit goes mostly to a few clients
         rows = labels[training] == digit
-        owners[rows] = random.choice(clients, rows.sum(), p=random.dirichlet([CONCENTRATION] * clients))
+        owners[rows] = rng.choice(clients, rows.sum(), p=rng.dirichlet([CONCENTRATION] * clients))
     owners[:clients] = np.arange(clients)  # no client is empty
-    return (images / 16).astype(np.float32), labels, held_out, [training[owners == one] for one in range(clients)]
+    return (images / 16).astype(np.float32), labels, held_out, [training[owners == owner] for owner in range(clients)]
 
 
 def initial(seed: int) -> Arrays:
-    random = np.random.default_rng(seed)
+    rng = np.random.default_rng(seed)
     shapes = {"w1": (64, HIDDEN), "b1": (HIDDEN,), "w2": (HIDDEN, 10), "b2": (10,)}
-    return {name: random.normal(0, 0.15, shape).astype(np.float32) for name, shape in shapes.items()}
+    return {name: rng.normal(0, 0.15, shape).astype(np.float32) for name, shape in shapes.items()}
 
 
 def forward(weights: Arrays, x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -50,27 +52,32 @@ def accuracy(weights: Arrays, x: np.ndarray, y: np.ndarray) -> float:
 
 
 def train(start: Arrays, x: np.ndarray, y: np.ndarray, epochs: int, seed: list[int]) -> Arrays:
-    """Minibatch SGD on the cross-entropy."""
-    weights, random = {name: array.copy() for name, array in start.items()}, np.random.default_rng(seed)
+    """Train a copy of the weights with minibatch SGD on the cross-entropy, and return it."""
+    weights, rng = {name: array.copy() for name, array in start.items()}, np.random.default_rng(seed)
     for _ in range(epochs):
-        for rows in np.array_split(random.permutation(len(y)), max(1, len(y) // BATCH)):
+        for rows in np.array_split(rng.permutation(len(y)), max(1, len(y) // BATCH)):
             hidden, logits = forward(weights, x[rows])
             error = np.exp(logits - logits.max(axis=1, keepdims=True))
             error /= error.sum(axis=1, keepdims=True)
             error[np.arange(len(rows)), y[rows]] -= 1
-            back = error @ weights["w2"].T * (hidden > 0)
-            gradients = {"w1": x[rows].T @ back, "b1": back.sum(0), "w2": hidden.T @ error, "b2": error.sum(0)}
+            hidden_gradient = error @ weights["w2"].T * (hidden > 0)
+            gradients = {
+                "w1": x[rows].T @ hidden_gradient,
+                "b1": hidden_gradient.sum(0),
+                "w2": hidden.T @ error,
+                "b2": error.sum(0),
+            }
             for name, gradient in gradients.items():
                 weights[name] -= LOCAL_RATE / len(rows) * gradient
     return weights
 
 
 def main(server: str, rounds: int, seed: int) -> None:
-    me, clients = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    rank, clients = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
     per_round = max(1, clients // 2)
     images, labels, held_out, shares = split(seed, clients)
-    x, y, test = images[shares[me]], labels[shares[me]], (images[held_out], labels[held_out])
-    print(f"client {me} has {len(y)} images; per digit: {np.bincount(y, minlength=10).tolist()}", flush=True)
+    x, y, test = images[shares[rank]], labels[shares[rank]], (images[held_out], labels[held_out])
+    print(f"client {rank} has {len(y)} images; per digit: {np.bincount(y, minlength=10).tolist()}", flush=True)
 
     with paramserver.connect(timeout=300) as client:
         model = client.model(
@@ -81,20 +88,21 @@ def main(server: str, rounds: int, seed: int) -> None:
             mode=paramserver.rounds(min_workers=per_round, grace=0),
             initial=initial(seed),
         )
-        for number in range(model.pull().version, rounds):
-            base = model.pull(min_version=number)  # waits for the previous round
-            if me == 0 and number % 10 == 0:
-                print(f"round {number}/{rounds}: accuracy {accuracy(dict(base), *test):.1f} %", flush=True)
-            if me not in np.random.default_rng([seed, number]).choice(clients, per_round, replace=False):
+        for round_number in range(model.pull().version, rounds):
+            base = model.pull(min_version=round_number)  # waits for the previous round
+            if rank == 0 and round_number % 10 == 0:
+                print(f"round {round_number}/{rounds}: accuracy {accuracy(dict(base), *test):.1f} %", flush=True)
+            # All clients draw the same sample, so they agree on which of them train in this round.
+            if rank not in np.random.default_rng([seed, round_number]).choice(clients, per_round, replace=False):
                 continue
             base = model.join()
-            if base.version == number:  # otherwise this client contributed before it was restarted
-                local = train(dict(base), x, y, LOCAL_EPOCHS, [seed, number, me])
+            if base.version == round_number:  # otherwise this client contributed before it was restarted
+                local = train(dict(base), x, y, LOCAL_EPOCHS, [seed, round_number, rank])
                 model.contribute({name: base[name] - local[name] for name in base}, weight=len(y)).result()
             model.leave()
         final = dict(model.pull(min_version=rounds))
 
-    if me == 0:  # for comparison only: the same network and number of passes, with all images in one place
+    if rank == 0:  # for comparison only: the same network and number of passes, with all images in one place
         rows = np.concatenate(shares)
         epochs = max(1, rounds * LOCAL_EPOCHS * per_round // clients)
         central = train(initial(seed), images[rows], labels[rows], epochs, [seed])
@@ -104,6 +112,6 @@ def main(server: str, rounds: int, seed: int) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--server", choices=SERVER_OPTIMIZERS, default="fedavg", help="the servers' optimizer")
-    parser.add_argument("--rounds", type=int, default=100)
-    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--rounds", type=int, default=100, help="stop when the run has completed this many rounds")
+    parser.add_argument("--seed", type=int, default=1, help="the random seed, which is also part of the model's name")
     main(**vars(parser.parse_args()))

@@ -27,7 +27,7 @@ def main() -> None:
     parser.add_argument("--model", default="distilbert/distilgpt2", help="a name on the Hub, or a directory")
     parser.add_argument("--text", type=Path, help="a UTF-8 file (default: Python's language reference)")
     parser.add_argument("--epochs", type=int, default=2, help="passes over the sequences")
-    parser.add_argument("--sequences", type=int, default=200, help="the most sequences to take from the text")
+    parser.add_argument("--sequences", type=int, default=200, help="the maximum number of sequences to train on")
     parser.add_argument("--batch-size", type=int, default=4, help="sequences per worker and step")
     parser.add_argument("--length", type=int, default=128, help="tokens per sequence")
     parser.add_argument("--name", default="gpt2-ddp", help="the run's name, and the directory for the result")

@@ -18,7 +18,7 @@ from pydoc_data.topics import topics
 
 from transformers import AutoModelForCausalLM, AutoTokenizer, set_seed
 
-from paramserver.transformers import Trainer, TrainingArguments  # in place of those of Transformers
+from paramserver.transformers import Trainer, TrainingArguments  # These replace the classes from Transformers.
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""DiLoCo with Keras 3: a CNN with batch normalization classifies 28 x 28 images, and each worker has its own share.
+"""Train a Keras 3 image classifier with DiLoCo. Each worker has its own share of the data.
 
     pip install 'paramserver[keras,jax,demo]'
     KERAS_BACKEND=jax paramserver launch --local-servers state -n 2 -- python examples/keras_cnn.py

@@ -1,4 +1,4 @@
-"""Exactly-once counts, means and standard deviations per item over sharded CSV files, in an embedding table.
+"""Compute each item's count, mean and standard deviation over CSV files, with exactly-once updates to a table.
 
     paramserver launch -n 4 --local-servers stats -- python mapreduce_stats.py [FILE ...]
 
@@ -27,9 +27,9 @@ WIDTHS = (1, VALUE_BITS, 2 * VALUE_BITS)
 
 
 def generate(path: Path, seed: list[int]) -> None:
-    random = np.random.default_rng(seed)
-    items = random.zipf(1.3, 2000)
-    lines = np.column_stack([items, random.poisson(1000 * (1 + items % 7))])
+    rng = np.random.default_rng(seed)
+    items = rng.zipf(1.3, 2000)
+    lines = np.column_stack([items, rng.poisson(1000 * (1 + items % 7))])
     path.parent.mkdir(exist_ok=True)
     np.savetxt(path, lines, "%d", ",", header="item,value", comments="")
 
@@ -49,12 +49,14 @@ def read(path: Path, names: dict[str, str], positions: list[int] | None) -> np.n
 
 
 def to_rows(values: np.ndarray) -> np.ndarray:
+    """Encode each value as a table row: a 1 for the count, the bits of the value, and the bits of its square."""
     terms = (np.ones_like(values), values, values**2)
     bits = [(term[:, None] >> np.arange(width)) & 1 for term, width in zip(terms, WIDTHS, strict=True)]
     return np.hstack(bits).astype(np.float32)
 
 
 def from_rows(keys: np.ndarray, rows: np.ndarray) -> Totals:
+    """Decode the summed rows into each item's count, sum and sum of squares."""
     if rows.max(initial=0) >= COUNT_MAX:
         sys.exit(f"an item occurs {COUNT_MAX} times or more, which float32 cannot count")
     columns = np.split(rows.astype(np.int64).astype(object), np.cumsum(WIDTHS)[:-1], axis=1)
@@ -63,6 +65,7 @@ def from_rows(keys: np.ndarray, rows: np.ndarray) -> Totals:
 
 
 def in_one_process(files: Iterable[np.ndarray]) -> Totals:
+    """Compute the same totals without the servers, to check the result."""
     totals: Totals = {}
     for item, value in (pair for pairs in files for pair in pairs.tolist()):
         count, total, squares = totals.get(item, (0, 0, 0))
@@ -71,11 +74,11 @@ def in_one_process(files: Iterable[np.ndarray]) -> Totals:
 
 
 def main(files: list[Path], seed: int, names: dict[str, str], positions: list[int] | None) -> None:
-    me, workers = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
-    crash = not files and me == workers - 1 and os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0"
+    rank, workers = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    crash = not files and rank == workers - 1 and os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0"
     if not files:
         files = [Path(f"shards/{seed}-{number}.csv") for number in range(GENERATED_FILES)]
-        for number in range(me, len(files), workers):
+        for number in range(rank, len(files), workers):
             generate(files[number], [seed, number])
     # A run resumes by its name, so the name identifies the input.
     name = "stats-" + hashlib.sha256(repr([workers, names, positions, *files]).encode()).hexdigest()[:8]
@@ -84,9 +87,11 @@ def main(files: list[Path], seed: int, names: dict[str, str], positions: list[in
     with paramserver.connect(timeout=300) as client:
         # SGD at rate 1 subtracts what is pushed, and the rows start at zero.
         table = paramserver.table(sum(WIDTHS), paramserver.sgd(1.0), max_rows=ITEMS_MAX, init_scale=0)
-        model = client.model(name, tables={"items": table}, ranks=workers, rank=me, reduction=paramserver.Reduction.SUM)
+        model = client.model(
+            name, tables={"items": table}, ranks=workers, rank=rank, reduction=paramserver.Reduction.SUM
+        )
         for step in model.steps(steps):  # after a restart, this begins at the first step that is not applied
-            number = step * workers + me
+            number = step * workers + rank
             pairs = read(files[number], names, positions) if number < len(files) else np.empty((0, 2), np.int64)
             items, values = pairs.T
             pushed = model.push(rows={"items": (items, -to_rows(values))})
@@ -94,9 +99,9 @@ def main(files: list[Path], seed: int, names: dict[str, str], positions: list[in
                 print("killing this worker while its push is in flight", flush=True)
                 os.kill(os.getpid(), signal.SIGKILL)
             pushed.result()
-            if me == 0:
+            if rank == 0:
                 print(f"step {step + 1}/{steps}", flush=True)
-        if me != 0:
+        if rank != 0:
             return
         client.save(name, "totals.npz", weights_only=True)
 
@@ -116,9 +121,15 @@ def main(files: list[Path], seed: int, names: dict[str, str], positions: list[in
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("files", nargs="*", type=Path, metavar="FILE")
-    parser.add_argument("--seed", type=int, default=1, help="for the generated files")
+    parser.add_argument("--seed", type=int, default=1, help="the random seed for the generated files")
     for column in ("item", "value"):
-        parser.add_argument(f"--{column}", default=column, metavar="NAME", help=f"the header's name for the {column}")
-    parser.add_argument("--positions", type=int, nargs=2, metavar="N", help="of item and value, without a header")
+        parser.add_argument(f"--{column}", default=column, metavar="NAME", help=f"the name of the {column} column")
+    parser.add_argument(
+        "--positions",
+        type=int,
+        nargs=2,
+        metavar="N",
+        help="the column numbers of item and value, if there is no header",
+    )
     options = parser.parse_args()
     main(options.files, options.seed, {"item": options.item, "value": options.value}, options.positions)

@@ -3,8 +3,8 @@
     pip install 'paramserver[torch]'
     paramserver launch -n 2 --local-servers run1 -- python examples/nanogpt_muon.py
 
-The servers have no Muon, so the workers run it. You can kill a worker, a server or the whole job and repeat the
-command: the final weights and their average are bit-identical. Muon needs PyTorch 2.9 or later.
+The servers do not implement Muon, so the workers run it. You can kill a worker, a server or the whole job and repeat
+the command: the final weights and their average are bit-identical. Muon needs PyTorch 2.9 or later.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class GPT(nn.Module):
         self.head = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 256))
 
     def forward(self, text: torch.Tensor) -> torch.Tensor:
-        """The loss of predicting each byte from those before it."""
+        """Return the loss of predicting each byte from those before it."""
         logits = self.head(self.blocks(self.tokens(text[:, :-1]) + self.positions.weight))
         return functional.cross_entropy(logits.transpose(1, 2), text[:, 1:])
 
@@ -62,13 +62,15 @@ def main() -> None:
 
     torch.manual_seed(0)
     net = GPT()
-    matrices = [one for one in net.blocks.parameters() if one.dim() == 2]
-    others = [one for one in net.parameters() if all(one is not matrix for matrix in matrices)]
+    # Muon trains the matrices of the transformer blocks, and AdamW trains all other parameters.
+    matrices = [param for param in net.blocks.parameters() if param.dim() == 2]
+    others = [param for param in net.parameters() if all(param is not matrix for matrix in matrices)]
     both = [torch.optim.Muon(matrices, lr=0.02), torch.optim.AdamW(others, lr=3e-3)]
     with DistributedOptimizer(both, net, name=options.name) as optimizer:
         torch.manual_seed(1 + (optimizer.model.rank or 0))
         scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, options.steps)
         average = AveragedModel(net, multi_avg_fn=get_ema_multi_avg_fn(0.9))
+        # Tracked objects are stored on the servers, and restored when a worker restarts.
         optimizer.track(scheduler=scheduler, average=average)
         for step in optimizer.model.steps(options.steps):
             optimizer.zero_grad()
@@ -80,7 +82,7 @@ def main() -> None:
             average.update_parameters(net)
             if step % 10 == 0:
                 print(f"step {step}: loss {loss.item():.3f}", flush=True)
-    values = b"".join(one.detach().numpy().tobytes() for one in (*net.parameters(), *average.parameters()))
+    values = b"".join(param.detach().numpy().tobytes() for param in (*net.parameters(), *average.parameters()))
     digest = hashlib.sha256(values).hexdigest()[:16]
     print(f"held-out loss of the average {average.eval()(held_out).item():.3f}, digest {digest}")
 

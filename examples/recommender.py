@@ -1,4 +1,4 @@
-"""Matrix factorization with embedding tables, which serves recommendations over HTTP while it trains.
+"""Train a matrix factorization model with embedding tables, and serve its recommendations over HTTP as it trains.
 
     paramserver launch -n 2 --local-servers state -- python recommender.py [RATINGS]
 
@@ -25,7 +25,8 @@ import torch
 import paramserver
 import paramserver.torch
 
-DIM, BATCH, RATE, PENALTY, FOLDS = 32, 1024, 0.05, 0.1, 5
+DIM, BATCH, LEARNING_RATE, PENALTY, FOLDS = 32, 1024, 0.05, 0.1, 5
+# Common header names for each column.
 NAMES = {
     "user": "user, user id, uid, customer, customer id, reviewer, reviewer id",
     "item": "item, item id, iid, movie, movie id, film, film id, product, product id, book, book id, business id, "
@@ -37,12 +38,15 @@ Rating = tuple[str, str, float]
 
 
 def read_ratings(path: Path, chosen: dict[str, str] | None = None, positions: list[int] | None = None) -> list[Rating]:
-    """`chosen`: the header's name for the user, the item or the rating. Raises ValueError."""
+    """Read the ratings from a file. Raises ValueError if the file is invalid.
+
+    `chosen` overrides the header names of the columns. `positions` selects the columns of a file without a header.
+    """
     columns: dict[str, Any] = {"user": identifier, "item": identifier, "rating": float}
     names = {key: (chosen or {}).get(key) or usual.split(", ") for key, usual in NAMES.items()}
 
     def without_header(row: list[str]) -> list[int] | None:
-        """With any other fourth column than a Unix time, the first one may be an index."""
+        """Assume the MovieLens order only if a fourth column is absent or a Unix time. Column 1 could be an index."""
         usual = not chosen and re.fullmatch(r"(\d{9,13}([.,]0+)?)?", "|".join(row[3:]))
         return positions or ([1, 2, 3] if usual else None)
 
@@ -56,30 +60,31 @@ def read_ratings(path: Path, chosen: dict[str, str] | None = None, positions: li
 
 
 def identifier(text: str) -> str:
+    """Normalize a user or item ID."""
     if re.fullmatch(r"\d([.,]\d+)?E\+\d\d", text):
         raise ValueError("a spreadsheet has rounded this identifier")
     return re.sub(r"^(\d+)[.,]00?$", r"\1", text)  # spreadsheets and pandas may write 7 as 7.0
 
 
 def generate_ratings() -> list[Rating]:
-    random = np.random.default_rng(0)
+    rng = np.random.default_rng(0)
     tastes, traits, quality = (
-        random.normal(0, 0.7, (300, 3)),
-        random.normal(0, 0.7, (200, 3)),
-        random.normal(0, 0.5, 200),
+        rng.normal(0, 0.7, (300, 3)),
+        rng.normal(0, 0.7, (200, 3)),
+        rng.normal(0, 0.5, 200),
     )
-    users, items = np.divmod(random.choice(300 * 200, 20_000, replace=False), 200)
-    stars = 3.3 + quality[items] + (tastes[users] * traits[items]).sum(axis=1) + random.normal(0, 0.3, len(users))
+    users, items = np.divmod(rng.choice(300 * 200, 20_000, replace=False), 200)
+    stars = 3.3 + quality[items] + (tastes[users] * traits[items]).sum(axis=1) + rng.normal(0, 0.3, len(users))
     return list(zip(map(str, users), map(str, items), stars.round().clip(1, 5).tolist(), strict=True))
 
 
 def key_of(name: str) -> int:
-    """A table takes any 64-bit key, so it needs no vocabulary."""
+    """Hash a name to a table key. Tables accept any 64-bit key, so no vocabulary is needed."""
     return int.from_bytes(hashlib.blake2b(name.encode(), digest_size=8).digest(), "little", signed=True)
 
 
 def predict(users, items, mean: float):
-    """Column 0 of a row is its bias. It works for tensors and for arrays."""
+    """Predict ratings from user and item rows, given as tensors or arrays. Column 0 of each row is its bias."""
     return mean + users[..., 0] + items[..., 0] + (users[..., 1:] * items[..., 1:]).sum(-1)
 
 
@@ -95,15 +100,15 @@ class Factors(torch.nn.Module):
 
     @torch.no_grad()
     def rmse(self, keys: torch.Tensor, stars: torch.Tensor) -> float:
-        guesses = predict(self.users(keys[:, 0]), self.items(keys[:, 1]), self.mean).clamp(stars.min(), stars.max())
-        return (guesses - stars).square().mean().sqrt().item()
+        predictions = predict(self.users(keys[:, 0]), self.items(keys[:, 1]), self.mean).clamp(stars.min(), stars.max())
+        return (predictions - stars).square().mean().sqrt().item()
 
 
 class Recommendations:
-    """Follows the tables through their changed rows. Each response is computed from one step."""
+    """Serves recommendations from a local copy of the tables. Each response uses the rows of a single training step."""
 
     def __init__(self, client: paramserver.Client, name: str, ratings: list[Rating], mean: float) -> None:
-        self.names, self.mean = {key_of(item): item for item in {one[1] for one in ratings}}, mean
+        self.names, self.mean = {key_of(item): item for item in {rating[1] for rating in ratings}}, mean
         self.rated: dict[str, set[str]] = {}
         for user, item, _ in ratings:
             self.rated.setdefault(user, set()).add(item)
@@ -119,7 +124,7 @@ class Recommendations:
                     self.arrived.notify_all()
 
     def best(self, user: str) -> dict[str, Any]:
-        """The five best items that the user has not rated. An unknown user gets the best-rated ones."""
+        """Return the five best items that the user has not rated. An unknown user gets the best-rated items."""
         weights, rated = self.weights, self.rated.get(user, ())
         keys, items = weights.tables["items"].rows()
         order = np.argsort(-predict(weights.tables["users"].lookup([key_of(user)]), items, self.mean))
@@ -127,6 +132,7 @@ class Recommendations:
         return {"user": user, "items": [name for name in names if name not in rated][:5], "step": weights.version}
 
     def serve(self, port: int) -> int:
+        """Start an HTTP server in the background, and return its port."""
         best = self.best
 
         class Handler(BaseHTTPRequestHandler):
@@ -143,14 +149,14 @@ class Recommendations:
 
 
 def train_locally(model: paramserver.Model, keys, stars, mean: float, batches, test) -> float:
-    """The same training with torch.nn.Embedding, from the same initial rows."""
+    """For comparison, train with torch.nn.Embedding from the same initial rows. Return the held-out RMSE."""
     tables, numbers = [], []
     for column, name in enumerate(("users", "items")):
         distinct, inverse = keys[:, column].unique(return_inverse=True)
         tables.append(torch.nn.Embedding.from_pretrained(model.tables[name].lookup(distinct), freeze=False))
         numbers.append(inverse)
     net, numbers = Factors(tables[0], tables[1], mean), torch.stack(numbers, dim=1)
-    optimizer = torch.optim.Adagrad(net.parameters(), RATE)
+    optimizer = torch.optim.Adagrad(net.parameters(), LEARNING_RATE)
     for batch in batches:
         optimizer.zero_grad()
         net(numbers[batch], stars[batch]).backward()
@@ -162,19 +168,22 @@ def main(ratings: list[Rating], epochs: int, fold: int, port: int, compare: bool
     rank, ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
     keys = torch.tensor([(key_of(user), key_of(item)) for user, item, _ in ratings])
     stars = torch.tensor([rating for _, _, rating in ratings])
-    random = np.random.default_rng(0)
-    held_out = random.permutation(len(stars)) % FOLDS == fold
+    rng = np.random.default_rng(0)
+    held_out = rng.permutation(len(stars)) % FOLDS == fold
     train, test = np.flatnonzero(~held_out), np.flatnonzero(held_out)
     mean, per_epoch = float(stars[train].mean()), max(1, len(train) // BATCH)
     # A batch depends only on its step, so a restarted worker computes the same gradient.
-    batches = [batch for _ in range(epochs) for batch in np.array_split(random.permutation(train), per_epoch)]
+    batches = [batch for _ in range(epochs) for batch in np.array_split(rng.permutation(train), per_epoch)]
     name = f"recommender-{hashlib.sha256(keys.numpy().tobytes() + stars.numpy().tobytes()).hexdigest()[:8]}-{fold}"
 
+    # These embeddings store their rows on the servers. Each step fetches only the rows that it uses.
     tables = [paramserver.torch.Embedding(None, DIM, max_rows=len(column.unique())) for column in keys.T]
     net = Factors(tables[0], tables[1], mean)
     with (
         paramserver.connect(timeout=600) as client,
-        paramserver.torch.DistributedOptimizer(paramserver.adagrad(RATE), net, name=name, servers=client) as optimizer,
+        paramserver.torch.DistributedOptimizer(
+            paramserver.adagrad(LEARNING_RATE), net, name=name, servers=client
+        ) as optimizer,
     ):
         if rank == 0:
             print(f"{len(ratings)} ratings with a mean of {stars.mean():.3f}, model {name}")
@@ -206,20 +215,26 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("ratings", nargs="?", type=Path, metavar="RATINGS")
     for column in NAMES:
-        parser.add_argument(f"--{column}", metavar="NAME", help=f"the header's name for the {column}")
+        parser.add_argument(f"--{column}", metavar="NAME", help=f"the name of the {column} column")
     parser.add_argument(
-        "--positions", type=int, nargs=3, metavar="N", help="of user, item and rating, without a header"
+        "--positions",
+        type=int,
+        nargs=3,
+        metavar="N",
+        help="the column numbers of user, item and rating, if there is no header",
     )
-    parser.add_argument("--epochs", type=int, default=20)
-    parser.add_argument("--fold", type=int, default=0, choices=range(FOLDS), help="the fifth to hold out")
-    parser.add_argument("--port", type=int, default=0, help="for HTTP (default: a free one)")
-    parser.add_argument("--compare", action="store_true", help="before the first step, train with torch.nn.Embedding")
+    parser.add_argument("--epochs", type=int, default=20, help="passes over the ratings")
+    parser.add_argument(
+        "--fold", type=int, default=0, choices=range(FOLDS), help="which fifth of the ratings to hold out"
+    )
+    parser.add_argument("--port", type=int, default=0, help="the HTTP port (default: any free port)")
+    parser.add_argument("--compare", action="store_true", help="first train a torch.nn.Embedding baseline")
     parser.add_argument("--keep-serving", action="store_true", help="serve after training, until Ctrl-C")
     options = vars(parser.parse_args())
     file, numbers = options.pop("ratings"), options.pop("positions")
-    named = {column: name for column in NAMES if (name := options.pop(column))}
+    column_names = {column: name for column in NAMES if (name := options.pop(column))}
     try:
-        given = read_ratings(file, named, numbers) if file else generate_ratings()
+        all_ratings = read_ratings(file, column_names, numbers) if file else generate_ratings()
     except ValueError as error:
         parser.error(str(error))
-    main(given, **options)
+    main(all_ratings, **options)
