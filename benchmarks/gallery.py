@@ -26,11 +26,23 @@ from benchmarks.common import markdown, results
 STORED = results.ROOT / "benchmarks/results/gallery.json"
 SEEDS = (1, 2, 3, 4, 5)
 PACKAGES = {"demo": "sklearn", "lab": "matplotlib"}
-"""What to look for, where it differs from the extra's name."""
+"""The module to look for, for extras whose module has a different name."""
+TOPICS = {
+    "pytorch_training": "Train or fine-tune a PyTorch model",
+    "custom_loops": "Write your own training loop",
+    "elastic_training": "Train with workers that join and leave",
+    "embedding_tables": "Use embedding tables",
+    "reinforcement_learning": "Run reinforcement learning",
+}
+"""The heading for each directory of examples/."""
 
 
 class Example(NamedTuple):
-    """`arguments` may name `$PARAMSERVER_SERVERS`. `result` matches the line of the output that the page shows."""
+    """One example and its command.
+
+    `arguments` may use `$PARAMSERVER_SERVERS`. `result` is a regular expression for the output line that the page
+    shows.
+    """
 
     name: str
     summary: str
@@ -40,6 +52,11 @@ class Example(NamedTuple):
     result: str = "."
     program: str = "python"
     flags: str = ""
+
+    @property
+    def path(self) -> Path:
+        (path,) = results.ROOT.glob(f"examples/*/{self.name}.py")
+        return path
 
     @property
     def command(self) -> str:
@@ -88,7 +105,7 @@ EXAMPLES = (
     Example("mapreduce_stats", "Exactly-once statistics over sharded files in a [table](guide/tables.md), with a "
             "worker killed midway.", 4, result="result"),
 )  # fmt: skip
-BY_NAME = {one.name: one for one in EXAMPLES}
+BY_NAME = {example.name: example for example in EXAMPLES}
 SEEDED = ("federated", "federated --server adam", "ensemble", "maddpg", "mapreduce_stats")
 
 
@@ -96,7 +113,7 @@ def run(example: Example) -> dict[str, Any]:
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment = os.environ | {"PATH": path, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     with tempfile.TemporaryDirectory() as directory:
-        shutil.copy(results.ROOT / "examples" / f"{example.name}.py", directory)
+        shutil.copy(example.path, directory)
         began = time.monotonic()
         done = subprocess.run(
             example.command, shell=True, cwd=directory, env=environment, capture_output=True, text=True
@@ -110,36 +127,39 @@ def run(example: Example) -> dict[str, Any]:
     return {"seconds": round(seconds), "output": [line for line in lines if re.search(example.result, line)][-1]}
 
 
-def seeded(words: str) -> list[dict[str, float]]:
-    """The named numbers of the result line, for each seed."""
-    name, _, arguments = words.partition(" ")
+def seeded(invocation: str) -> list[dict[str, float]]:
+    """Run an example with each seed, and return the named numbers in each result line."""
+    name, _, arguments = invocation.partition(" ")
     runs = (run(BY_NAME[name]._replace(arguments=f"{arguments} --seed {seed}", result="result:")) for seed in SEEDS)
     return [
         {what: float(value) for what, value in re.findall(r"(\w[a-z ]+) (-?[\d.]+)", one["output"])} for one in runs
     ]
 
 
+def section(example: Example, result: dict[str, Any] | None) -> str:
+    needs = f" Extras: `{example.extras}`." if example.extras else ""
+    took = f" It takes about {result['seconds']} s." if result else ""
+    output = f"\n\n```text\n{result['output']}\n```" if result else ""
+    link = f"[Source](../{example.path.relative_to(results.ROOT)})."
+    return f"### {example.name}.py\n\n{example.summary}{needs}{took} {link}\n\n```sh\n{example.command}\n```{output}"
+
+
 def page(stored: dict[str, Any]) -> str:
-    sections = []
-    for one in EXAMPLES:
-        needs = f" Extras: `{one.extras}`." if one.extras else ""
-        found = stored["runs"].get(one.name)
-        took = f" It takes about {found['seconds']} s." if found else ""
-        output = f"\n\n```text\n{found['output']}\n```" if found else ""
-        link = f"[Source](../examples/{one.name}.py)."
-        sections.append(f"### {one.name}.py\n\n{one.summary}{needs}{took} {link}\n\n```sh\n{one.command}\n```{output}")
-    return "\n\n".join(sections)
+    topics = {directory: [f"## {heading}"] for directory, heading in TOPICS.items()}
+    for example in EXAMPLES:
+        topics[example.path.parent.name].append(section(example, stored["runs"].get(example.name)))
+    return "\n\n".join(text for sections in topics.values() for text in sections)
 
 
 def table(stored: dict[str, Any]) -> str:
     rows = [
         [
-            f"`{words}`",
+            f"`{invocation}`",
             what,
             ", ".join(f"{one[what]:g}" for one in runs),
             f"{round(statistics.mean(one[what] for one in runs), 1):g}",
         ]
-        for words, runs in stored["seeds"].items()
+        for invocation, runs in stored["seeds"].items()
         for what in runs[0]
     ]
     return "\n".join(markdown.grid(["Example", "Result", "Seeds 1 to 5", "Mean"], rows)) if rows else "Not measured."
@@ -152,18 +172,18 @@ def main() -> None:
     options = parser.parse_args()
     if unknown := set(options.names) - set(BY_NAME):
         parser.error(f"unknown examples: {', '.join(sorted(unknown))}")
-    for words in SEEDED if options.seeds else BY_NAME:
-        example = BY_NAME[words.split()[0]]
+    for invocation in SEEDED if options.seeds else BY_NAME:
+        example = BY_NAME[invocation.split()[0]]
         if options.names and example.name not in options.names:
             continue
         extras = filter(None, example.extras.split(","))
-        if missing := [one for one in extras if importlib.util.find_spec(PACKAGES.get(one, one)) is None]:
-            print(f"{words}: skipped, because it needs the extras {', '.join(missing)}", flush=True)
+        if missing := [extra for extra in extras if importlib.util.find_spec(PACKAGES.get(extra, extra)) is None]:
+            print(f"{invocation}: skipped, because it needs the extras {', '.join(missing)}", flush=True)
             continue
-        found = seeded(words) if options.seeds else run(example)
-        print(f"{words}: {found}", flush=True)
+        result = seeded(invocation) if options.seeds else run(example)
+        print(f"{invocation}: {result}", flush=True)
         stored = results.stored("gallery")
-        stored["seeds" if options.seeds else "runs"][words] = found
+        stored["seeds" if options.seeds else "runs"][invocation] = result
         results.save(stored, str(STORED))
 
 
