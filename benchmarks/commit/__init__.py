@@ -1,1 +1,1 @@
-"""Parts of `benchmarks.commit`: a small server on the real runtime, its clients, and the peers it is compared with."""
+"""The commit benchmark: a small server on the real consensus runtime, its clients, and the systems compared with it."""

@@ -34,7 +34,7 @@ from paramserver.cli.protocol import PROTOCOLS
 from paramserver.lab.usage import cpu_s
 
 Loads: TypeAlias = Sequence[tuple[int, int]]
-"""(bytes of a command, commands in flight)."""
+"""Pairs of bytes per command and commands in flight."""
 STREAM_LOADS: Loads = ((100, 1), (100, 32), (100, 1024), (4 * KIB, 32), (64 * KIB, 32), (MIB, 16))
 UNARY_LOADS: Loads = ((100, 1), (100, 32), (4 * KIB, 32))
 ETCD_LOADS: Loads = ((100, 1), (100, 32), (4 * KIB, 32), (64 * KIB, 32), (MIB, 16))
@@ -42,7 +42,7 @@ PYSYNCOBJ_LOADS: Loads = ((100, 1), (100, 32), (100, 1024), (4 * KIB, 32), (64 *
 GROUPS = 100
 IDLE_S = 10.0
 QUIET_S = 6.0
-"""All groups must have slept for so long: leaders that move to their places wake theirs."""
+"""How long all groups must sleep before the idle measurement. Transfers to preferred leaders wake groups at first."""
 TRIES = 3
 QUICK = {
     "seconds": 0.3,
@@ -54,89 +54,89 @@ QUICK = {
 }
 
 
-def ours(folder: Path, options: argparse.Namespace) -> Result:
-    """Many commands in a message, then a call each."""
+def ours(directory: Path, options: argparse.Namespace) -> Result:
+    """Measure paramserver with commands batched on a stream, and then with one call per command."""
     rows = []
-    with Servers(folder, protocol=options.protocol) as servers:
+    with Servers(directory, protocol=options.protocol) as servers:
         for mode, loads in (("stream", STREAM_LOADS), ("unary", UNARY_LOADS)):
-            for size, inflight in wanted(loads, options):
-                found = measured(servers, mode, size, inflight, options.seconds)
-                rows.append(row("paramserver", mode, size, inflight, "fsync", found))
+            for size, inflight in selected_loads(loads, options):
+                result = measured(servers, mode, size, inflight, options.seconds)
+                rows.append(row("paramserver", mode, size, inflight, "fsync", result))
     return {"rows": rows}
 
 
 def measured(servers: Servers, mode: str, size: int, inflight: int, seconds: float) -> Row:
-    """Begun again when leadership changes meanwhile; `tries` says so."""
+    """Measure one load. Retry if the client fails, as after a leader change, and report the attempts as `tries`."""
     for tries in range(1, TRIES + 1):
         leader = servers.leader()
         spent, count = cpu(servers), servers.count(leader)
         try:
-            found = load(mode, servers.addresses[leader], size=size, inflight=inflight, seconds=seconds)
+            result = load(mode, servers.addresses[leader], size=size, inflight=inflight, seconds=seconds)
         except LoadFailed as error:
             if tries == TRIES:
                 raise
-            print(f"again: {error}", file=sys.stderr, flush=True)
+            print(f"retrying: {error}", file=sys.stderr, flush=True)
             continue
         commands = max(1, servers.count(leader) - count)
         per_op = {node: (now - spent[node]) / commands * 1e6 for node, now in cpu(servers).items()}
-        found["leader_cpu_us_per_op"] = round(per_op.pop(leader), 1)
-        found["follower_cpu_us_per_op"] = round(max(per_op.values()), 1)
-        return {**found, "tries": tries}
+        result["leader_cpu_us_per_op"] = round(per_op.pop(leader), 1)
+        result["follower_cpu_us_per_op"] = round(max(per_op.values()), 1)
+        return {**result, "tries": tries}
     raise AssertionError("the last try returns or raises")
 
 
-def etcd(folder: Path, options: argparse.Namespace) -> Result:
+def etcd(directory: Path, options: argparse.Namespace) -> Result:
     try:
         versions = peer_etcd.versions()
     except Unavailable as install:
         return {"missing": {"etcd": str(install)}}
     rows = []
-    cluster = peer_etcd.Etcd(folder)
+    cluster = peer_etcd.Etcd(directory)
     try:
         cluster.start()
-        for size, inflight in wanted(ETCD_LOADS, options):
-            found = load("etcd", cluster.leader(), size=size, inflight=inflight, seconds=options.seconds)
-            rows.append(row("etcd", "unary", size, inflight, "fsync", found))
+        for size, inflight in selected_loads(ETCD_LOADS, options):
+            result = load("etcd", cluster.leader(), size=size, inflight=inflight, seconds=options.seconds)
+            rows.append(row("etcd", "unary", size, inflight, "fsync", result))
     finally:
         cluster.stop()
     return {"rows": rows, "peers": versions}
 
 
-def pysyncobj(folder: Path, options: argparse.Namespace) -> Result:
+def pysyncobj(directory: Path, options: argparse.Namespace) -> Result:
     try:
         path = interpreter("pysyncobj")
     except Unavailable as install:
         return {"missing": {"pysyncobj": str(install)}}
     durability = "none; client in the leader's process"
     rows = []
-    loads = wanted(PYSYNCOBJ_LOADS, options)
-    for some in ([one for one in loads if one[1] == 1], [one for one in loads if one[1] > 1]):
-        for found in peer_pysyncobj.run(folder, path, some, options.seconds) if some else ():
-            rows.append(row("pysyncobj", "in process", found.pop("size"), found.pop("inflight"), durability, found))
+    loads = selected_loads(PYSYNCOBJ_LOADS, options)
+    for subset in ([pair for pair in loads if pair[1] == 1], [pair for pair in loads if pair[1] > 1]):
+        for result in peer_pysyncobj.run(directory, path, subset, options.seconds) if subset else ():
+            rows.append(row("pysyncobj", "in process", result.pop("size"), result.pop("inflight"), durability, result))
     return {"rows": rows, "peers": {"pysyncobj": version("pysyncobj", "pysyncobj")}}
 
 
-def kills(folder: Path, options: argparse.Namespace) -> Result:
-    return {"kills": said("kills", changes.kills(folder, options.kills, options.protocol))}
+def kills(directory: Path, options: argparse.Namespace) -> Result:
+    return {"kills": print_progress("kills", changes.kills(directory, options.kills, options.protocol))}
 
 
-def transfers(folder: Path, options: argparse.Namespace) -> Result:
-    return {"transfers": said("transfers", changes.transfers(folder, options.transfers, options.protocol))}
+def transfers(directory: Path, options: argparse.Namespace) -> Result:
+    return {"transfers": print_progress("transfers", changes.transfers(directory, options.transfers, options.protocol))}
 
 
-def idle(folder: Path, options: argparse.Namespace) -> Result:
-    """What many groups cost that do nothing."""
-    with Servers(folder, groups=options.groups, protocol=options.protocol) as servers:
+def idle(directory: Path, options: argparse.Namespace) -> Result:
+    """Measure the CPU usage of many idle groups."""
+    with Servers(directory, groups=options.groups, protocol=options.protocol) as servers:
         servers.await_leaders(options.groups)
         settled_s = servers.await_asleep(QUIET_S)
         began_s, spent = time.monotonic(), cpu(servers)
-        time.sleep(options.idle_s)  # the measured time itself
+        time.sleep(options.idle_s)  # This is the measurement interval.
         wall_s = time.monotonic() - began_s
         percent = {node: round((now - spent[node]) / wall_s * 100, 2) for node, now in cpu(servers).items()}
         awake = servers.awake()
-    found = {"groups": options.groups, "nodes": 3, "seconds": options.idle_s, "settled_s": round(settled_s, 1)}
-    found |= {"awake_at_the_end": awake, "cpu_percent_of_a_core": percent, "worst_percent": max(percent.values())}
-    return {"idle": said("idle", found)}
+    result = {"groups": options.groups, "nodes": 3, "seconds": options.idle_s, "settled_s": round(settled_s, 1)}
+    result |= {"awake_at_the_end": awake, "cpu_percent_of_a_core": percent, "worst_percent": max(percent.values())}
+    return {"idle": print_progress("idle", result)}
 
 
 PARTS: dict[str, Callable[[Path, argparse.Namespace], Result]] = {
@@ -153,21 +153,22 @@ def cpu(servers: Servers) -> dict[int, float]:
     return {node: cpu_s([pid]) for node, pid in servers.pids.items()}
 
 
-def row(system: str, mode: str, size: int, inflight: int, durability: str, found: Row) -> Row:
-    return said(
+def row(system: str, mode: str, size: int, inflight: int, durability: str, result: Row) -> Row:
+    return print_progress(
         "row",
-        {"system": system, "mode": mode, "bytes": size, "in_flight": inflight, "durability": durability, **found},
+        {"system": system, "mode": mode, "bytes": size, "in_flight": inflight, "durability": durability, **result},
     )
 
 
-def said(what: str, found: Result) -> Result:
-    """A run takes minutes: show what there is."""
-    print(f"{what}: {found}", file=sys.stderr, flush=True)
-    return found
+def print_progress(what: str, result: Result) -> Result:
+    """Print and return an intermediate result, because a full run takes minutes."""
+    print(f"{what}: {result}", file=sys.stderr, flush=True)
+    return result
 
 
-def wanted(loads: Loads, options: argparse.Namespace) -> Loads:
-    return [one for one in loads if options.loads is None or one in options.loads]
+def selected_loads(loads: Loads, options: argparse.Namespace) -> Loads:
+    """Return the loads that `--loads` selects."""
+    return [load for load in loads if options.loads is None or load in options.loads]
 
 
 def run(options: argparse.Namespace) -> Result:
@@ -186,9 +187,9 @@ def run(options: argparse.Namespace) -> Result:
     }
     began_s = time.monotonic()
     for part in options.parts:
-        folder = Path(tempfile.mkdtemp(prefix="paramserver-commit-"))
+        directory = Path(tempfile.mkdtemp(prefix="paramserver-commit-"))
         try:
-            for key, value in PARTS[part](folder, options).items():
+            for key, value in PARTS[part](directory, options).items():
                 if isinstance(value, list):
                     result[key] += value
                 elif isinstance(result.get(key), dict):
@@ -196,29 +197,29 @@ def run(options: argparse.Namespace) -> Result:
                 else:
                     result[key] = value
         finally:
-            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
     result["ratios"] = report.ratios(result["rows"])
     result["wall_s"] = round(time.monotonic() - began_s, 1)
     return result
 
 
-def parts_of(text: str) -> list[str]:
+def parse_parts(text: str) -> list[str]:
     parts = text.split(",")
     unknown = [part for part in parts if part not in PARTS]
     if unknown:
-        raise argparse.ArgumentTypeError(f"no parts {unknown}; there are {', '.join(PARTS)}")
+        raise argparse.ArgumentTypeError(f"unknown parts {unknown}; choose from {', '.join(PARTS)}")
     return parts
 
 
-def loads_of(text: str) -> list[tuple[int, int]]:
-    pairs = (one.split(":") for one in text.split(","))
+def parse_loads(text: str) -> list[tuple[int, int]]:
+    pairs = (item.split(":") for item in text.split(","))
     return [(int(size), int(inflight)) for size, inflight in pairs]
 
 
 def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--parts", default=list(PARTS), type=parts_of, metavar="PART,...", help=", ".join(PARTS))
-    parser.add_argument("--loads", type=loads_of, metavar="BYTES:INFLIGHT,...", help="measure only these rows")
+    parser.add_argument("--parts", default=list(PARTS), type=parse_parts, metavar="PART,...", help=", ".join(PARTS))
+    parser.add_argument("--loads", type=parse_loads, metavar="BYTES:INFLIGHT,...", help="measure only these rows")
     parser.add_argument("--seconds", default=3.0, type=float, help="duration of each row")
     parser.add_argument("--kills", default=100, type=int)
     parser.add_argument("--transfers", default=50, type=int)

@@ -1,7 +1,6 @@
-"""How long a change of leader is felt by a client that always has one command on its way.
+"""Measures the gap in commits that a client sees when the leader is killed or transfers leadership.
 
-Owns the kills, the planned transfers, and what of the probe's record belongs to which. Must not know: how fast commands
-are otherwise.
+The client is `probe.py`, which always has one command in flight and records the time of each commit.
 """
 
 from __future__ import annotations
@@ -20,23 +19,25 @@ from paramserver.processes.child import Child
 from paramserver.processes.patience import Patience
 
 COMMITS_BETWEEN = 50
-"""Of the probe, before the next kill or transfer."""
+"""The number of commits to wait for before the next kill or transfer."""
 WAIT_S = 30.0
 POLL_S = 0.02
-"""Each look reads the whole record, on the cores that the servers need. Times come from the record, not from looks."""
+"""Each poll reads the entire record and takes CPU time from the servers. The interval does not affect recorded
+times.
+"""
 
 
-class Watched:
-    """Servers, and a probe of them."""
+class ProbeProcess:
+    """Runs the probe against the servers, and reads its record of commits."""
 
-    def __init__(self, folder: Path, servers: Servers) -> None:
+    def __init__(self, directory: Path, servers: Servers) -> None:
         self.servers = servers
-        self._record = folder / "probe.record"
+        self._record = directory / "probe.record"
         text = ",".join(f"{node}={address}" for node, address in servers.addresses.items())
-        line = [sys.executable, "-m", "benchmarks.commit.probe", "--addresses", text, "--record", str(self._record)]
-        self._child = Child("probe", line, folder / "probe.log", environment={"PYTHONPATH": str(ROOT)})
+        command = [sys.executable, "-m", "benchmarks.commit.probe", "--addresses", text, "--record", str(self._record)]
+        self._child = Child("probe", command, directory / "probe.log", environment={"PYTHONPATH": str(ROOT)})
 
-    def __enter__(self) -> Watched:
+    def __enter__(self) -> ProbeProcess:
         self._child.start()
         self.await_commits(time.monotonic(), COMMITS_BETWEEN)
         return self
@@ -47,27 +48,27 @@ class Watched:
     def since(self, at_s: float) -> list[tuple[float, NodeId]]:
         return [(seen_s, node) for seen_s, node in probe.read(self._record) if seen_s > at_s]
 
-    def await_commits(self, after_s: float, count: int, but: NodeId = 0) -> list[tuple[float, NodeId]]:
-        """The first commits after that time that another node than `but` answered."""
+    def await_commits(self, after_s: float, count: int, exclude: NodeId = 0) -> list[tuple[float, NodeId]]:
+        """Wait for `count` commits after `after_s` from nodes other than `exclude`, and return them."""
         patience = Patience(WAIT_S)
         while not patience.over:
-            found = [one for one in self.since(after_s) if one[1] != but]
-            if len(found) >= count:
-                return found[:count]
+            result = [one for one in self.since(after_s) if one[1] != exclude]
+            if len(result) >= count:
+                return result[:count]
             if not self._child.running:
-                raise SystemExit(f"the probe ended: {self._child.last_words()}")
+                raise SystemExit(f"the probe exited: {self._child.last_words()}")
             time.sleep(POLL_S)
-        raise SystemExit(f"no {count} commits within {WAIT_S:g} s")
+        raise SystemExit(f"fewer than {count} commits within {WAIT_S:g} s")
 
 
-def kills(folder: Path, count: int, protocol: str = "raft") -> dict[str, Any]:
-    """From the kill -9 of the leader to the first commit that another node answers."""
+def kills(directory: Path, count: int, protocol: str = "raft") -> dict[str, Any]:
+    """Measure the time from killing the leader until another node acknowledges a commit."""
     gaps_ms: list[float] = []
-    with Servers(folder, protocol=protocol) as servers, Watched(folder, servers) as watched:
+    with Servers(directory, protocol=protocol) as servers, ProbeProcess(directory, servers) as client:
         for _ in range(count):
-            leader = watched.await_commits(time.monotonic(), COMMITS_BETWEEN)[-1][1]
+            leader = client.await_commits(time.monotonic(), COMMITS_BETWEEN)[-1][1]
             killed_s = servers.nodes[leader].kill()
-            first_s, _ = watched.await_commits(killed_s, 1, but=leader)[0]
+            first_s, _ = client.await_commits(killed_s, 1, exclude=leader)[0]
             gaps_ms.append((first_s - killed_s) * 1000)
             servers.nodes[leader].start()
             servers.await_ready(leader)
@@ -75,22 +76,22 @@ def kills(folder: Path, count: int, protocol: str = "raft") -> dict[str, Any]:
     return summary(gaps_ms)
 
 
-def transfers(folder: Path, count: int, protocol: str = "raft") -> dict[str, Any]:
-    """The longest time between two commits in a row around a planned transfer."""
+def transfers(directory: Path, count: int, protocol: str = "raft") -> dict[str, Any]:
+    """Measure the longest gap between consecutive commits around each planned leadership transfer."""
     gaps_ms: list[float] = []
     problems: list[str] = []
-    with Servers(folder, protocol=protocol) as servers, Watched(folder, servers) as watched:
+    with Servers(directory, protocol=protocol) as servers, ProbeProcess(directory, servers) as client:
         for turn in range(count):
             now_s = time.monotonic()
-            before = watched.await_commits(now_s, COMMITS_BETWEEN)
+            before = client.await_commits(now_s, COMMITS_BETWEEN)
             leader = before[-1][1]
             others = sorted(set(servers.nodes) - {leader})
-            answer = servers.transfer(leader, others[turn % len(others)])
-            if answer is None or not answer["transferred"]:
-                problems.append(str(answer))
+            response = servers.transfer(leader, others[turn % len(others)])
+            if response is None or not response["transferred"]:
+                problems.append(str(response))
                 continue
-            watched.await_commits(time.monotonic(), COMMITS_BETWEEN)
-            times = [at_s for at_s, _ in watched.since(before[0][0])]
+            client.await_commits(time.monotonic(), COMMITS_BETWEEN)
+            times = [at_s for at_s, _ in client.since(before[0][0])]
             gaps_ms.append(max(after - one for one, after in pairwise(times)) * 1000)
     return {**summary(gaps_ms), "refused": problems}
 
@@ -101,5 +102,5 @@ def summary(gaps_ms: list[float]) -> dict[str, Any]:
         "median_ms": results.percentile(gaps_ms, 0.5),
         "p90_ms": results.percentile(gaps_ms, 0.9),
         "worst_ms": round(max(gaps_ms), 2) if gaps_ms else None,
-        "gaps_ms": [round(one, 1) for one in gaps_ms],
+        "gaps_ms": [round(gap, 1) for gap in gaps_ms],
     }

@@ -1,11 +1,9 @@
-"""A client in a process of its own: keeps so many commands in flight, and says what it saw as one line of JSON.
+"""A client process that keeps a fixed number of commands in flight, and prints its result as one JSON line.
 
     python -m benchmarks.commit.client --mode stream --address HOST:PORT --size 100 --inflight 32 --seconds 3
 
-`stream`: commands that may be sent together travel in one message (up to `JOIN_BYTES_MAX`), and so do answers.
-`unary`: a call each. `etcd`: a Put each, through etcd's own gRPC API. Latency is from just before a command is sent to
-its answer.
-Owns the load and its clock. Must not know: who starts servers.
+The mode `stream` batches commands and responses into messages. `unary` makes one call per command, and `etcd` makes one
+Put per command through etcd's gRPC API. Latency is the time from just before sending a command until its response.
 """
 
 from __future__ import annotations
@@ -30,14 +28,14 @@ from paramserver.consensus.transport.grpc.arguments import client_arguments
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.net.channels import open_async_channel
 
-JOIN_BYTES_MAX = 1 << 20
-"""Of commands joined into one message; a longer one goes alone."""
+BATCH_BYTES_MAX = 1 << 20
+"""The size limit for a batch of commands. A larger command is sent in its own message."""
 TIMEOUT_S = 60.0
 Call: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
 
 
 class Window:
-    """What was answered between the end of the warm-up and the end of the measurement, which waits for one answer."""
+    """Collects latencies during the measurement interval, which is extended until it has at least one response."""
 
     def __init__(self, warm_up_s: float, seconds: float) -> None:
         now = time.perf_counter()
@@ -49,6 +47,7 @@ class Window:
         return now_s >= self.end_s and bool(self.latencies_s)
 
     def answered(self, began_s: float, now_s: float) -> None:
+        """Record a response that arrived at `now_s`, for a command that was sent at `began_s`."""
         if not self.latencies_s:
             self.end_s = max(self.end_s, now_s)
         if self.begin_s <= now_s <= self.end_s:
@@ -88,27 +87,27 @@ async def read(call: Call) -> bytes:
 async def stream(address: str, size: int, inflight: int, window: Window) -> None:
     payload = os.urandom(size)
     crc = crc32c(payload)
-    joined = max(1, JOIN_BYTES_MAX // size)
+    batch_size = max(1, BATCH_BYTES_MAX // size)
     async with channel_to(address) as channel:
         call: Call = channel.stream_stream(f"/{wire.SERVICE}/Stream")()
-        kind, _ = wire.decode_answer(await read(call))
+        kind, _ = wire.decode_response(await read(call))
         if kind != wire.LEADING:
-            raise SystemExit(f"{address} does not lead")
+            raise SystemExit(f"{address} is not the leader")
         sent: dict[int, float] = {}
         number = 0
         free = inflight
         while True:
             while free:
-                count = min(free, joined)
+                count = min(free, batch_size)
                 now_s = time.perf_counter()
                 for at in range(number, number + count):
                     sent[at] = now_s
                 await call.write(wire.encode_commands(number, [payload] * count, [crc] * count))
                 number += count
                 free -= count
-            kind, numbers = wire.decode_answer(await read(call))
+            kind, numbers = wire.decode_response(await read(call))
             if kind != wire.COMMITTED:
-                raise SystemExit(f"{len(numbers)} commands got answer {kind} instead of a commit")
+                raise SystemExit(f"{len(numbers)} commands got response {kind} instead of a commit")
             now_s = time.perf_counter()
             for one in numbers:
                 window.answered(sent.pop(one), now_s)
@@ -118,13 +117,13 @@ async def stream(address: str, size: int, inflight: int, window: Window) -> None
                 return
 
 
-async def calls(one: Callable[[], Awaitable[None]], inflight: int, window: Window) -> None:
-    """`inflight` callers, each of which waits for its answer."""
+async def run_callers(send: Callable[[], Awaitable[None]], inflight: int, window: Window) -> None:
+    """Run `inflight` concurrent callers. Each waits for its response before it sends the next request."""
 
     async def caller() -> None:
         while True:
             began_s = time.perf_counter()
-            await one()
+            await send()
             now_s = time.perf_counter()
             window.answered(began_s, now_s)
             if window.over(now_s):
@@ -139,12 +138,12 @@ async def unary(address: str, size: int, inflight: int, window: Window) -> None:
     async with channel_to(address) as channel:
         method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/{wire.SERVICE}/Unary")
 
-        async def one() -> None:
-            kind, _ = wire.decode_answer(await method(request, timeout=TIMEOUT_S))
+        async def send() -> None:
+            kind, _ = wire.decode_response(await method(request, timeout=TIMEOUT_S))
             if kind != wire.COMMITTED:
-                raise SystemExit(f"a command got answer {kind} instead of a commit")
+                raise SystemExit(f"a command got response {kind} instead of a commit")
 
-        await calls(one, inflight, window)
+        await run_callers(send, inflight, window)
 
 
 async def etcd_puts(address: str, size: int, inflight: int, window: Window) -> None:
@@ -152,10 +151,10 @@ async def etcd_puts(address: str, size: int, inflight: int, window: Window) -> N
     async with channel_to(address) as channel:
         method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(peer_etcd.PUT)
 
-        async def one() -> None:
+        async def send() -> None:
             await method(request, timeout=TIMEOUT_S)
 
-        await calls(one, inflight, window)
+        await run_callers(send, inflight, window)
 
 
 MODES = {"stream": stream, "unary": unary, "etcd": etcd_puts}

@@ -1,7 +1,4 @@
-"""Three benchmark servers on loopback, and clients in processes of their own.
-
-Owns folders, ports and command lines. Invariant: every process is reaped. Must not know: what is measured.
-"""
+"""Starts and stops the benchmark's servers on loopback, and runs its client processes."""
 
 from __future__ import annotations
 
@@ -31,13 +28,13 @@ WARM_UP_S_MAX = 1.0
 
 
 class LoadFailed(SystemExit):
-    """A client ended with an error: leadership changed, say."""
+    """A client failed, for example because the leader changed."""
 
 
 class Servers:
-    """Nodes 1 to 3, each with `groups` groups."""
+    """A context manager for a cluster of benchmark servers. Each server has a replica of every group."""
 
-    def __init__(self, folder: Path, *, groups: int = 1, nodes: int = 3, protocol: str = "raft") -> None:
+    def __init__(self, directory: Path, *, groups: int = 1, nodes: int = 3, protocol: str = "raft") -> None:
         self._ports = ReservedPorts(nodes)
         self.addresses = {node: f"{self._ports.host}:{port}" for node, port in enumerate(self._ports.numbers, start=1)}
         members = ",".join(f"{node}={address}" for node, address in self.addresses.items())
@@ -46,10 +43,10 @@ class Servers:
                 f"server {node}",
                 [
                     *(sys.executable, "-m", "benchmarks.commit.server", "--node", str(node)),
-                    *("--members", members, "--data", str(folder / f"node-{node}"), "--groups", str(groups)),
+                    *("--members", members, "--data", str(directory / f"node-{node}"), "--groups", str(groups)),
                     *("--protocol", protocol),
                 ],
-                folder / f"server-{node}.log",
+                directory / f"server-{node}.log",
                 environment={"PYTHONPATH": str(ROOT)},
             )
             for node in self.addresses
@@ -77,11 +74,11 @@ class Servers:
         self.nodes[node].await_line(f"ready node={node} ", READY_TIMEOUT_S)
 
     def status(self, node: int) -> dict[str, Any] | None:
-        """None when it does not answer."""
+        """Return the node's status, or None if it does not respond."""
         return self._call(node, "Status", {})
 
     def transfer(self, node: int, to: int) -> dict[str, Any] | None:
-        """Have `node`, which leads, hand over."""
+        """Ask the leader `node` to transfer leadership to the node `to`."""
         return self._call(node, "Transfer", {"to": to}, timeout_s=10.0)
 
     def _call(
@@ -95,41 +92,41 @@ class Servers:
             return None
 
     def leader(self, timeout_s: float = 20.0) -> int:
-        """The node that leads group 1 and serves, awaited."""
+        """Wait until group 1 has a leader that is ready to serve, and return that node."""
         patience = Patience(timeout_s)
         while not patience.over:
             for node, server in self.nodes.items():
-                answer = self.status(node) if server.running else None
-                if answer is not None and answer["serves"]:
+                response = self.status(node) if server.running else None
+                if response is not None and response["serves"]:
                     return node
             time.sleep(POLL_S)
         raise SystemExit(f"no leader within {timeout_s:g} s")
 
     def count(self, node: int) -> int:
-        """Commands that the node has applied."""
-        answer = self.status(node)
-        if answer is None:
-            raise SystemExit(f"node {node} does not answer")
-        count: int = answer["count"]
+        """Return the number of commands that the node has applied."""
+        response = self.status(node)
+        if response is None:
+            raise SystemExit(f"node {node} does not respond")
+        count: int = response["count"]
         return count
 
     def await_leaders(self, groups: int, timeout_s: float = 30.0) -> None:
-        """Until each group is led and served by somebody."""
+        """Wait until every group has a leader that is ready to serve."""
         patience = Patience(timeout_s)
         while not patience.over:
-            answers = [self.status(node) for node in self.nodes]
-            if sum(one["leads"] for one in answers if one is not None) == groups:
+            responses = [self.status(node) for node in self.nodes]
+            if sum(one["leads"] for one in responses if one is not None) == groups:
                 return
             time.sleep(POLL_S)
         raise SystemExit(f"not every group had a leader within {timeout_s:g} s")
 
     def awake(self) -> int:
-        """Groups that do not sleep, over all nodes."""
-        answers = [self.status(node) for node in self.nodes]
-        return sum(one["awake"] if one is not None else 1 for one in answers)
+        """Return the number of replicas on all nodes that are not asleep. An unreachable node counts as one."""
+        responses = [self.status(node) for node in self.nodes]
+        return sum(one["awake"] if one is not None else 1 for one in responses)
 
     def await_asleep(self, quiet_s: float, timeout_s: float = 120.0) -> float:
-        """Until every group has slept for `quiet_s` at every node. Returns how long that took, seconds."""
+        """Wait until every group has slept for `quiet_s` on every node, and return the seconds that this took."""
         began_s = woke_s = time.monotonic()
         while time.monotonic() < began_s + timeout_s:
             if self.awake():
@@ -140,31 +137,32 @@ class Servers:
         raise SystemExit(f"the groups did not fall asleep within {timeout_s:g} s")
 
     def await_equal(self, timeout_s: float = 30.0) -> None:
-        """Until every node has applied as much as the leader had when it was asked."""
+        """Wait until every node has caught up with the leader's applied index."""
         patience = Patience(timeout_s)
         while not patience.over:
             first = self.status(self.leader())
-            answers = [self.status(node) for node in self.nodes]
-            if first is not None and all(one is not None and one["applied"] >= first["applied"] for one in answers):
+            responses = [self.status(node) for node in self.nodes]
+            if first is not None and all(one is not None and one["applied"] >= first["applied"] for one in responses):
                 return
             time.sleep(POLL_S)
         raise SystemExit(f"a node did not catch up within {timeout_s:g} s")
 
 
 def load(mode: str, address: str, *, size: int, inflight: int, seconds: float) -> dict[str, Any]:
-    """Run a client to its end. Raises `LoadFailed`."""
-    line = [sys.executable, "-m", "benchmarks.commit.client", "--mode", mode, "--address", address]
-    line += ["--size", str(size), "--inflight", str(inflight), "--seconds", str(seconds)]
-    line += ["--warm-up", str(min(seconds, WARM_UP_S_MAX))]
-    return last_json(line, timeout_s=seconds + 60)
+    """Run a client process and return its result. Raises `LoadFailed` if it fails."""
+    command = [sys.executable, "-m", "benchmarks.commit.client", "--mode", mode, "--address", address]
+    command += ["--size", str(size), "--inflight", str(inflight), "--seconds", str(seconds)]
+    command += ["--warm-up", str(min(seconds, WARM_UP_S_MAX))]
+    return last_json(command, timeout_s=seconds + 60)
 
 
-def last_json(line: Sequence[str], *, timeout_s: float) -> dict[str, Any]:
+def last_json(command: Sequence[str], *, timeout_s: float) -> dict[str, Any]:
+    """Run a command, and parse the last line of its output as JSON."""
     try:
-        done = completed(line, timeout_s, ROOT)
+        done = completed(command, timeout_s, ROOT)
     except subprocess.TimeoutExpired as error:
         raise LoadFailed(str(error)) from None
     if done.returncode != 0:
-        raise LoadFailed(f"{' '.join(line)} ended with {done.returncode}:\n{done.stderr[-2000:]}")
-    found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    return found
+        raise LoadFailed(f"{' '.join(command)} exited with {done.returncode}:\n{done.stderr[-2000:]}")
+    result: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+    return result

@@ -1,7 +1,4 @@
-"""PySyncObj as a peer: three nodes in an environment of their own, which `make install-peers` sets up.
-
-Owns their command lines and reading their results. Must not know: what is measured.
-"""
+"""Runs three PySyncObj nodes and reads their results. `make install-peers` creates their Python environment."""
 
 from __future__ import annotations
 
@@ -20,13 +17,13 @@ POLL_S = 0.1
 READY_TIMEOUT_S = 30.0
 
 
-def run(folder: Path, path: str, loads: Sequence[tuple[int, int]], seconds: float) -> list[dict[str, Any]]:
-    """Each load in turn, driven by the node that leads."""
+def run(directory: Path, path: str, loads: Sequence[tuple[int, int]], seconds: float) -> list[dict[str, Any]]:
+    """Run each load on the leader, and return one result per load. `path` is the Python interpreter."""
     wanted = ",".join(f"{size}:{inflight}" for size, inflight in loads)
     nodes = []
     for at, (address, others) in enumerate(addresses(3)):
-        line = [path, "-P", str(NODE), address, others, wanted, str(seconds)]
-        nodes.append(Child(f"pysyncobj {at}", line, folder / f"node-{at}.log"))
+        command = [path, "-P", str(NODE), address, others, wanted, str(seconds)]
+        nodes.append(Child(f"pysyncobj {at}", command, directory / f"node-{at}.log"))
     for node in nodes:
         node.start()
     try:
@@ -41,9 +38,9 @@ def _await_results(nodes: Sequence[Child], timeout_s: float) -> list[dict[str, A
     while not patience.over:
         for node in nodes:
             if not node.running:
-                raise SystemExit(f"{node.name} ended: {node.last_words()}")
+                raise SystemExit(f"{node.name} exited: {node.last_words()}")
             lines = node.output().splitlines()
             if "done" in lines:
                 return [json.loads(line.removeprefix("result ")) for line in lines if line.startswith("result ")]
         time.sleep(POLL_S)
-    raise SystemExit("PySyncObj came to no end")
+    raise SystemExit("PySyncObj did not finish in time")

@@ -1,9 +1,9 @@
-"""A client that always has one command on its way, whoever leads, and writes down when each was committed.
+"""A client that always has one command in flight to the current leader, and records when each is committed.
 
     python -m benchmarks.commit.probe --addresses 1=HOST:PORT,2=... --record FILE
 
-It keeps a stream to every node; who leads announces itself there, so nobody is asked. The record is a row a commit: the
-time (`time.monotonic()`, seconds) and the node that answered. Owns following the leader. Must not know: who kills it.
+It keeps a stream open to every node. A new leader announces itself on its stream, so the client does not poll. The
+record has one row per commit, with the time from `time.monotonic()` and the node that responded.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import grpc.aio
 
 from benchmarks.commit import wire
 from benchmarks.commit.client import Call, channel_to
-from benchmarks.commit.server import members_of
+from benchmarks.commit.server import parse_members
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.interface import NodeId
 
@@ -29,7 +29,7 @@ ROW = struct.Struct("<dI")
 PAYLOAD = bytes(100)
 CRC = crc32c(PAYLOAD)
 RETRY_S = 0.001
-"""After a refusal by who leads all the same: it is busy, or hands over."""
+"""The delay before retrying a command that the leader rejected because it is busy or transferring leadership."""
 RECONNECT_S = 0.05
 
 
@@ -42,7 +42,7 @@ class Probe:
         self._number = 0
 
     async def follow(self, node: NodeId, address: str) -> None:
-        """Keep a stream to the node, for ever."""
+        """Keep a stream to the node open, and reconnect whenever it fails."""
         while True:
             async with channel_to(address) as channel:
                 call: Call = channel.stream_stream(f"/{wire.SERVICE}/Stream")()
@@ -50,7 +50,7 @@ class Probe:
                     await call.wait_for_connection()
                     self._calls[node] = call
                     while isinstance(data := await call.read(), bytes):
-                        await self._heard(node, data)
+                        await self._handle_response(node, data)
                 except grpc.RpcError:
                     pass
                 finally:
@@ -59,15 +59,15 @@ class Probe:
                         self._leader = 0
             await asyncio.sleep(RECONNECT_S)
 
-    async def _heard(self, node: NodeId, data: bytes) -> None:
-        kind, numbers = wire.decode_answer(data)
+    async def _handle_response(self, node: NodeId, data: bytes) -> None:
+        kind, numbers = wire.decode_response(data)
         if kind == wire.LEADING:
             if numbers[0] >= self._term:
                 self._term, self._leader = numbers[0], node
                 await self._send()
             return
         if numbers[-1] != self._number:
-            return  # of a command that was given up when another leader announced itself
+            return  # This command was abandoned when another leader announced itself.
         if kind == wire.COMMITTED:
             self._record.write(ROW.pack(time.monotonic(), node))
         elif node == self._leader:
@@ -84,19 +84,19 @@ class Probe:
 
 async def probe(addresses: dict[NodeId, str], record: Path) -> None:
     with record.open("wb", buffering=0) as file:
-        one = Probe(file)
-        await asyncio.gather(*(one.follow(node, address) for node, address in addresses.items()))
+        client = Probe(file)
+        await asyncio.gather(*(client.follow(node, address) for node, address in addresses.items()))
 
 
 def read(record: Path) -> list[tuple[float, NodeId]]:
-    """(seconds, node) of each commit so far, in order."""
+    """Return the time and the node of each commit so far, in order."""
     data = record.read_bytes() if record.exists() else b""
     return [(at_s, node) for at_s, node in ROW.iter_unpack(data[: len(data) // ROW.size * ROW.size])]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--addresses", type=members_of, required=True)
+    parser.add_argument("--addresses", type=parse_members, required=True)
     parser.add_argument("--record", type=Path, required=True)
     options = parser.parse_args()
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")

@@ -1,11 +1,12 @@
-"""One PySyncObj node, and the load when it leads.
+"""One PySyncObj node. The leader also generates the load, and prints one JSON line per load.
 
     .venv-peers/bin/python pysyncobj_node.py SELF OTHER,... BYTES:INFLIGHT,... SECONDS
 
-Runs in an environment of its own (`make install-peers`) and so imports nothing of ours. Nothing is synced to a disk,
-and the client lives in the leader's process: that is how the library is made to be used. A line of JSON for each load.
-Owns its settings: batches as its documentation says (off for a single request's speed, on otherwise), and buffers above
-its defaults, with which large values hardly move. Must not know: who starts it.
+It runs in a separate environment (`make install-peers`), so it does not import paramserver. As is usual for PySyncObj,
+nothing is synced to disk, and the client runs in the leader's process.
+
+Batching is off when only one command is in flight, as PySyncObj's documentation recommends. The buffers are larger than
+the defaults, which make large values very slow.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ BUFFER_BYTES = 4 << 20
 
 
 class Counter(SyncObj):
-    def __init__(self, me: str, others: list[str], conf: object) -> None:
-        super().__init__(me, others, conf)
+    def __init__(self, address: str, others: list[str], conf: object) -> None:
+        super().__init__(address, others, conf)
         self.count = 0
 
     @replicated
@@ -35,7 +36,7 @@ class Counter(SyncObj):
 
 
 class Load:
-    """Keeps so many commands in flight. Callbacks come on the library's own thread, and send the next."""
+    """Keeps `inflight` commands in flight. Each callback runs on the library's thread and sends the next command."""
 
     def __init__(self, counter: Counter, size: int, inflight: int, seconds: float) -> None:
         self._counter = counter
@@ -68,9 +69,9 @@ class Load:
 
     def _send(self) -> None:
         began_s = time.perf_counter()
-        self._counter.append(self._payload, callback=lambda _, error: self._answered(began_s, error))
+        self._counter.append(self._payload, callback=lambda _, error: self._on_response(began_s, error))
 
-    def _answered(self, began_s: float, error: int) -> None:
+    def _on_response(self, began_s: float, error: int) -> None:
         now_s = time.perf_counter()
         if error:
             self._refused += 1
@@ -85,10 +86,10 @@ class Load:
 
 
 def settings(loads: list[str]) -> object:
-    """`loads` are either all of one command in flight, or none of them."""
-    alone = all(load.endswith(":1") for load in loads)
+    """Return the configuration. Either all loads or none of them must have exactly one command in flight."""
+    sequential = all(load.endswith(":1") for load in loads)
     return SyncObjConf(
-        appendEntriesUseBatch=not alone,
+        appendEntriesUseBatch=not sequential,
         appendEntriesBatchSizeBytes=BUFFER_BYTES,
         sendBufferSize=BUFFER_BYTES,
         recvBufferSize=BUFFER_BYTES,
@@ -96,12 +97,12 @@ def settings(loads: list[str]) -> object:
 
 
 def main() -> None:
-    me, others, loads, seconds = sys.argv[1], sys.argv[2].split(","), sys.argv[3].split(","), float(sys.argv[4])
-    counter = Counter(me, others, settings(loads))
+    address, others, loads, seconds = sys.argv[1], sys.argv[2].split(","), sys.argv[3].split(","), float(sys.argv[4])
+    counter = Counter(address, others, settings(loads))
     while not counter.isReady():
         time.sleep(TICK_S)
     print("ready", flush=True)
-    # The one that leads gets the load; the others serve until they are ended.
+    # The leader generates the load. The followers run until they are killed.
     while True:
         if counter._isLeader():
             for load in loads:

@@ -1,7 +1,6 @@
-"""Ratios and tables of `benchmarks.commit`.
+"""Computes the ratios and formats the tables of `benchmarks.commit`.
 
-Invariant: a ratio compares clients of the same kind, one call per command on both sides. Must not know: how anything is
-measured.
+A ratio always compares clients of the same kind, which make one call per command.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ Row: TypeAlias = dict[str, Any]
 
 
 def unary_pairs(rows: Sequence[Row]) -> list[tuple[Row, Row]]:
-    """Our unary rows, each with etcd's row of the same load."""
+    """Pair each unary row of paramserver with etcd's row for the same load."""
     etcd = {(row["bytes"], row["in_flight"]): row for row in rows if row["system"] == "etcd"}
     ours = (row for row in rows if (row["system"], row["mode"]) == ("paramserver", "unary"))
     return [(row, etcd[load]) for row in ours if (load := (row["bytes"], row["in_flight"])) in etcd]
 
 
 def ratios(rows: Sequence[Row]) -> dict[str, float]:
-    """Our commits per second divided by etcd's."""
+    """Return paramserver's commits per second divided by etcd's, for each load."""
     return {
         f"unary_{ours['bytes']}b_{ours['in_flight']}_vs_etcd": round(ours["ops_per_s"] / etcd["ops_per_s"], 3)
         for ours, etcd in unary_pairs(rows)

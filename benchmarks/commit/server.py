@@ -1,9 +1,8 @@
-"""One node: a counter behind the real log, threads, transport and runtime, put together as `paramserver server` does.
+"""One benchmark node: a replicated counter on the same log, transport and runtime as `paramserver server`.
 
     python -m benchmarks.commit.server --node 1 --members 1=127.0.0.1:7101,2=... --data DIR [--groups 100]
 
-Owns the composition, and how clients' commands reach the runtime. Clients send commands to group 1. It says `ready`
-when it serves. Must not know: what is measured.
+Clients send their commands to group 1. The node prints `ready` once it accepts requests.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ _STATE = struct.Struct("<QQ")
 
 
 class Counter:
-    """`StateMachine`: how many commands were applied, and how many bytes they had."""
+    """A `StateMachine` that counts the applied commands and their bytes."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -67,7 +66,7 @@ class Counter:
 
 
 class Listener:
-    """`GroupListener` that only tells when this node leads."""
+    """A `GroupListener` that reports when this node becomes the leader, and ignores all other events."""
 
     def __init__(self, leading: Callable[[int], None]) -> None:
         self._leading = leading
@@ -94,8 +93,8 @@ class Listener:
     def noted(self, replica: ReplicaId, note: bytes) -> None: ...
 
 
-class Answers:
-    """What waits to be sent to one client; all that comes together leaves together."""
+class Responses:
+    """The pending responses for one client. Responses of the same kind are sent in one message."""
 
     def __init__(self) -> None:
         self._waiting: dict[int, array[int]] = defaultdict(lambda: array("Q"))
@@ -109,15 +108,15 @@ class Answers:
         waiting = list(self._waiting.items())
         self._waiting.clear()
         self.wake.clear()
-        return [wire.encode_answer(kind, numbers) for kind, numbers in waiting]
+        return [wire.encode_response(kind, numbers) for kind, numbers in waiting]
 
 
 class CommitService:
-    """Commands from many clients, to one group."""
+    """The gRPC service that proposes the clients' commands to one group."""
 
     def __init__(self, runtime: NodeRuntime) -> None:
         self._runtime = runtime
-        self._clients: set[Answers] = set()
+        self._clients: set[Responses] = set()
         self.handle: GroupHandle | None = None
         self.counter = Counter()
         self.term = 0
@@ -140,40 +139,40 @@ class CommitService:
 
     def _group(self) -> GroupHandle:
         if self.handle is None:
-            raise RuntimeError("the group is not there yet")
+            raise RuntimeError("the group has not been created yet")
         return self.handle
 
     async def _stream(self, requests: AsyncIterator[bytes], context: grpc.aio.ServicerContext[Any, Any]) -> None:
-        answers = Answers()
-        self._clients.add(answers)
+        responses = Responses()
+        self._clients.add(responses)
         await context.send_initial_metadata(())
-        writing = asyncio.create_task(self._write(answers, context))
+        writing = asyncio.create_task(self._write(responses, context))
         try:
             if self._group().ready_to_serve:
-                answers.put(wire.LEADING, self.term)
+                responses.put(wire.LEADING, self.term)
             async for data in requests:
-                self._propose(data, answers.put)
+                self._propose(data, responses.put)
         finally:
-            self._clients.discard(answers)
+            self._clients.discard(responses)
             writing.cancel()
 
-    async def _write(self, answers: Answers, context: grpc.aio.ServicerContext[Any, Any]) -> None:
+    async def _write(self, responses: Responses, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         while True:
-            await answers.wake.wait()
-            for message in answers.take():
+            await responses.wake.wait()
+            for message in responses.take():
                 await context.write(message)
 
     def _propose(self, data: bytes, put: Callable[[int, int], None]) -> None:
         handle = self._group()
         with self._runtime.input():
             for number, payload, crc in wire.decode_commands(data):
-                handle.propose(payload, crc, partial(_answer, put, number))
+                handle.propose(payload, crc, partial(_respond, put, number))
 
     async def _unary(self, data: bytes, context: grpc.aio.ServicerContext[Any, Any]) -> bytes:
-        """One command a call."""
+        """Propose one command, and respond with its outcome."""
         done: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._propose(data, lambda kind, _: done.set_result(kind) if not done.done() else None)
-        return wire.encode_answer(await done, array("Q", [0]))
+        return wire.encode_response(await done, array("Q", [0]))
 
     async def _status(self, data: bytes, context: grpc.aio.ServicerContext[Any, Any]) -> bytes:
         handle = self._group()
@@ -187,20 +186,20 @@ class CommitService:
                 "applied": core.applied_index if core is not None else 0,
                 "count": self.counter.count,
                 "bytes": self.counter.total_bytes,
-                "leads": sum(one.ready_to_serve for one in self._runtime.groups.values()),
-                "awake": sum(one.asleep is None for one in self._runtime.groups.values()),
+                "leads": sum(group.ready_to_serve for group in self._runtime.groups.values()),
+                "awake": sum(group.asleep is None for group in self._runtime.groups.values()),
             }
         )
 
     async def _transfer(self, data: bytes, context: grpc.aio.ServicerContext[Any, Any]) -> bytes:
-        """Hand leadership to the replica that the request names."""
+        """Transfer leadership to the replica that the request names."""
         done: asyncio.Future[TransferOutcome] = asyncio.get_running_loop().create_future()
         self._group().transfer(wire.from_json(data)["to"], done.set_result)
         outcome = await done
         return wire.to_json({"transferred": isinstance(outcome, Transferred), "outcome": repr(outcome)})
 
 
-def _answer(put: Callable[[int, int], None], number: int, outcome: Outcome) -> None:
+def _respond(put: Callable[[int, int], None], number: int, outcome: Outcome) -> None:
     kind = wire.REFUSED if isinstance(outcome, Refused) else wire.UNKNOWN
     put(wire.COMMITTED if isinstance(outcome, Committed) else kind, number)
 
@@ -213,12 +212,12 @@ async def serve(config: NodeConfig, groups: int) -> None:
     transport_options = TransportOptions(message_bytes_max=wire.MESSAGE_BYTES_MAX)
     server = grpc.aio.server(options=server_options(transport_options))
     server.add_insecure_port(config.bind)
-    folder, filesystem = config.data_dir, OsFileSystem()
-    lock = DirectoryLock(folder)
+    directory, filesystem = config.data_dir, OsFileSystem()
+    lock = DirectoryLock(directory)
     text = ",".join(f"{node}={address}" for node, address in sorted(config.members.items()))
-    identity = load_or_create(filesystem, folder, hashlib.sha256(text.encode()).digest()[:16], config.node)
+    identity = load_or_create(filesystem, directory, hashlib.sha256(text.encode()).digest()[:16], config.node)
     identity.use_protocol(config.protocol)
-    wal, recovery = Wal.open(filesystem, f"{folder}/wal", identity.identity(), config.wal_options())
+    wal, recovery = Wal.open(filesystem, f"{directory}/wal", identity.identity(), config.wal_options())
     post = loop.call_soon_threadsafe
     writer = ThreadLogWriter(wal, post, flush_bytes_max=config.wal_options().flush_bytes_max)
     threads = NamedThreads(post)
@@ -234,7 +233,7 @@ async def serve(config: NodeConfig, groups: int) -> None:
         node=config.node,
         recovery=recovery,
         writer=writer,
-        snapshots=SnapshotFiles(filesystem, f"{folder}/snapshots"),
+        snapshots=SnapshotFiles(filesystem, f"{directory}/snapshots"),
         threads=threads,
         transport=transport,
         clock=MonotonicClock(),
@@ -269,28 +268,28 @@ async def serve(config: NodeConfig, groups: int) -> None:
 
 
 def _add_group(runtime: NodeRuntime, service: CommitService, group: int, node: NodeId, nodes: list[NodeId]) -> None:
-    """Each node is preferred by its share of the groups; group 1 by the first."""
-    turn = (group - GROUP) % len(nodes)
+    """Add a group. The preferred leader rotates through the nodes, starting with the first node for group 1."""
+    offset = (group - GROUP) % len(nodes)
     first = group == GROUP
     runtime.add_group(
         group=group,
         replica=node,
-        configuration=Configuration((*nodes[turn:], *nodes[:turn])),
-        nodes={one: one for one in nodes},
+        configuration=Configuration((*nodes[offset:], *nodes[:offset])),
+        nodes={node: node for node in nodes},
         machine=service.counter if first else Counter(),
         listener=Listener(service.leading if first else lambda _: None),
     )
 
 
-def members_of(text: str) -> dict[NodeId, str]:
-    pairs = (one.split("=", 1) for one in text.split(","))
+def parse_members(text: str) -> dict[NodeId, str]:
+    pairs = (item.split("=", 1) for item in text.split(","))
     return {int(node): address for node, address in pairs}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--node", type=int, required=True)
-    parser.add_argument("--members", type=members_of, required=True)
+    parser.add_argument("--members", type=parse_members, required=True)
     parser.add_argument("--data", required=True)
     parser.add_argument("--groups", type=int, default=1)
     parser.add_argument("--protocol", default="raft")
@@ -298,9 +297,11 @@ def main() -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     keep_memory()
     collect_seldom()
-    # As `paramserver server` takes them. Tests set them, because they share cores and disk with others.
-    told = {name: os.environ.get(f"PARAMSERVER_{name.upper()}") for name in ("segment_bytes", "election_timeout_ms")}
-    settings = {name: int(value) for name, value in told.items() if value}
+    # `paramserver server` reads the same variables. Tests set them because they share the CPU and disk.
+    overrides = {
+        name: os.environ.get(f"PARAMSERVER_{name.upper()}") for name in ("segment_bytes", "election_timeout_ms")
+    }
+    settings = {name: int(value) for name, value in overrides.items() if value}
     config = NodeConfig(
         node=options.node, members=options.members, data_dir=options.data, protocol=options.protocol, **settings
     )

@@ -1,8 +1,7 @@
-"""What the benchmark's client and server say to each other: raw bytes on gRPC streams, no generated code.
+"""The message formats of the benchmark's client and server, sent as raw bytes over gRPC.
 
-Owns two messages. Commands (client to server): a count, a row for each (number, bytes, CRC32C), the payloads. Answers
-(server to client): what became of them (one kind a message), and their numbers, or an announcement. Must not know: who
-sends.
+A command message has a count, one header per command (number, length, CRC32C), and then the payloads. A response has
+one byte for the outcome, followed by the numbers of the commands with that outcome.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ _ROW = struct.Struct("<QII")
 
 COMMITTED = 1
 REFUSED = 2
-"""Surely without effect: another node leads, or this one is busy."""
+"""The command had no effect, because this node is busy or is not the leader."""
 UNKNOWN = 3
 LEADING = 4
-"""No answer: the node that sends it leads from now on, or still does, and serves; numbers holds its term."""
+"""Announces that the sender is the leader and is ready to serve. The message holds its term, not command numbers."""
 
 
 def encode_commands(first: int, payloads: Sequence[bytes], crcs: Sequence[int]) -> bytes:
-    """One message; commands are numbered from `first` on."""
+    """Encode commands as one message, numbering them from `first`."""
     rows = [
         _ROW.pack(first + at, len(payload), crc) for at, (payload, crc) in enumerate(zip(payloads, crcs, strict=True))
     ]
@@ -35,7 +34,7 @@ def encode_commands(first: int, payloads: Sequence[bytes], crcs: Sequence[int]) 
 
 
 def decode_commands(data: bytes) -> Iterator[tuple[int, memoryview, int]]:
-    """(number, payload, CRC32C) of each."""
+    """Yield the number, payload and CRC32C of each command."""
     view = memoryview(data)
     (count,) = _COUNT.unpack_from(data)
     at = _COUNT.size + count * _ROW.size
@@ -44,11 +43,11 @@ def decode_commands(data: bytes) -> Iterator[tuple[int, memoryview, int]]:
         at += length
 
 
-def encode_answer(kind: int, numbers: array[int]) -> bytes:
+def encode_response(kind: int, numbers: array[int]) -> bytes:
     return bytes((kind,)) + numbers.tobytes()
 
 
-def decode_answer(data: bytes) -> tuple[int, array[int]]:
+def decode_response(data: bytes) -> tuple[int, array[int]]:
     numbers = array("Q")
     numbers.frombytes(memoryview(data)[1:])
     return data[0], numbers
@@ -59,5 +58,5 @@ def to_json(value: dict[str, Any]) -> bytes:
 
 
 def from_json(data: bytes) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(data)
-    return found
+    result: dict[str, Any] = json.loads(data)
+    return result
