@@ -39,54 +39,54 @@ PARTS = {
     "thin": ("thin", "run"),
     "groups": ("groups", "run"),
     "batchnorm": ("batchnorm", "run"),
-    "drills": ("beside", "ours"),
-    "torchft": ("beside", "torchft_equal"),
-    "torchft_defaults": ("beside", "torchft_defaults"),
+    "drills": ("drills", "ours"),
+    "torchft": ("drills", "torchft_equal"),
+    "torchft_defaults": ("drills", "torchft_defaults"),
 }
 WITHOUT_TORCH = {"loss", "kill", "elastic"}
 
 
-def parts_of(text: str) -> list[str]:
+def parse_parts(text: str) -> list[str]:
     parts = text.split(",")
     unknown = [part for part in parts if part not in PARTS]
     if unknown:
-        raise argparse.ArgumentTypeError(f"no parts {unknown}; there are {', '.join(PARTS)}")
+        raise argparse.ArgumentTypeError(f"unknown parts {unknown}; choose from {', '.join(PARTS)}")
     return parts
 
 
 def stored(path: str | None, quick: bool) -> dict[str, Any]:
-    """The parts that are there already. Raises SystemExit where a quick run would be mixed with a whole one."""
+    """Return the parts that the file already holds. Exits if this would mix a quick run with a full run."""
     if path is None or not Path(path).exists():
         return {}
-    found = json.loads(Path(path).read_text())
-    if found["quick"] != quick:
-        raise SystemExit(f"--out {path}: it holds a {'--quick' if found['quick'] else 'whole'} run; name another file")
-    return dict(found["parts"])
+    result = json.loads(Path(path).read_text())
+    if result["quick"] != quick:
+        raise SystemExit(f"--out {path}: it holds a {'--quick' if result['quick'] else 'full'} run; name another file")
+    return dict(result["parts"])
 
 
-def measured(part: str, size: Size) -> dict[str, Any]:
+def measure_part(part: str, size: Size) -> dict[str, Any]:
     module, function = PARTS[part]
     run: Callable[[Size], dict[str, Any]] = getattr(import_module(f"benchmarks.diloco.{module}"), function)
     began = time.monotonic()
-    found = run(size)
+    result = run(size)
     wall_s = round(time.monotonic() - began, 1)
     print(f"{part}: {wall_s} s", file=sys.stderr, flush=True)
-    about = {"command": machine.command("diloco"), "machine": machine.machine(), "versions": machine.versions()}
-    return {**about, "wall_s": wall_s, **found}
+    header = {"command": machine.command("diloco"), "machine": machine.machine(), "versions": machine.versions()}
+    return {**header, "wall_s": wall_s, **result}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--parts", default=list(PARTS), type=parts_of, metavar="PART,...", help=", ".join(PARTS))
+    parser.add_argument("--parts", default=list(PARTS), type=parse_parts, metavar="PART,...", help=", ".join(PARTS))
     parser.add_argument("--quick", action="store_true", help="only check that the parts work")
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too; results of other parts are kept")
     options = parser.parse_args(arguments)
     parts = stored(options.out, options.quick)
     if {*options.parts} - WITHOUT_TORCH:
-        environment.check()  # at once, not after the parts before them
+        environment.check()  # Fail now, before any part has run.
     for part in options.parts:
-        parts[part] = measured(part, QUICK if options.quick else Size())
-        # After each part, so that a later one that fails costs only itself.
+        parts[part] = measure_part(part, QUICK if options.quick else Size())
+        # Write after each part, so that a later failure loses nothing.
         results.write(report.result(parts, options.quick), options.out)
 
 

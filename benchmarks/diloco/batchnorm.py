@@ -1,4 +1,4 @@
-"""A small ResNet with BatchNorm: its accuracy in a worker that trained it, in the saved file, and in a new worker."""
+"""Measures a small ResNet with BatchNorm: its accuracy on a training worker, in the saved file, and on a new worker."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.diloco import environment
-from benchmarks.diloco.events import Event, told
+from benchmarks.diloco.events import Event, parse_events
 from benchmarks.diloco.size import Size
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
@@ -16,7 +16,7 @@ from paramserver.worker.bundled.data import digits
 
 WORKERS, LOCAL_STEPS = 2, 20
 OUTERS = ("nesterov", "average")
-"""Each outer optimizer has a run of this name."""
+"""The outer optimizers. Each is also the name of its run."""
 WAIT_S = 280.0
 
 
@@ -50,6 +50,7 @@ def run(size: Size) -> dict[str, Any]:
 
 
 def reported(process: Child) -> list[Event]:
+    """Wait for the process to exit, and return its events without their timestamps."""
     if process.wait(WAIT_S):
         raise RuntimeError(f"{process.name} failed:\n{process.last_words()}")
-    return [{key: value for key, value in one.items() if key != "at"} for one in told(process.output())]
+    return [{key: value for key, value in one.items() if key != "at"} for one in parse_events(process.output())]

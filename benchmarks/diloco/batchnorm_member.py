@@ -13,7 +13,7 @@ from torch import nn
 import paramserver
 import paramserver.torch
 from benchmarks.diloco.batchnorm import LOCAL_STEPS, OUTERS, WORKERS
-from benchmarks.diloco.events import tell
+from benchmarks.diloco.events import emit
 
 CHANNELS, BATCH, INNER_RATE = 16, 32, 1e-3
 
@@ -59,15 +59,15 @@ def main(role: str, servers: str, directory: Path, rounds: int) -> None:
                     inner.step()
                     inner.zero_grad()
         if role != "new":
-            tell(outer=name, trained=accuracy(net))
+            emit(outer=name, trained=accuracy(net))
             continue
         saved = resnet()
         saved.load_state_dict(load_file(directory / f"{name}.safetensors"), strict=True)
-        found = {"saved": accuracy(saved), "new_worker": accuracy(net)}
+        result = {"saved": accuracy(saved), "new_worker": accuracy(net)}
         for module in saved.modules():
             if isinstance(module, nn.BatchNorm2d):
                 module.reset_running_stats()
-        tell(**found, without_statistics=accuracy(saved))
+        emit(**result, without_statistics=accuracy(saved))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""Training processes of one system's DiLoCo, which `drills` starts, breaks and counts.
+"""The base class that starts and controls the DiLoCo workers of either paramserver or torchft.
 
-Owns what both systems have in common: workers, files that tell them to begin and to break. Must not know: which system
-it is, what is broken.
+The benchmark signals a worker by creating files, and reads the events that the worker prints.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from benchmarks.diloco.environment import PYTHON
-from benchmarks.diloco.events import LOADED, Event, told
+from benchmarks.diloco.events import LOADED, Event, parse_events
 from paramserver.processes.child import Child
 
 MODEL = "run"
@@ -25,6 +24,8 @@ START_S = 240.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
+    """The size of a run. `pace_s` is the minimum duration of a local step."""
+
     workers: int
     rounds: int
     local_steps: int = 50
@@ -33,44 +34,46 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Worker:
+    """A worker process. `torch_model.Work` describes `place` and the control files `go` and `breaks`."""
+
     process: Child
     place: int
     go: Path
     breaks: Path
 
-    def told(self, key: str, since: float = 0.0) -> list[Event]:
-        return [one for one in told(self.process.output()) if key in one and one["at"] > since]
+    def events(self, key: str, since: float = 0.0) -> list[Event]:
+        return [one for one in parse_events(self.process.output()) if key in one and one["at"] > since]
 
     def rounds(self, since: float = 0.0) -> list[Event]:
-        """Those that this worker got the weights of."""
-        return [one for one in self.told("round", since) if one.get("committed", True)]
+        """Return the events of the rounds whose weights this worker received."""
+        return [event for event in self.events("round", since) if event.get("committed", True)]
 
-    def steps_in_hand(self) -> int:
-        """Since its last exchange."""
-        return len(self.told("step", max((one["at"] for one in self.told("round")), default=0.0)))
+    def unsynced_steps(self) -> int:
+        """Return the number of local steps since the worker's last exchange."""
+        return len(self.events("step", max((event["at"] for event in self.events("round")), default=0.0)))
 
     @property
-    def over(self) -> bool:
-        return bool(self.told("end")) or not self.process.running
+    def finished(self) -> bool:
+        return bool(self.events("end")) or not self.process.running
 
-    def break_in_exchange(self, number: signal.Signals) -> None:
-        """It sends itself this signal in its next exchange."""
-        part = self.breaks.with_suffix(".part")
-        part.write_text(str(int(number)))
-        os.replace(part, self.breaks)
+    def signal_in_exchange(self, number: signal.Signals) -> None:
+        """Make the worker send itself this signal during its next exchange."""
+        temporary = self.breaks.with_suffix(".part")
+        temporary.write_text(str(int(number)))
+        os.replace(temporary, self.breaks)
 
 
 class Crew(ABC):
-    """A context manager."""
+    """One system's workers and coordinator. Subclasses are context managers."""
 
     name: ClassVar[str]
     module: ClassVar[str]
-    """Of a worker's process."""
+    """The module that each worker process runs."""
 
     def __init__(self, plan: Plan, options: Mapping[str, Any]) -> None:
         self.plan = plan
         self.options = dict(options)
-        """Of the system's own."""
+        """The options that are specific to this system."""
         self.workers: list[Worker] = []
 
     @property
@@ -86,18 +89,21 @@ class Crew(ABC):
 
     @abstractmethod
     def kill_coordinator(self) -> Callable[[], None]:
-        """Kill the process that the workers meet at. Returns what starts it again."""
+        """Kill the process that coordinates the workers, and return a function that restarts it."""
 
     @abstractmethod
     def steps_lost(self, worker: Worker) -> int:
-        """Local steps that no round counted, or that a peer's state replaced; those in the hand of a dead one too."""
+        """Return the number of the worker's local steps that were lost.
+
+        A step is lost if no round counted it, if a peer's state overwrote it, or if the worker died before sending it.
+        """
 
     def prepare(self, place: int) -> Worker:
         """Start a worker, which waits for `begin`."""
         number = len(self.workers)
         go, breaks = self.folder / f"{number}.go", self.folder / f"{number}.breaks"
         plan = self.plan
-        given = {
+        work = {
             "servers": self.servers,
             "model": MODEL,
             "start": str(go.with_suffix(".start")),
@@ -110,7 +116,7 @@ class Crew(ABC):
             "pace_s": plan.pace_s,
             "options": self.options,
         }
-        command = [str(PYTHON), "-m", self.module, json.dumps(given)]
+        command = [str(PYTHON), "-m", self.module, json.dumps(work)]
         process = self.start_process(f"{self.name} worker {number}", command, {"OMP_NUM_THREADS": "1"})
         worker = Worker(process, place, go, breaks)
         self.workers.append(worker)
@@ -121,7 +127,7 @@ class Crew(ABC):
             worker.process.await_line(LOADED, START_S)
 
     def begin(self, *workers: Worker) -> None:
-        """When all of them are ready."""
+        """Let the workers connect, wait until all are ready, and then start their training."""
         for worker in workers:
             worker.go.with_suffix(".start").touch()
         for worker in workers:

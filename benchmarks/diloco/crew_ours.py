@@ -1,4 +1,4 @@
-"""`paramserver.torch.DiLoCo` with three servers."""
+"""Runs the workers of `paramserver.torch.DiLoCo` with three servers."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from paramserver.worker.environment import AUTO, TRANSPORT
 
 GRACE_S = 1.0
 DATA_GROUP = 1
-"""Holds a part of each model of some size."""
+"""A group that stores a shard of the model."""
 OPTIONS: dict[str, Any] = {"grace": GRACE_S, "codec": "fp32"}
-"""fp32 is what torchft sends, too."""
+"""The codec is fp32 because torchft also sends fp32."""
 
 
 class Ours(Crew):
@@ -51,18 +51,18 @@ class Ours(Crew):
         return self.cluster.start_child(name, command, {**environment, TRANSPORT: self.transport})
 
     def kill_coordinator(self) -> Callable[[], None]:
-        """The leader of a group that holds a part of the model."""
+        """Kill the leader of a group that stores a shard of the model."""
         node = self.cluster.leader_of(DATA_GROUP)
         self.cluster.kill(node)
         return lambda: self.cluster.start_server(node)
 
     def members(self, model: str) -> dict[int, set[int]]:
-        """Of each round, as it ended."""
+        """Return the members that each completed round counted, by round number."""
         with paramserver.connect(self.cluster.endpoints) as client:
-            return {one.round: {member.member for member in one.members} for one in client.rounds(model)}
+            return {round_.round: {member.member for member in round_.members} for round_ in client.rounds(model)}
 
     def steps_lost(self, worker: Worker) -> int:
         members = self.members(MODEL)
-        exchanges = worker.told("round")
-        late = [one for one in exchanges if one["place"] not in members.get(one["round"] - 1, ())]
-        return len(late) * self.plan.local_steps + worker.steps_in_hand()
+        exchanges = worker.events("round")
+        late = [exchange for exchange in exchanges if exchange["place"] not in members.get(exchange["round"] - 1, ())]
+        return len(late) * self.plan.local_steps + worker.unsynced_steps()

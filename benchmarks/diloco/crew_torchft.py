@@ -1,4 +1,4 @@
-"""torchft's DiLoCo with its lighthouse, each worker a replica group of one."""
+"""Runs torchft's DiLoCo with its coordinator, the lighthouse. Each worker is its own replica group."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ from paramserver.processes.ports import ReservedPorts
 DEFAULTS = {"heartbeat_timeout_ms": 5_000, "join_timeout_ms": 60_000, "quorum_retries": 0, "connect_timeout_s": 60}
 """The defaults of the command `torchft_lighthouse` and of `Manager`."""
 EQUAL = {**DEFAULTS, "heartbeat_timeout_ms": 1_000, "quorum_retries": 10, "connect_timeout_s": 2}
-"""The heartbeat timeout equals paramserver's default grace, and workers retry a lost lighthouse. The join timeout
-stays: if it is shorter than a round, a returning worker makes healthy workers miss their quorums."""
+"""Settings that match paramserver: the heartbeat timeout equals its default grace period, and workers reconnect.
+
+The join timeout keeps its default. If it is shorter than a round, a returning worker makes healthy workers miss their
+quorums.
+"""
 
 
 class Torchft(Crew):
@@ -38,9 +41,9 @@ class Torchft(Crew):
         return self
 
     def _prepare_lighthouse(self, name: str) -> Child:
-        """It listens as soon as the file of this name exists."""
-        least = max(1, self.plan.workers - 1)
-        numbers = (self._port, least, self.options["join_timeout_ms"], self.options["heartbeat_timeout_ms"])
+        """Start a lighthouse process, which begins to listen once the file `name` exists."""
+        min_replicas = max(1, self.plan.workers - 1)
+        numbers = (self._port, min_replicas, self.options["join_timeout_ms"], self.options["heartbeat_timeout_ms"])
         command = [str(PYTHON), "-m", self.module, "--lighthouse", str(self._folder / name), *map(str, numbers)]
         return self.start_process(f"{name} lighthouse", command, {})
 
@@ -73,5 +76,5 @@ class Torchft(Crew):
         return (self._folder / "spare").touch
 
     def steps_lost(self, worker: Worker) -> int:
-        lost = [one for one in worker.told("round") if not one["counted"]]
-        return len(lost) * self.plan.local_steps + worker.steps_in_hand()
+        lost = [event for event in worker.events("round") if not event["counted"]]
+        return len(lost) * self.plan.local_steps + worker.unsynced_steps()

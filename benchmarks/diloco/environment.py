@@ -1,4 +1,4 @@
-"""The Python that has torch and torchft. Must not know: what they are used for."""
+"""Locates the Python environment that has PyTorch and torchft."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ NAMES = ("torch", "torchft", "opentelemetry-sdk")
 
 
 def check() -> None:
-    """Raises SystemExit that says how it is installed."""
+    """Exit with the install command if the environment does not exist."""
     if not PYTHON.exists():
-        raise SystemExit(f"these parts need PyTorch and torchft in an environment of their own: {INSTALL}")
+        raise SystemExit(f"these parts need PyTorch and torchft in a separate environment: {INSTALL}")
 
 
 def versions() -> dict[str, str]:

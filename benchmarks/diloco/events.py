@@ -1,7 +1,4 @@
-"""What a training process tells the benchmark, as JSON lines on its standard output.
-
-Must not know: what is told.
-"""
+"""Communication with a training process, which prints events as JSON lines and waits for files as signals."""
 
 from __future__ import annotations
 
@@ -16,24 +13,25 @@ POLL_S, START_POLL_S = 0.002, 0.05
 LOADED = "imports are complete"
 
 
-def tell(**facts: Any) -> None:
-    print(json.dumps({"at": time.monotonic(), **facts}), file=sys.__stdout__, flush=True)
+def emit(**fields: Any) -> None:
+    """Print an event with the current time."""
+    print(json.dumps({"at": time.monotonic(), **fields}), file=sys.__stdout__, flush=True)
 
 
-def told(text: str) -> list[Event]:
-    """Whole lines alone; what else a process prints is left out."""
+def parse_events(text: str) -> list[Event]:
+    """Return the events in a process's output, ignoring other text and an incomplete last line."""
     lines = text.splitlines(keepends=True)
     return [json.loads(line) for line in lines if line.startswith('{"at"') and line.endswith("\n")]
 
 
 def await_start(path: str) -> None:
-    """Report that the imports are complete, and wait for the file. Their duration then affects no measurement."""
+    """Report that the imports are complete, and wait for the file. This keeps import time out of the measurements."""
     print(LOADED, flush=True)
     while not Path(path).exists():
         time.sleep(START_POLL_S)
 
 
 def await_file(path: str) -> None:
-    """The sign to begin."""
+    """Wait until the file exists."""
     while not Path(path).exists():
         time.sleep(POLL_S)

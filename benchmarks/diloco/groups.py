@@ -14,7 +14,7 @@ import numpy as np
 import paramserver
 from benchmarks.diloco import environment
 from benchmarks.diloco.size import Size
-from benchmarks.diloco.thin import ThinCluster
+from benchmarks.diloco.thin import ThrottledCluster
 from paramserver.worker.environment import GRPC, TRANSPORT
 
 WORKERS, GROUP_SIZE, LOCAL_STEPS = 2, 2, 10
@@ -24,7 +24,7 @@ WAIT_S = 240.0
 
 def run(size: Size) -> dict[str, Any]:
     rows = []
-    with ThinCluster() as cluster:
+    with ThrottledCluster() as cluster:
         cluster.await_leaders([0, 1])
         work = {
             "servers": cluster.endpoints,
@@ -41,6 +41,7 @@ def run(size: Size) -> dict[str, Any]:
         ]
 
         def sent_when(event: str) -> int:
+            """Wait until all processes pause at `event`, let them continue, and return the bytes sent until then."""
             for process in processes:
                 process.await_line(event, WAIT_S)
             sent = cluster.sent_bytes()

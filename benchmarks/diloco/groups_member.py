@@ -42,12 +42,12 @@ def train(work: dict[str, Any], kind: str, mesh: DeviceMesh) -> None:
     elif worker == 0:
         np.savez(Path(work["directory"], "initial.npz"), **net.state_dict())
     inner = torch.optim.SGD(net.parameters(), lr=INNER_RATE)
-    windows, draw = characters().unfold(0, CONTEXT + 1, 1), torch.Generator().manual_seed(worker)
+    windows, rng = characters().unfold(0, CONTEXT + 1, 1), torch.Generator().manual_seed(worker)
     options = {"servers": work["servers"], "sync_every": work["local_steps"], "codec": "fp32", "min_workers": WORKERS}
     with paramserver.torch.DiLoCo(net, inner, name=kind, **options) as diloco:
         pause("joined")
         for _ in diloco.steps(rounds=work["rounds"]):
-            batch = windows[torch.randint(len(windows), (BATCH,), generator=draw)]
+            batch = windows[torch.randint(len(windows), (BATCH,), generator=rng)]
             if kind != "single":
                 batch = batch.chunk(GROUP_SIZE)[rank]
             torch.nn.functional.cross_entropy(net(batch[:, :-1]), batch[:, -1]).backward()

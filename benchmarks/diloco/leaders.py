@@ -1,4 +1,4 @@
-"""The same run twice: left alone, and with a leader killed while each round is exchanged."""
+"""Compares a run without faults with the same run in which a leader is killed during every round's exchange."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from benchmarks.diloco.team import Team, rounds_ms
 from paramserver.lab.cluster import Cluster
 
 PACE_S = 2.0
-"""Of a round; a killed server is back before the next one."""
-LATER_S = 0.01
-PLACES = 4
-"""The kill falls up to so many times LATER_S after the workers begin to contribute."""
+"""The minimum duration of a round. It is long enough for a killed server to restart before the next exchange."""
+DELAY_STEP_S = 0.01
+DELAYS = 4
+"""The number of different delays, in multiples of DELAY_STEP_S, between the start of an exchange and the kill."""
 
 
 def run(size: Size) -> dict[str, Any]:
@@ -22,31 +22,33 @@ def run(size: Size) -> dict[str, Any]:
     with Cluster() as cluster:
         groups = range(len(cluster.addresses) + 1)
         cluster.await_leaders(groups)
-        calm = Team(cluster, "calm", steps=steps)
-        calm.begin()
-        before = {worker.ended()["digest"] for worker in calm.workers}
+        reference = Team(cluster, "calm", steps=steps)
+        reference.begin()
+        expected = {worker.await_result()["digest"] for worker in reference.workers}
         team = Team(cluster, "killed", steps=steps, pace_s=PACE_S)
         team.begin()
         kills = [kill_leader(cluster, team, number, groups) for number in range(size.kills)]
-        after = {worker.ended()["digest"] for worker in team.workers}
-        ends = {one["round"]: one["at"] for one in team.workers[0].told("round")}
+        digests = {worker.await_result()["digest"] for worker in team.workers}
+        ends = {event["round"]: event["at"] for event in team.workers[0].events("round")}
         took_ms = rounds_ms(team.workers)
         return {
-            "kills": [{**one, "round_ms": took_ms[one["round"] + 1]} for one in kills],
-            "within_the_round": sum(one["at"] < ends[one["round"] + 1] for one in kills),
+            "kills": [{**kill, "round_ms": took_ms[kill["round"] + 1]} for kill in kills],
+            "within_the_round": sum(kill["at"] < ends[kill["round"] + 1] for kill in kills),
             "worst_ms": max(took_ms.values()),
-            "same_digest": before == after and len(after) == 1,
+            "same_digest": expected == digests and len(digests) == 1,
         }
 
 
 def kill_leader(cluster: Cluster, team: Team, number: int, groups: range) -> dict[str, Any]:
-    """In that round, of one group after the other. Back when it runs again and all groups are led."""
+    """Kill a leader in round `number`, cycling through the groups. Restart it, and wait until all groups have
+    leaders.
+    """
     group = groups[number % len(groups)]
     for worker in range(len(team.workers)):
         team.until("soon", number, worker)
     node = cluster.leader_of(group)
     team.let_contribute(number)
-    time.sleep(LATER_S * (number % PLACES))
+    time.sleep(DELAY_STEP_S * (number % DELAYS))
     killed = cluster.kill(node)
     cluster.start_server(node)
     cluster.await_leaders(groups)

@@ -1,4 +1,4 @@
-"""Loss and bytes: four workers in rounds, in fp32 and in int8; exchanging every step; and one of them alone."""
+"""Compares the loss and traffic of DiLoCo rounds in fp32 and int8, of exchanging every step, and of a single worker."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from paramserver.lab.cluster import Cluster
 
 FLOAT_BYTES = 4
 POINTS = 12
-"""Of a curve."""
-FASTER = 5 * INNER_RATE
-"""Where exchanging every step learns more, and rounds do not: without it the comparison would flatter rounds."""
-WAYS: dict[str, dict[str, Any]] = {
+"""The number of points on each loss curve."""
+HIGH_RATE = 5 * INNER_RATE
+"""A higher learning rate, which helps only when exchanging every step. Omitting it would favor rounds unfairly."""
+VARIANTS: dict[str, dict[str, Any]] = {
     "every_step": {"exchange": "steps"},
     "rounds": {},
     "rounds_int8": {"codec": "int8"},
@@ -31,14 +31,16 @@ def run(size: Size) -> dict[str, Any]:
             row: dict[str, Any] = {"seed": seed}
             alone = Team(cluster, f"alone-{seed}", [0], seed=seed, steps=size.steps, exchange="alone")
             alone.begin()
-            row["alone"] = {"loss": alone.workers[0].ended()["loss"]}
-            for way, given in WAYS.items():
-                row[way] = learned(cluster, f"{way}-{seed}", seed, size.steps, given)
+            row["alone"] = {"loss": alone.workers[0].await_result()["loss"]}
+            for variant, options in VARIANTS.items():
+                row[variant] = train(cluster, f"{variant}-{seed}", seed, size.steps, options)
             rows.append(row)
-            print({way: row[way]["loss"] for way in ("alone", *WAYS)}, file=sys.stderr, flush=True)
+            print({variant: row[variant]["loss"] for variant in ("alone", *VARIANTS)}, file=sys.stderr, flush=True)
         faster = {
-            way: learned(cluster, f"{way}-faster", 0, size.steps, {**WAYS[way], "rate": FASTER})["loss"]
-            for way in ("every_step", "rounds")
+            variant: train(cluster, f"{variant}-faster", 0, size.steps, {**VARIANTS[variant], "rate": HIGH_RATE})[
+                "loss"
+            ]
+            for variant in ("every_step", "rounds")
         }
     return {
         "workers": WORKERS,
@@ -47,24 +49,27 @@ def run(size: Size) -> dict[str, Any]:
         "parameters": ELEMENTS,
         "rate": INNER_RATE,
         "rows": rows,
-        "faster": {"rate": FASTER, **faster},
+        "faster": {"rate": HIGH_RATE, **faster},
     }
 
 
-def learned(cluster: Cluster, name: str, seed: int, steps: int, given: dict[str, Any]) -> dict[str, Any]:
-    """`curve`: after so many steps, the loss. Bytes are those of all workers, of values and their scales alone."""
+def train(cluster: Cluster, name: str, seed: int, steps: int, options: dict[str, Any]) -> dict[str, Any]:
+    """Train one variant, and return its final loss, its traffic and its curve of (step, loss) pairs.
+
+    The traffic is the total of all workers. It counts values and quantization scales, but no protocol overhead.
+    """
     every = max(LOCAL_STEPS, steps // POINTS // LOCAL_STEPS * LOCAL_STEPS)
-    team = Team(cluster, name, seed=seed, steps=steps, shows_every=every, **given)
+    team = Team(cluster, name, seed=seed, steps=steps, report_every=every, **options)
     team.begin()
-    ends = [worker.ended() for worker in team.workers]
+    ends = [worker.await_result() for worker in team.workers]
     digests = {one["digest"] for one in ends}
     if len(digests) != 1:
         raise RuntimeError(f"{name}: the workers ended with different weights")
-    exchanges = steps if given.get("exchange") == "steps" else steps // LOCAL_STEPS
-    whole = ELEMENTS * FLOAT_BYTES * exchanges * WORKERS
+    exchanges = steps if options.get("exchange") == "steps" else steps // LOCAL_STEPS
+    fp32_bytes = ELEMENTS * FLOAT_BYTES * exchanges * WORKERS
     return {
         "loss": ends[0]["loss"],
-        "pushed_bytes": whole if exchanges == steps else pushed_bytes(cluster, name),
-        "received_bytes": whole,
-        "curve": [[one["step"], one["loss"]] for one in team.workers[0].told("step")],
+        "pushed_bytes": fp32_bytes if exchanges == steps else pushed_bytes(cluster, name),
+        "received_bytes": fp32_bytes,
+        "curve": [[event["step"], event["loss"]] for event in team.workers[0].events("step")],
     }

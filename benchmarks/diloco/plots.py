@@ -1,6 +1,8 @@
-"""Loss against exchanged bytes, as a PNG file; matplotlib comes with `make install-peers`.
+"""Plot the loss against the exchanged bytes as a PNG file.
 
-.venv-peers/bin/python -m benchmarks.diloco.plots docs/benchmarks/diloco.json
+    .venv-peers/bin/python -m benchmarks.diloco.plots docs/benchmarks/diloco.json
+
+Needs matplotlib, which `make install-peers` installs.
 """
 
 from __future__ import annotations
@@ -15,18 +17,18 @@ import matplotlib as mpl
 mpl.use("Agg")
 import matplotlib.pyplot as plt
 
-from benchmarks.diloco.report import WAYS, load
+from benchmarks.diloco.report import VARIANTS, load
 
 WIDTH, HEIGHT, DPI = 7.0, 4.0, 120
 
 
-def curve(part: dict[str, Any], way: str) -> tuple[list[float], list[float]]:
-    """MB that a worker has pushed and received; the mean loss of all seeds."""
-    first = part["rows"][0][way]
-    a_step = (first["pushed_bytes"] + first["received_bytes"]) / part["workers"] / part["steps"] / 1e6
+def curve(part: dict[str, Any], variant: str) -> tuple[list[float], list[float]]:
+    """Return the MB that one worker has exchanged at each point of the curve, and the mean loss over all seeds."""
+    first = part["rows"][0][variant]
+    mb_per_step = (first["pushed_bytes"] + first["received_bytes"]) / part["workers"] / part["steps"] / 1e6
     steps = [step for step, _ in first["curve"]]
-    losses = [statistics.fmean(row[way]["curve"][at][1] for row in part["rows"]) for at in range(len(steps))]
-    return [step * a_step for step in steps], losses
+    losses = [statistics.fmean(row[variant]["curve"][at][1] for row in part["rows"]) for at in range(len(steps))]
+    return [step * mb_per_step for step in steps], losses
 
 
 def main() -> None:
@@ -35,15 +37,15 @@ def main() -> None:
     path: Path = parser.parse_args().result
     part = (load(path) or {"parts": {}})["parts"].get("loss")
     if part is None:
-        raise SystemExit(f"{path}: no result of the part loss")
+        raise SystemExit(f"{path}: the file has no result for the part `loss`")
     figure, axes = plt.subplots(figsize=(WIDTH, HEIGHT), dpi=DPI, layout="constrained")
-    for way, said in WAYS.items():
-        if way != "alone":
-            axes.plot(*curve(part, way), marker="o", markersize=3, label=said)
+    for variant, label in VARIANTS.items():
+        if variant != "alone":
+            axes.plot(*curve(part, variant), marker="o", markersize=3, label=label)
     alone = statistics.fmean(row["alone"]["loss"] for row in part["rows"])
-    axes.axhline(alone, color="grey", linestyle=":", label=WAYS["alone"])
+    axes.axhline(alone, color="grey", linestyle=":", label=VARIANTS["alone"])
     axes.set_xscale("log")
-    axes.set(title="Four workers, 50 local steps a round", xlabel="MB exchanged by a worker", ylabel="held-out loss")
+    axes.set(title="Four workers, 50 local steps per round", xlabel="MB exchanged by a worker", ylabel="held-out loss")
     axes.legend(fontsize="small")
     axes.grid(axis="y", alpha=0.3)
     figure.savefig(path.with_suffix(".png"), metadata={"Software": ""})

@@ -13,7 +13,7 @@ from benchmarks.common.targets import Row, number
 
 Part: TypeAlias = dict[str, Any]
 
-WAYS = {
+VARIANTS = {
     "every_step": "Every step, fp32",
     "rounds": "Rounds, fp32",
     "rounds_int8": "Rounds, int8",
@@ -39,31 +39,33 @@ def result(parts: Mapping[str, Part], quick: bool) -> Part:
     """The content of the JSON file. Its ratios do not depend on the machine, and `benchmarks.check` reads them."""
     ratios = {}
     if "loss" in parts:
-        every_step, int8 = (mean(parts["loss"]["rows"], way, "pushed_bytes") for way in ("every_step", "rounds_int8"))
+        every_step, int8 = (
+            mean(parts["loss"]["rows"], variant, "pushed_bytes") for variant in ("every_step", "rounds_int8")
+        )
         ratios["diloco_bytes"] = round(every_step / int8, 1)
     if "thin" in parts:
         ratios["diloco_local_share"] = max(row["local_share"] for row in parts["thin"]["rows"])
     return {"benchmark": "diloco", "quick": quick, "parts": dict(sorted(parts.items())), "ratios": ratios}
 
 
-def mean(rows: Iterable[Row], way: str, key: str = "loss") -> float:
-    return statistics.fmean(row[way][key] for row in rows)
+def mean(rows: Iterable[Row], variant: str, key: str = "loss") -> float:
+    return statistics.fmean(row[variant][key] for row in rows)
 
 
-def block(name: str, found: Part) -> str:
+def block(name: str, result: Part) -> str:
     """One block of the page, from the content of the JSON file."""
-    parts = found["parts"]
+    parts = result["parts"]
     return drills(parts) if name == "drills" else sourced(TABLES[name](parts[name]), parts[name])
 
 
 def loss(part: Part) -> list[str]:
     rows = []
-    for way, label in WAYS.items():
+    for variant, label in VARIANTS.items():
         moved = [
-            None if way == "alone" else round(mean(part["rows"], way, key) / part["workers"] / 1e6, 1)
+            None if variant == "alone" else round(mean(part["rows"], variant, key) / part["workers"] / 1e6, 1)
             for key in ("pushed_bytes", "received_bytes")
         ]
-        losses = [row[way]["loss"] for row in part["rows"]]
+        losses = [row[variant]["loss"] for row in part["rows"]]
         rows.append([label, round(statistics.fmean(losses), 3), f"{min(losses):.3f} to {max(losses):.3f}", *moved])
     head = ("Exchange", "Mean loss", f"Range of {len(part['rows'])} seeds", "Sent per worker (MB)", "Received (MB)")
     faster = part["faster"]
@@ -82,8 +84,8 @@ def kill(part: Part) -> list[str]:
 
 def elastic(part: Part) -> list[str]:
     rows = [
-        [label, round(mean(part["rows"], way), 3), max(row[way]["worst_ms"] for row in part["rows"])]
-        for way, label in WORKERS.items()
+        [label, round(mean(part["rows"], variant), 3), max(row[variant]["worst_ms"] for row in part["rows"])]
+        for variant, label in WORKERS.items()
     ]
     replay = "bit-identical" if part["replay"]["same_digest"] else "different"
     return [
@@ -143,7 +145,7 @@ def drills(parts: Mapping[str, Part]) -> str:
 
 
 def cost(row: Row, workers: int) -> list[Any]:
-    """`steps_lost` begins with the affected worker, and ends with its replacement if it has one."""
+    """Return a drill's table cells. `steps_lost` lists the affected worker first, and any replacement last."""
     waited = f"over {row['watched_s']}" if row["waited_s"] is None else number(row["waited_s"])
     completes = _yes(row["finished"])
     if row["failed"]:

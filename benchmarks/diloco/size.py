@@ -1,4 +1,4 @@
-"""How much is run: all that the figures ask for, or as little as shows that everything works."""
+"""The sizes of a full run, and of a quick run that only checks that the parts work."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 class Size:
     seeds: int = 5
     steps: int = 3000
-    """Of each worker, a multiple of `member.LOCAL_STEPS`."""
+    """Steps per worker. Must be a multiple of `member.LOCAL_STEPS`."""
     kills: int = 20
     thin_rounds: int = 20
     group_rounds: int = 10

@@ -1,6 +1,6 @@
-"""A small next-character model in NumPy, its text, and Adam for local steps.
+"""A small next-character model in NumPy, with its training text and an Adam optimizer for local steps.
 
-Invariants: a batch is a function of (seed, member, step); all arithmetic is float32. Must not know: servers.
+A batch depends only on the seed, the member and the step. All arithmetic uses float32.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ Array: TypeAlias = np.ndarray[Any, np.dtype[Any]]
 Weights: TypeAlias = Mapping[str, Array]
 
 CONTEXT, LETTERS, WIDTH, HIDDEN, BATCH = 16, 128, 24, 256, 64
-UNSEEN = 20_000
-"""Characters at the end of the text that nobody trains on."""
+HELD_OUT = 20_000
+"""The number of characters at the end of the text that are held out from training."""
 INNER_RATE = 4e-4
 SHAPES = {
     "letters": (LETTERS, WIDTH),
@@ -31,61 +31,61 @@ ONE_HOT = np.eye(LETTERS, dtype=np.float32)
 
 
 class Text:
-    """The part of the text that is one member's, and the part that is nobody's."""
+    """One member's part of the training text, and the held-out text."""
 
     def __init__(self, seed: int, member: int, members: int) -> None:
         text = np.frombuffer("\n".join(topics.values()).encode("ascii", "replace"), np.uint8)
-        self._seen = np.array_split(text[:-UNSEEN], members)[member % members]
-        self._unseen = text[-UNSEEN:]
+        self._training_text = np.array_split(text[:-HELD_OUT], members)[member % members]
+        self._held_out = text[-HELD_OUT:]
         self._key = seed, member
 
     def batch(self, step: int) -> tuple[Array, Array]:
-        starts = np.random.default_rng((*self._key, step)).integers(len(self._seen) - CONTEXT, size=BATCH)
-        return _at(self._seen, starts)
+        starts = np.random.default_rng((*self._key, step)).integers(len(self._training_text) - CONTEXT, size=BATCH)
+        return _samples_at(self._training_text, starts)
 
-    def unseen_loss(self, weights: Weights) -> float:
-        loss, _ = loss_and_gradient(weights, *_at(self._unseen, np.arange(0, UNSEEN - CONTEXT, 10)))
+    def held_out_loss(self, weights: Weights) -> float:
+        loss, _ = loss_and_gradient(weights, *_samples_at(self._held_out, np.arange(0, HELD_OUT - CONTEXT, 10)))
         return round(loss, 4)
 
 
-def _at(text: Array, starts: Array) -> tuple[Array, Array]:
+def _samples_at(text: Array, starts: Array) -> tuple[Array, Array]:
     return text[starts[:, None] + np.arange(CONTEXT)], text[starts + CONTEXT]
 
 
-def first_weights(seed: int) -> dict[str, Array]:
-    random = np.random.default_rng(seed)
+def initial_weights(seed: int) -> dict[str, Array]:
+    rng = np.random.default_rng(seed)
     weights = {name: np.zeros(shape, np.float32) for name, shape in SHAPES.items()}
-    weights["letters"] = random.standard_normal(SHAPES["letters"], dtype=np.float32)
+    weights["letters"] = rng.standard_normal(SHAPES["letters"], dtype=np.float32)
     for name in ("hidden", "out"):
         bound = np.float32(1 / np.sqrt(SHAPES[name][0]))
-        weights[name] = random.uniform(-bound, bound, SHAPES[name]).astype(np.float32)
+        weights[name] = rng.uniform(-bound, bound, SHAPES[name]).astype(np.float32)
     return weights
 
 
-def loss_and_gradient(weights: Weights, given: Array, wanted: Array) -> tuple[float, dict[str, Array]]:
-    """Mean cross-entropy of the next character."""
-    rows = np.arange(len(given))
-    inputs = weights["letters"][given].reshape(len(given), -1)
+def loss_and_gradient(weights: Weights, contexts: Array, targets: Array) -> tuple[float, dict[str, Array]]:
+    """Return the mean cross-entropy of predicting the next character, and its gradient."""
+    rows = np.arange(len(contexts))
+    inputs = weights["letters"][contexts].reshape(len(contexts), -1)
     hidden = np.maximum(inputs @ weights["hidden"] + weights["hidden_bias"], 0)
     logits = hidden @ weights["out"] + weights["out_bias"]
-    odds = np.exp(logits - logits.max(axis=1, keepdims=True))
-    odds /= odds.sum(axis=1, keepdims=True)
-    loss = float(-np.log(np.maximum(odds[rows, wanted], 1e-30)).mean())
-    odds[rows, wanted] -= 1
-    odds /= np.float32(len(given))
-    back = (odds @ weights["out"].T) * (hidden > 0)
-    letters = ONE_HOT[given.reshape(-1)].T @ (back @ weights["hidden"].T).reshape(-1, WIDTH)
+    probabilities = np.exp(logits - logits.max(axis=1, keepdims=True))
+    probabilities /= probabilities.sum(axis=1, keepdims=True)
+    loss = float(-np.log(np.maximum(probabilities[rows, targets], 1e-30)).mean())
+    probabilities[rows, targets] -= 1
+    probabilities /= np.float32(len(contexts))
+    hidden_gradient = (probabilities @ weights["out"].T) * (hidden > 0)
+    letters = ONE_HOT[contexts.reshape(-1)].T @ (hidden_gradient @ weights["hidden"].T).reshape(-1, WIDTH)
     return loss, {
         "letters": letters,
-        "hidden": inputs.T @ back,
-        "hidden_bias": back.sum(axis=0),
-        "out": hidden.T @ odds,
-        "out_bias": odds.sum(axis=0),
+        "hidden": inputs.T @ hidden_gradient,
+        "hidden_bias": hidden_gradient.sum(axis=0),
+        "out": hidden.T @ probabilities,
+        "out_bias": probabilities.sum(axis=0),
     }
 
 
 class Adam:
-    """Local steps of one member; its moments stay here."""
+    """The inner optimizer of one member. Its moments are never sent to the servers."""
 
     def __init__(self, rate: float = INNER_RATE) -> None:
         self._rate = rate

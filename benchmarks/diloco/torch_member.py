@@ -1,4 +1,4 @@
-"""One worker of `paramserver.torch.DiLoCo`, as a process. It gets `torch_model.Work` as JSON."""
+"""A worker process for `paramserver.torch.DiLoCo`. Its argument is a `torch_model.Work` as JSON."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Any
 
 import paramserver
 import paramserver.torch
-from benchmarks.diloco.events import await_start, tell
+from benchmarks.diloco.events import await_start, emit
 from benchmarks.diloco.torch_model import OUTER_MOMENTUM, OUTER_RATE, Training, begin, work
 
-BREAKS_AFTER_S = 0.005
-"""From the begin of an exchange."""
+SIGNAL_DELAY_S = 0.005
+"""The delay between the start of an exchange and a requested signal."""
 
 
-class Watch:
-    """How long the inner optimizer's step waits for exchanges: the time between two hooks around the one of DiLoCo."""
+class ExchangeTimer:
+    """Measures the time spent in exchanges, with one optimizer hook before DiLoCo's hook and one after it."""
 
     def __init__(self, training: Training) -> None:
         self.spent_s = 0.0
@@ -25,8 +25,8 @@ class Watch:
 
     def before(self, *_: Any) -> None:
         self._steps += 1
-        if self._steps % self._training.given.local_steps == 0:
-            threading.Timer(BREAKS_AFTER_S, self._training.break_if_told).start()
+        if self._steps % self._training.config.local_steps == 0:
+            threading.Timer(SIGNAL_DELAY_S, self._training.signal_if_requested).start()
         self._began = time.monotonic()
 
     def after(self, *_: Any) -> None:
@@ -34,34 +34,34 @@ class Watch:
 
 
 def main() -> None:
-    given = work()
-    training = Training(given)
-    watch = Watch(training)
+    config = work()
+    training = Training(config)
+    timer = ExchangeTimer(training)
     outer = paramserver.momentum(OUTER_RATE, OUTER_MOMENTUM, nesterov=True)
-    await_start(given.start)
-    with paramserver.connect(given.servers) as client:
-        begin(given)
-        training.inner.register_step_post_hook(watch.before)
+    await_start(config.start)
+    with paramserver.connect(config.servers) as client:
+        begin(config)
+        training.inner.register_step_post_hook(timer.before)
         with paramserver.torch.DiLoCo(
             training.net,
             training.inner,
-            name=given.model,
+            name=config.model,
             servers=client,
-            sync_every=given.local_steps,
+            sync_every=config.local_steps,
             outer=outer,
-            **given.options,
+            **config.options,
         ) as diloco:
-            training.inner.register_step_post_hook(watch.after)
+            training.inner.register_step_post_hook(timer.after)
             began = time.monotonic()
             training.run(
                 lambda: diloco.round,
                 lambda: {
                     "place": diloco.models[0].rank,
                     "elapsed_s": time.monotonic() - began,
-                    "exchanging_s": watch.spent_s,
+                    "exchanging_s": timer.spent_s,
                 },
             )
-    tell(closed=True)
+    emit(closed=True)
 
 
 if __name__ == "__main__":

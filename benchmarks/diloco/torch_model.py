@@ -1,6 +1,6 @@
-"""The next-character model in PyTorch, and the loop in which each system's DiLoCo trains it.
+"""The next-character model in PyTorch, and its training loop.
 
-Invariant: both systems run this same loop; only the optimizer's hook is theirs. Must not know: which system it is.
+paramserver and torchft run the same loop. Only the optimizer hook that performs the exchange differs.
 """
 
 from __future__ import annotations
@@ -18,38 +18,38 @@ from typing import Any
 
 import torch
 
-from benchmarks.diloco.events import await_file, tell
+from benchmarks.diloco.events import await_file, emit
 
-CONTEXT, BATCH, UNSEEN = 16, 64, 20_000
+CONTEXT, BATCH, HELD_OUT = 16, 64, 20_000
 INNER_RATE = 2e-3
 OUTER_RATE, OUTER_MOMENTUM = 0.7, 0.9
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Work:
-    """What a training process gets, as JSON."""
+    """The settings of a training process, which it receives as JSON. It is worker number `place` out of `places`."""
 
     servers: str
     model: str
     start: str
-    """A file: connect when it exists."""
+    """The process connects once this file exists."""
     go: str
-    """A file: begin when it is there."""
+    """Training starts once this file exists."""
     breaks: str
-    """A file with the number of a signal, which the process sends itself in its next exchange."""
+    """If this file exists, it holds the number of a signal that the process sends itself during its next exchange."""
     place: int
     places: int
     rounds: int
     local_steps: int
     pace_s: float
-    """The least time of a local step."""
+    """The minimum duration of a local step."""
     options: dict[str, Any] = field(default_factory=dict)
-    """Of the system's own."""
+    """The options that are specific to the system."""
 
 
 def work() -> Work:
     torch.set_num_threads(1)
-    torch.manual_seed(0)  # the same first weights everywhere
+    torch.manual_seed(0)  # All workers start from the same weights.
     return Work(**json.loads(sys.argv[1]))
 
 
@@ -68,46 +68,46 @@ def characters() -> torch.Tensor:
 
 
 class Training:
-    def __init__(self, given: Work) -> None:
-        self.given = given
+    def __init__(self, config: Work) -> None:
+        self.config = config
         self.net = network()
         self.inner = torch.optim.AdamW(self.net.parameters(), lr=INNER_RATE)
         text = characters()
-        self._seen, self._unseen = text[:-UNSEEN].chunk(given.places)[given.place], text[-UNSEEN:]
-        self._draw = torch.Generator().manual_seed(os.getpid())
-        self._broken = False
+        self._training_text, self._held_out = text[:-HELD_OUT].chunk(config.places)[config.place], text[-HELD_OUT:]
+        self._generator = torch.Generator().manual_seed(os.getpid())
+        self._signaled = False
 
     def _loss_at(self, text: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
-        found = self.net(text[starts[:, None] + torch.arange(CONTEXT)])
-        return torch.nn.functional.cross_entropy(found, text[starts + CONTEXT])
+        logits = self.net(text[starts[:, None] + torch.arange(CONTEXT)])
+        return torch.nn.functional.cross_entropy(logits, text[starts + CONTEXT])
 
-    def unseen_loss(self) -> float:
+    def held_out_loss(self) -> float:
         with torch.no_grad():
-            return round(self._loss_at(self._unseen, torch.arange(0, UNSEEN - CONTEXT, 10)).item(), 4)
+            return round(self._loss_at(self._held_out, torch.arange(0, HELD_OUT - CONTEXT, 10)).item(), 4)
 
-    def break_if_told(self) -> None:
-        """To be called in an exchange, while others wait for this process."""
-        if not self._broken and Path(self.given.breaks).exists():
-            self._broken = True
-            number = int(Path(self.given.breaks).read_text())
-            tell(breaking=number)
+    def signal_if_requested(self) -> None:
+        """Send this process the requested signal, if any. Call this during an exchange, while other workers wait."""
+        if not self._signaled and Path(self.config.breaks).exists():
+            self._signaled = True
+            number = int(Path(self.config.breaks).read_text())
+            emit(breaking=number)
             os.kill(os.getpid(), signal.Signals(number))
 
-    def run(self, round_now: Callable[[], int], about: Callable[[], dict[str, Any]]) -> None:
-        """Until so many rounds are made. `about`: what the system says of the round that has ended."""
-        while round_now() < self.given.rounds:
-            for _ in range(self.given.local_steps):
+    def run(self, current_round: Callable[[], int], round_details: Callable[[], dict[str, Any]]) -> None:
+        """Train until the last round. `round_details` returns the system's own fields for the round that just ended."""
+        while current_round() < self.config.rounds:
+            for _ in range(self.config.local_steps):
                 began = time.monotonic()
                 self.inner.zero_grad()
-                starts = torch.randint(len(self._seen) - CONTEXT, (BATCH,), generator=self._draw)
-                self._loss_at(self._seen, starts).backward()
-                time.sleep(max(0.0, began + self.given.pace_s - time.monotonic()))
-                tell(step=True)
-                self.inner.step()  # the system's hook exchanges in it
-            tell(round=round_now(), **about())
-        tell(end=True, loss=self.unseen_loss())
+                starts = torch.randint(len(self._training_text) - CONTEXT, (BATCH,), generator=self._generator)
+                self._loss_at(self._training_text, starts).backward()
+                time.sleep(max(0.0, began + self.config.pace_s - time.monotonic()))
+                emit(step=True)
+                self.inner.step()  # The system's hook performs the exchange here.
+            emit(round=current_round(), **round_details())
+        emit(end=True, loss=self.held_out_loss())
 
 
-def begin(given: Work) -> None:
-    tell(ready=given.place)
-    await_file(given.go)
+def begin(config: Work) -> None:
+    emit(ready=config.place)
+    await_file(config.go)

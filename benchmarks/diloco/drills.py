@@ -1,7 +1,4 @@
-"""The same drills for our DiLoCo and for torchft's: what a fault costs the workers that it did not hit.
-
-Owns the drills and what is counted. Must not know: how either system is started.
-"""
+"""Injects the same faults into the DiLoCo of paramserver and of torchft, and measures the cost to healthy workers."""
 
 from __future__ import annotations
 
@@ -24,9 +21,9 @@ from paramserver.processes.errors import DeadlinePassed
 
 WORKERS = 3
 LOCAL_STEPS, PACE_S = 10, 0.15
-"""Workers mostly sleep, so that other load on the machine changes the length of a round little."""
+"""Workers mostly sleep, so that other load on the machine has little effect on the length of a round."""
 AWAY_S = 10.0
-"""How long a stopped worker or a killed coordinator is away."""
+"""How long a stopped worker or a killed coordinator stays down."""
 ROUND_S, END_S, POLL_S = 60.0, 75.0, 0.05
 KILL, KILL_IN_EXCHANGE, STOP, COORDINATOR = "kill_worker", "kill_worker_in_exchange", "stop_worker", "kill_coordinator"
 DRILLS = (KILL, KILL_IN_EXCHANGE, STOP, COORDINATOR)
@@ -72,57 +69,58 @@ def run(size: Size, system: Callable[[Plan], Ours | Torchft]) -> dict[str, Any]:
 
 
 def drill(crew: Crew, fault: str) -> dict[str, Any]:
-    """Breaks a process a third of the way through, and mends it."""
+    """Inject the fault a third of the way through the run, recover from it, and return the measurements."""
     team = crew.workers[:WORKERS]
     crew.begin(*team)
     victim, others = team[0], team[1:]
-    until(lambda: len(victim.rounds()) >= crew.plan.rounds // 3, ROUND_S)
-    until(lambda: victim.steps_in_hand() >= crew.plan.local_steps // 2, ROUND_S)
-    broken = time.monotonic()
+    wait_at_most(lambda: len(victim.rounds()) >= crew.plan.rounds // 3, ROUND_S)
+    wait_at_most(lambda: victim.unsynced_steps() >= crew.plan.local_steps // 2, ROUND_S)
+    fault_s = time.monotonic()
     if fault == COORDINATOR:
-        start_again = crew.kill_coordinator()
+        restart = crew.kill_coordinator()
         time.sleep(AWAY_S)
-        start_again()
+        restart()
     elif fault == STOP:
         victim.process.pause()
         time.sleep(AWAY_S)
         victim.process.resume()
     else:
         if fault == KILL_IN_EXCHANGE:
-            victim.break_in_exchange(signal.SIGKILL)
-            until(lambda: bool(victim.told("breaking")), ROUND_S)
-            broken = victim.told("breaking")[0]["at"]
+            victim.signal_in_exchange(signal.SIGKILL)
+            wait_at_most(lambda: bool(victim.events("breaking")), ROUND_S)
+            fault_s = victim.events("breaking")[0]["at"]
             victim.process.wait(ROUND_S)
         else:
             victim.process.kill()
-        until(lambda: all(worker.rounds(broken) or worker.over for worker in others), ROUND_S)
-        back = crew.workers[WORKERS]
-        crew.begin(back)
-        team = [back, *others]
-    until(lambda: all(worker.over for worker in team), END_S)
-    return found(crew, team, others, broken)
+        wait_at_most(lambda: all(worker.rounds(fault_s) or worker.finished for worker in others), ROUND_S)
+        replacement = crew.workers[WORKERS]
+        crew.begin(replacement)
+        team = [replacement, *others]
+    wait_at_most(lambda: all(worker.finished for worker in team), END_S)
+    return summarize(crew, team, others, fault_s)
 
 
-def found(crew: Crew, team: list[Worker], others: list[Worker], broken: float) -> dict[str, Any]:
-    ends = sorted(one["at"] for worker in others for one in worker.rounds())
-    mine = [one["at"] for one in others[0].rounds()]
-    usual = statistics.median(after - before for before, after in itertools.pairwise(mine))
-    after = [at for at in ends if at > broken]
-    gap = after[0] - max(at for at in ends if at <= broken) if after else None
+def summarize(crew: Crew, team: list[Worker], others: list[Worker], fault_s: float) -> dict[str, Any]:
+    """Return the delay and the lost steps. `others` are the healthy workers, and `fault_s` is the time of the fault."""
+    ends = sorted(round_["at"] for worker in others for round_ in worker.rounds())
+    round_times = [round_["at"] for round_ in others[0].rounds()]
+    usual = statistics.median(after - before for before, after in itertools.pairwise(round_times))
+    after = [at for at in ends if at > fault_s]
+    gap = after[0] - max(at for at in ends if at <= fault_s) if after else None
     return {
         "usual_round_s": round(usual, 2),
         "round_s": None if gap is None else round(gap, 2),
         "waited_s": None if gap is None else round(max(0.0, gap - usual), 2),
-        "watched_s": round(time.monotonic() - broken),
+        "watched_s": round(time.monotonic() - fault_s),
         "steps_lost": [crew.steps_lost(worker) for worker in crew.workers],
-        "failed": sum(not worker.process.running and not worker.told("end") for worker in team),
-        "finished": all(worker.told("end") for worker in team),
-        "loss": next((one["loss"] for one in others[0].told("end")), None),
+        "failed": sum(not worker.process.running and not worker.events("end") for worker in team),
+        "finished": all(worker.events("end") for worker in team),
+        "loss": next((event["loss"] for event in others[0].events("end")), None),
     }
 
 
-def until(condition: Any, timeout_s: float) -> None:
-    """Not for longer than that: what did not happen shows in the figures."""
+def wait_at_most(condition: Any, timeout_s: float) -> None:
+    """Wait for the condition. A timeout is not an error, because the results show what did not happen."""
     try:
         wait_for(condition, "", timeout_s, POLL_S)
     except DeadlinePassed:
