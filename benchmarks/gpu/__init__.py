@@ -1,1 +1,1 @@
-"""The way between a GPU and host memory: `python -m benchmarks.gpu`."""
+"""The benchmark of transfers between GPU and host memory: `python -m benchmarks.gpu`."""

@@ -33,7 +33,7 @@ def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.gpu", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--parts", default=",".join(PARTS), help=f"some of {','.join(PARTS)}")
+    parser.add_argument("--parts", default=",".join(PARTS), help=f"a subset of {','.join(PARTS)}")
     parser.add_argument("--quick", action="store_true", help="small sizes and few repetitions")
     parser.add_argument("--stand-in", action="store_true", help="mock CuPy with NumPy; measures nothing")
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
@@ -48,12 +48,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parsed(arguments)
     try:
         with _device(options.stand_in) as device:
-            found = run(device, options)
+            result = run(device, options)
     except InvalidArgument as error:
         print(f"benchmarks.gpu: {error}; --stand-in shows that the code runs", file=sys.stderr)
         return 2
-    results.write(found, options.out)
-    return 0 if all(one["equal"] for one in found.get("checks", ())) else 1
+    results.write(result, options.out)
+    return 0 if all(one["equal"] for one in result.get("checks", ())) else 1
 
 
 @contextmanager
@@ -68,29 +68,29 @@ def _device(stand_in: bool) -> Iterator[devices.Device]:
 
 
 def run(device: devices.Device, options: argparse.Namespace, servers: training.Servers = training.servers) -> Any:
-    found: dict[str, Any] = {
+    result: dict[str, Any] = {
         "benchmark": "gpu",
         "command": machine.command("gpu"),
         "machine": machine.machine(),
         "versions": machine.versions(),
-        "device": rates.described(device),
+        "device": rates.describe_device(device),
         "measured": not options.stand_in,
     }
     if options.stand_in:
-        found["note"] = "NumPy stood in for CuPy: nothing was measured"
+        result["note"] = "NumPy stood in for CuPy: nothing was measured"
     if "checks" in options.parts:
-        found["checks"] = checks.all_of(device)
+        result["checks"] = checks.all_of(device)
     if any(part in options.parts for part in ("gather", "codecs", "copies", "overlap")):
         bench = rates.Rates(device, quick=options.quick)
         for part in ("gather", "codecs", "copies", "overlap"):
             if part in options.parts:
-                found[part] = getattr(bench, part)()
+                result[part] = getattr(bench, part)()
     if "training" in options.parts:
-        found["training"] = training.rows(device, servers, quick=options.quick)
+        result["training"] = training.rows(device, servers, quick=options.quick)
     if options.stand_in:
-        found = blanked(found)
-    found["targets"] = judged(found)
-    return found
+        result = blanked(result)
+    result["targets"] = judged(result)
+    return result
 
 
 if __name__ == "__main__":

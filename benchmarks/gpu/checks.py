@@ -1,7 +1,4 @@
-"""Whether a device gives the bits of NumPy: its kernels, and the whole way out and back.
-
-Must not know: times.
-"""
+"""Checks that a device's kernels, and a round trip through host memory, are bit-identical to NumPy."""
 
 from __future__ import annotations
 
@@ -20,21 +17,21 @@ from paramserver.worker.device.incoming import Incoming
 from paramserver.worker.device.kernels import LIMITS, NOTHING
 from paramserver.worker.device.outgoing import Outgoing
 
-SHORT = (Codec.BF16, Codec.FP16)
-ODD = 3
-"""Elements left out at both ends, so that ranges begin and end anywhere."""
+HALF_CODECS = (Codec.BF16, Codec.FP16)
+MARGIN = 3
+"""The number of elements skipped at each end, so that the range is not aligned."""
 
 
 def all_of(device: devices.Device) -> list[dict[str, Any]]:
-    """A row a check: `equal` says whether every bit is."""
+    """Run all checks, and return one row per check. Its `equal` is true if the result is bit-identical."""
     rows = []
-    for codec in SHORT:
+    for codec in HALF_CODECS:
         rows.append(_row(f"encode {codec.name}", hard_floats().size, partial(_encode, device, codec)))
         rows.append(_row(f"decode {codec.name}", 2**16, partial(_decode, device, codec)))
     rows.append(_row("gather", sum(array.size for array in tensors()), partial(_gather, device)))
     rows.append(_row("scatter", sum(array.size for array in tensors()), partial(_scatter, device)))
     for codec in Codec:
-        rows.append(_row(f"gradient and weights in {codec.name}", None, partial(_both_ways, device, codec)))
+        rows.append(_row(f"gradient and weights in {codec.name}", None, partial(_round_trip, device, codec)))
     return rows
 
 
@@ -42,41 +39,40 @@ def _row(what: str, elements: int | None, check: Callable[[], bool]) -> dict[str
     return {"check": what, "elements": elements, "equal": bool(check())}
 
 
-def same(made: np.ndarray, expected: np.ndarray) -> bool:
-    """Every bit, but for the payload of a NaN: arithmetic on CUDA has one NaN, and processors hand on the one that came
-    in."""
+def same(actual: np.ndarray, expected: np.ndarray) -> bool:
+    """Return whether the arrays are bit-identical, ignoring NaN payloads, which CPUs preserve but CUDA does not."""
     nan = np.isnan(expected)
-    return np.array_equal(np.isnan(made), nan) and made[~nan].tobytes() == expected[~nan].tobytes()
+    return np.array_equal(np.isnan(actual), nan) and actual[~nan].tobytes() == expected[~nan].tobytes()
 
 
 def hard_floats() -> np.ndarray:
-    """Every sign and exponent with significands around each place where rounding turns; NaNs, infinities, denormals."""
+    """Return floats near every rounding boundary for all signs and exponents, including NaN, infinity and denormals."""
     significands = {0, 1, 0x7FFFFF}
     for bit in range(23):
         for near in (-1, 0, 1):
             significands |= {((1 << bit) + near) & 0x7FFFFF, ((3 << bit) + near) & 0x7FFFFF}
     heads = np.arange(512, dtype=np.uint32) << 23
     bits = (heads[:, None] | np.array(sorted(significands), np.uint32)).reshape(-1)
-    random = np.random.default_rng(1).integers(0, 2**32, 200_000, np.uint32)
-    return np.concatenate([bits, random]).view(np.float32)
+    rng = np.random.default_rng(1).integers(0, 2**32, 200_000, np.uint32)
+    return np.concatenate([bits, rng]).view(np.float32)
 
 
 def tensors() -> list[np.ndarray]:
-    """Of all kinds, below and above the size of a kernel's piece, with what does not fit in float32."""
-    random = np.random.default_rng(2)
-    made = [random.standard_normal(size).astype(kind) for size in (1, 5, 4096, 12281) for kind in ("f4", "f8")]
+    """Return tensors of each float type, smaller and larger than a kernel's chunk, with some values beyond float32."""
+    rng = np.random.default_rng(2)
+    arrays = [rng.standard_normal(size).astype(kind) for size in (1, 5, 4096, 12281) for kind in ("f4", "f8")]
     halves = np.arange(2**16, dtype=np.uint16).view(np.float16)
-    return [*made, halves, np.array([1e300, 1e-300, -1e-46, np.inf, np.nan, 1 + 2.0**-24, 1 + 3 * 2.0**-24])]
+    return [*arrays, halves, np.array([1e300, 1e-300, -1e-46, np.inf, np.nan, 1 + 2.0**-24, 1 + 3 * 2.0**-24])]
 
 
 def _encode(device: devices.Device, codec: Codec) -> bool:
     backend, values = device.backend(), hard_floats()
     flat, shorts = device.from_host(values), backend.zeros(values.size, np.uint16)
     backend.after(backend.caller())
-    backend.encode(codec, flat, shorts, ODD, values.size - ODD)
+    backend.encode(codec, flat, shorts, MARGIN, values.size - MARGIN)
     backend.wait()
     expected = np.zeros(values.size, np.uint16)
-    expected[ODD:-ODD] = np.frombuffer(encode(codec, values[ODD:-ODD].copy()), np.uint16)
+    expected[MARGIN:-MARGIN] = np.frombuffer(encode(codec, values[MARGIN:-MARGIN].copy()), np.uint16)
     return device.to_host(shorts).tobytes() == expected.tobytes()
 
 
@@ -89,40 +85,40 @@ def _decode(device: devices.Device, codec: Codec) -> bool:
     return device.to_host(flat).tobytes() == floats(Encoded(codec, values)).tobytes()
 
 
-def _places(arrays: list[np.ndarray]) -> list[slice]:
+def _slices(arrays: list[np.ndarray]) -> list[slice]:
     ends = np.cumsum([array.size for array in arrays]).tolist()
     return [slice(end - array.size, end) for array, end in zip(arrays, ends, strict=True)]
 
 
 def _gather(device: devices.Device) -> bool:
     backend, arrays = device.backend(), tensors()
-    places, factor = _places(arrays), np.float32(2.0**-15)
-    flat, first = backend.zeros(places[-1].stop, np.float32), backend.zeros(1, np.uint64)
+    slices, factor = _slices(arrays), np.float32(2.0**-15)
+    flat, first = backend.zeros(slices[-1].stop, np.float32), backend.zeros(1, np.uint64)
     backend.set_bits(first)
-    given = [device.from_host(array) for array in arrays]
+    on_device = [device.from_host(array) for array in arrays]
     backend.after(backend.caller())
-    backend.group(places).gather(given, flat, float(factor), LIMITS[Codec.FP16], first)
+    backend.group(slices).gather(on_device, flat, float(factor), LIMITS[Codec.FP16], first)
     backend.wait()
     with np.errstate(all="ignore"):
         expected = np.concatenate([array.astype(np.float32) for array in arrays]) * factor
-        beyond = np.flatnonzero(~(np.abs(expected) < 65520))
-    same_first = int(device.to_host(first)[0]) == (int(beyond[0]) if beyond.size else NOTHING)
+        out_of_range = np.flatnonzero(~(np.abs(expected) < 65520))
+    same_first = int(device.to_host(first)[0]) == (int(out_of_range[0]) if out_of_range.size else NOTHING)
     return same_first and same(device.to_host(flat), expected)
 
 
 def _scatter(device: devices.Device) -> bool:
     backend, arrays = device.backend(), [array for array in tensors() if array.dtype != np.float16]
-    places = _places(arrays)
-    values = hard_floats()[: places[-1].stop]
+    slices = _slices(arrays)
+    values = hard_floats()[: slices[-1].stop]
     into = [device.from_host(np.zeros_like(array)) for array in arrays]
     flat = device.from_host(values)
     backend.after(backend.caller())
-    backend.group(places).scatter(flat, into)
+    backend.group(slices).scatter(flat, into)
     backend.wait()
     with np.errstate(all="ignore"):
         return all(
-            same(device.to_host(array), values[place].astype(array.dtype))
-            for array, place in zip(into, places, strict=True)
+            same(device.to_host(array), values[part].astype(array.dtype))
+            for array, part in zip(into, slices, strict=True)
         )
 
 
@@ -131,8 +127,8 @@ def layout_of(sizes: list[int]) -> Layout:
     return Layout(ModelSpec("gpu", named, sgd(0.1), 1))
 
 
-def _both_ways(device: devices.Device, codec: Codec) -> bool:
-    """Tensor by tensor and all at once; then what came out is loaded as weights."""
+def _round_trip(device: devices.Device, codec: Codec) -> bool:
+    """Copy a gradient to the host, first per tensor and then all at once, and load the result back as weights."""
     values = hard_floats()
     sizes = [1, 5, 4096, 100_000]
     sizes.append(values.size - sum(sizes))
@@ -147,8 +143,8 @@ def _both_ways(device: devices.Device, codec: Codec) -> bool:
         else:
             for name in reversed(arrays):
                 outgoing.put(name, arrays[name])
-        came = outgoing.take().values
-        shorts: Any = came.shorts if isinstance(came, Encoded) else came
+        received = outgoing.take().values
+        shorts: Any = received.shorts if isinstance(received, Encoded) else received
         if shorts.tobytes() != expected:
             return False
     landing = incoming.landing.flat

@@ -1,7 +1,6 @@
-"""How fast a device gathers, encodes and copies, and how much of that a backward pass hides.
+"""Measures how fast a device gathers, encodes and copies tensors, and how much of that overlaps with a backward pass.
 
-Owns sizes and how a time is taken: by events of the device around many repetitions, after some that do not count, the
-median of rounds. Must not know: servers.
+After a warm-up, device events time several rounds of repeated calls. Each figure is the median of the rounds.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.gpu.checks import SHORT, layout_of
+from benchmarks.gpu.checks import HALF_CODECS, layout_of
 from paramserver.numerics.codecs import Codec
 from paramserver.worker import device as devices
 from paramserver.worker.device.kernels import LIMITS
@@ -21,18 +20,18 @@ from paramserver.worker.device.outgoing import BUCKET_BYTES, Outgoing
 
 WARM_UP, REPEATS, ROUNDS = 3, 10, 7
 LAYERS = 32
-LONGER = 2.0
-"""How much longer than the way out the backward pass is made that is to hide it."""
+BACKWARD_FACTOR = 2.0
+"""The duration of the simulated backward pass, as a multiple of the transfer to the host."""
 
 
-def described(device: devices.Device) -> dict[str, Any]:
+def describe_device(device: devices.Device) -> dict[str, Any]:
     cuda = device.xp.cuda
     properties = cuda.runtime.getDeviceProperties(device.number)
     clock, width = properties.get("memoryClockRate", 0), properties.get("memoryBusWidth", 0)
     return {
         "name": device.description,
         "memory_bytes": int(properties["totalGlobalMem"]),
-        # Two transfers a clock; newer drivers no longer say it.
+        # The memory makes two transfers per clock cycle. Newer drivers do not report the clock rate.
         "memory_gb_per_s_by_its_clock": round(2 * clock * 1e3 * width / 8 / 1e9, 1) or None,
         "cupy": device.xp.__version__,
         "cuda_runtime": cuda.runtime.runtimeGetVersion(),
@@ -50,11 +49,11 @@ class Rates:
         self._quick = quick
 
     def _timed(self, call: Callable[[], object], first: Any, last: Any | None = None) -> float:
-        """Seconds a call, from `first`'s stream to `last`'s."""
+        """Return the seconds per call, from an event on the stream `first` to an event on the stream `last`."""
         for _ in range(self._warm_up):
             call()
         self._backend.wait()
-        found = []
+        durations = []
         for _ in range(self._rounds):
             start, end = self._cuda.Event(), self._cuda.Event()
             start.record(first)
@@ -62,24 +61,25 @@ class Rates:
                 call()
             end.record(last or first)
             end.synchronize()
-            found.append(self._cuda.get_elapsed_time(start, end) / 1e3 / self._repeats)
+            durations.append(self._cuda.get_elapsed_time(start, end) / 1e3 / self._repeats)
             self._backend.wait()
-        return statistics.median(found)
+        return statistics.median(durations)
 
     def _wall(self, call: Callable[[], object]) -> float:
+        """Return the median wall-clock seconds per call."""
         for _ in range(self._warm_up):
             call()
-        found = []
+        durations = []
         for _ in range(self._rounds * self._repeats):
             began = time.perf_counter()
             call()
-            found.append(time.perf_counter() - began)
-        return statistics.median(found)
+            durations.append(time.perf_counter() - began)
+        return statistics.median(durations)
 
     # --- parts
 
     def gather(self) -> list[dict[str, Any]]:
-        """Also the time that the calling thread spends on it, which holds up whatever it would launch next."""
+        """Time the gather kernel, and the wall-clock time of a complete transfer, which blocks the calling thread."""
         rows = []
         for count in (1, 100, 10_000):
             count = min(count, 1000) if self._quick else count
@@ -89,10 +89,10 @@ class Rates:
             arrays = {name: self._device.xp.zeros(size, np.float32) for name, size in zip(names, sizes, strict=True)}
             flat, first = self._backend.zeros(layout.elements, np.float32), self._backend.zeros(1, np.uint64)
             group = self._backend.group([layout.tensor_slice(at) for at in range(count)])
-            given = list(arrays.values())
+            tensors = list(arrays.values())
 
-            def call(group: Any = group, given: Any = given, flat: Any = flat, first: Any = first) -> None:
-                group.gather(given, flat, 1.0, LIMITS[Codec.BF16], first)
+            def call(group: Any = group, tensors: Any = tensors, flat: Any = flat, first: Any = first) -> None:
+                group.gather(tensors, flat, 1.0, LIMITS[Codec.BF16], first)
 
             seconds = self._timed(call, self._backend.work)
             outgoing = Outgoing(layout, Codec.BF16, self._backend)
@@ -113,7 +113,7 @@ class Rates:
         return rows
 
     def codecs(self) -> dict[str, Any]:
-        """Bytes are those read and written."""
+        """Measure the throughput of the codec kernels, counting both the bytes read and the bytes written."""
         count, backend = self._elements, self._backend
         flat, other = backend.zeros(count, np.float32), backend.zeros(count, np.float32)
         shorts = backend.zeros(count, np.uint16)
@@ -124,7 +124,7 @@ class Rates:
 
         memory = count * 8 / self._timed(copy, backend.work) / 1e9
         rows = []
-        for codec in SHORT:
+        for codec in HALF_CODECS:
             for name, call in (
                 ("encode", lambda codec=codec: backend.encode(codec, flat, shorts, 0, count)),
                 ("decode", lambda codec=codec: backend.decode(codec, shorts, flat, 0, count)),
@@ -136,7 +136,7 @@ class Rates:
         return {"elements": count, "copy_within_the_device_gb_per_s": memory, "rows": rows}
 
     def copies(self) -> dict[str, Any]:
-        """By bucket, as they are made, against one copy of all of it; and from memory that is not page-locked."""
+        """Compare copies per bucket with one large copy, and with a copy to memory that is not page-locked."""
         count, backend = self._elements, self._backend
         array, pinned = backend.zeros(count, np.float32), backend.pinned(count, np.float32)
         bucket = BUCKET_BYTES // 4
@@ -169,10 +169,12 @@ class Rates:
         }
 
     def overlap(self) -> dict[str, Any]:
-        """A backward pass of matrix products, which is longer than the way out, with a gradient put after each."""
-        xp, each = self._device.xp, self._elements // LAYERS // 4
-        layout = layout_of([each] * LAYERS)
-        gradients = {tensor.name: xp.zeros(each, np.float32) for tensor in layout.spec.tensors}
+        """Measure how much of the transfer overlaps with a simulated backward pass that submits a gradient per
+        layer.
+        """
+        xp, layer_size = self._device.xp, self._elements // LAYERS // 4
+        layout = layout_of([layer_size] * LAYERS)
+        gradients = {tensor.name: xp.zeros(layer_size, np.float32) for tensor in layout.spec.tensors}
         outgoing = Outgoing(layout, Codec.BF16, self._backend)
         side = 32 if self._quick else 2048
         left = xp.zeros((side, side), np.float32)
@@ -204,7 +206,7 @@ class Rates:
         self._cuda.Device(self._device.number).synchronize()
         out_s = self._wall(out)
         if not self._quick:
-            products = max(1, round(LONGER * out_s / self._wall(compute)))
+            products = max(1, round(BACKWARD_FACTOR * out_s / self._wall(compute)))
         compute_s, both_s = self._wall(compute), self._wall(both)
         return {
             "bytes": layout.elements * 4,

@@ -1,7 +1,4 @@
-"""Which figures a run has to reach, and what of a run on the stand-in may be shown.
-
-Invariant: what was not measured is null, and judged as not measured.
-"""
+"""The targets of the GPU benchmark. A figure that was not measured is null, and does not meet its target."""
 
 from __future__ import annotations
 
@@ -17,30 +14,33 @@ TARGETS = (
 _TIMES = ("_ms", "_per_s", "share_out", "share_in", "share_not_hidden", "share_of_copy")
 
 
-def blanked(found: Any) -> Any:
-    """The same without times and rates."""
-    if isinstance(found, dict):
-        return {key: None if key.endswith(_TIMES) else blanked(value) for key, value in found.items()}
-    return list(map(blanked, found)) if isinstance(found, list) else found
+def blanked(result: Any) -> Any:
+    """Return a copy of the result with all times and rates set to None, for runs with a mock device."""
+    if isinstance(result, dict):
+        return {key: None if key.endswith(_TIMES) else blanked(value) for key, value in result.items()}
+    return list(map(blanked, result)) if isinstance(result, list) else result
 
 
-def judged(found: dict[str, Any]) -> list[dict[str, Any]]:
-    copies = found.get("copies", {})
+def judged(result: dict[str, Any]) -> list[dict[str, Any]]:
+    copies = result.get("copies", {})
     values = {
-        "encode_bf16": _encode(found),
+        "encode_bf16": _encode(result),
         "copies_out": copies.get("share_out"),
         "copies_in": copies.get("share_in"),
     }
     return [target.judged(values[target.name]) for target in TARGETS]
 
 
-def _encode(found: dict[str, Any]) -> float | None:
-    """Of the bandwidth that the memory's clock gives, which no copy reaches; else of a copy within the device."""
-    codecs = found.get("codecs")
+def _encode(result: dict[str, Any]) -> float | None:
+    """Return the throughput of bf16 encoding as a share of the device's memory bandwidth.
+
+    The bandwidth is the theoretical peak. If the driver does not report it, the rate of an on-device copy is used.
+    """
+    codecs = result.get("codecs")
     if codecs is None:
         return None
     (row,) = [row for row in codecs["rows"] if row["kernel"] == "encode_bf16"]
     if row["gb_per_s"] is None:
         return None
-    bandwidth = found["device"]["memory_gb_per_s_by_its_clock"] or codecs["copy_within_the_device_gb_per_s"]
+    bandwidth = result["device"]["memory_gb_per_s_by_its_clock"] or codecs["copy_within_the_device_gb_per_s"]
     return float(row["gb_per_s"] / bandwidth)

@@ -1,8 +1,8 @@
-"""Training of the CNN through servers on this machine: images a second, and how much of communication shows.
+"""Trains the CNN through local servers, and measures images per second and the overlap of communication.
 
-A step is measured three ways with the same batch: its computation alone, its communication alone (a gradient that is
-ready goes out, through the servers, and weights come back), and whole. What of communication is not hidden is the time
-of the whole beyond computation, as a share of communication.
+Three times are measured with the same batch: computation alone, communication alone, and a full step. Communication
+means pushing a finished gradient and loading the new weights. `share_not_hidden` is the full step's time minus the
+computation time, divided by the communication time.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ TIMEOUT_S = 60.0
 
 @contextmanager
 def servers() -> Iterator[Client]:
-    """Three, on loopback, whose disks are synced."""
+    """Start three servers on loopback with fsync, and yield a client."""
     with Cluster() as cluster:
         cluster.start()
         with connect(cluster.endpoints, timeout=TIMEOUT_S) as client:
             yield client
 
 
-def rows(device: devices.Device, given: Servers, *, quick: bool) -> list[dict[str, Any]]:
-    with given() as client:
+def rows(device: devices.Device, start_servers: Servers, *, quick: bool) -> list[dict[str, Any]]:
+    with start_servers() as client:
         return [
             _row(device, client, batch, codec, 2 if quick else STEPS)
             for batch in (QUICK_BATCHES if quick else BATCHES)
@@ -51,9 +51,9 @@ def rows(device: devices.Device, given: Servers, *, quick: bool) -> list[dict[st
 
 def _row(device: devices.Device, client: Client, batch: int, codec: str, steps: int) -> dict[str, Any]:
     network = Cnn((SIDE, SIDE), CLASSES, device.xp)
-    draw = np.random.default_rng(1)
-    images = device.from_host(draw.standard_normal((batch, SIDE, SIDE), np.float32))
-    labels = device.from_host(draw.integers(0, CLASSES, batch))
+    rng = np.random.default_rng(1)
+    images = device.from_host(rng.standard_normal((batch, SIDE, SIDE), np.float32))
+    labels = device.from_host(rng.integers(0, CLASSES, batch))
     with client.model(
         f"cnn-{codec}-{batch}",
         network.shapes(),
@@ -78,14 +78,14 @@ def _row(device: devices.Device, client: Client, batch: int, codec: str, steps: 
             link.load()
             device.wait()
 
-        def whole() -> None:
+        def full_step() -> None:
             loss, _ = network.loss_and_gradient(link.weights, images, labels, into=link)
             float(loss)
             link.push_pull().result()
             link.load()
             device.wait()
 
-        compute_s, communication_s, step_s = (_median(one, steps) for one in (compute, communicate, whole))
+        compute_s, communication_s, step_s = (_median(one, steps) for one in (compute, communicate, full_step))
         return {
             "batch": batch,
             "codec": codec,
@@ -100,10 +100,10 @@ def _row(device: devices.Device, client: Client, batch: int, codec: str, steps: 
 
 
 def _median(call: Callable[[], None], steps: int) -> float:
-    found = []
+    durations = []
     for number in range(steps + min(WARM_UP, steps)):
         began = time.perf_counter()
         call()
         if number >= min(WARM_UP, steps):
-            found.append(time.perf_counter() - began)
-    return statistics.median(found)
+            durations.append(time.perf_counter() - began)
+    return statistics.median(durations)
