@@ -1,6 +1,7 @@
-"""Steps with a slow, lossy or busy link, a peer that stalls, or a peer of an older release.
+"""Measures step times with a slow, lossy or busy link, a stalled worker, or processes of an older release.
 
-The bystander is the only worker of a second model, on a host of its own. Must not know: how results are shown.
+The bystander is the only worker of a second model, on its own host. Its step time shows whether a disturbance affects
+unrelated jobs.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ Row = dict[str, Any]
 
 @contextmanager
 def old_release() -> Iterator[Mapping[str, str]]:
-    """The environment in which a process runs that older release."""
+    """Yield the environment variables that make a process run the older release."""
     with tempfile.TemporaryDirectory() as directory:
         with tarfile.open(ROOT / f"tests/compat/release-{COMMIT}.tar.xz") as stored:
             stored.extractall(directory, filter="data")
@@ -38,7 +39,7 @@ def old_release() -> Iterator[Mapping[str, str]]:
 
 
 class Trial:
-    """One cluster, disturbed in one way after another."""
+    """Applies a series of disturbances to one cluster, and collects a result row for each."""
 
     def __init__(self, ours: Ours, setting: Setting, steps: int) -> None:
         self._ours, self._hosts, self._setting, self._steps = ours, ours.hosts, setting, steps
@@ -83,7 +84,7 @@ class Trial:
                 self._ours.responses(nodes)
 
     def stalled(self, name: str, *, trickles: bool) -> None:
-        """The last worker stalls within a step, and completes it after the bystander's steps."""
+        """Stall the last worker in the middle of a step, time the bystander's steps, and then let the worker finish."""
         nodes, host = self._ours.nodes, self._setting.workers - 1
         with self._row(name, nodes) as row:
             begun = self._hosts.traffic(host)[0] + self._setting.model_bytes // 8

@@ -39,7 +39,10 @@ class _Layer(torch.nn.Module):
 
 
 def emulated_net(model_bytes: int, compute_s: float, shape: tuple[int, ...] = (-1,)) -> torch.nn.Module:
-    """Equal float32 layers that take a tensor of one element. The forward pass takes a third of `compute_s`, and the
-    backward pass the rest. A layer's gradient is its weight plus the gradient of the output."""
+    """Return a network of equally sized float32 layers, whose input is a tensor with one element.
+
+    The forward pass takes a third of `compute_s`, and the backward pass takes the rest. A layer's gradient is its
+    weight plus the gradient of the output.
+    """
     elements, seconds = model_bytes // 4 // LAYERS, compute_s / 3 / LAYERS
     return torch.nn.Sequential(*(_Layer(elements, seconds, shape) for _ in range(LAYERS)))

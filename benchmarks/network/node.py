@@ -2,8 +2,6 @@
 A command may be followed by a JSON list of arguments.
 
     python -m benchmarks.network.node SYSTEM SETTINGS_AS_JSON
-
-Must not know: namespaces, rates, the other systems.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ def ours(rank: int, ranks: int, model_bytes: int, servers: list[str], name: str,
         latest["weights"] = model.push_pull(gradient, step=model.step).result()
 
     def exact() -> bool:
-        """The gradients are small integers, so rounding plays no part."""
+        """Check the weights exactly. The gradients are small integers, so there is no rounding."""
         return bool(np.array_equal(latest["weights"]["w"], -model.step * (pattern + np.float32((ranks - 1) / 2))))
 
     return {"step": step, "leaders": partial(leaders, servers), "exact": exact}
@@ -54,11 +52,11 @@ def leaders(servers: list[str]) -> list[tuple[int, int, int]]:
     from paramserver.admin import status
 
     nodes = status.reached(status.ask_all(servers, timeout_s=20))
-    return sorted((one.group, node.node, one.term) for node in nodes for one in node.groups if one.leads)
+    return sorted((group.group, node.node, group.term) for node in nodes for group in node.groups if group.leads)
 
 
 def trainer(**settings: Any) -> Commands:
-    """A worker that takes whole training steps."""
+    """A worker that runs complete training steps, including the forward and backward pass."""
     from benchmarks.network import trainer
 
     return trainer.commands(**settings) | {"leaders": partial(leaders, settings["servers"])}
@@ -76,7 +74,7 @@ def gloo(rank: int, ranks: int, model_bytes: int, store: str) -> Commands:
 
 
 def tcp(port: int, targets: list[str], shard_bytes: int, bytes_per_s: int) -> Commands:
-    """Each step sends a shard to every target and receives as many, all at once, each connection at a fixed rate."""
+    """Plain TCP: each step concurrently sends one shard to every target and receives as many, at a fixed rate."""
     listener = socket.create_server(("", port), backlog=len(targets))
     outgoing: list[socket.socket] = []
     incoming: list[socket.socket] = []
@@ -100,11 +98,11 @@ def tcp(port: int, targets: list[str], shard_bytes: int, bytes_per_s: int) -> Co
 
 
 def download(port: int, source: str | None) -> Commands:
-    """Another program's traffic: one connection that sends, or receives from `source`, as fast as it can."""
+    """Competing traffic: one connection at full speed, which receives from `source`, or sends if `source` is None."""
 
     def run(connection: socket.socket) -> None:
         buffer = bytearray(1 << 20)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")  # It fills the queue.
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")  # Reno fills the link's queue.
         with contextlib.suppress(OSError):
             while connection.recv_into(buffer, 0, socket.MSG_WAITALL) if source else connection.send(buffer):
                 pass

@@ -1,4 +1,4 @@
-"""The tables of docs/benchmarks/network.md, from the stored result. Must not know: how anything is measured."""
+"""Formats the stored result as the tables of docs/benchmarks/network.md."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ VARIANTS = {OURS: "Standard", TLS: "TLS", DEFAULT_BLOCKS: "Blocks of 1 MiB", UNC
 
 
 def find(result: Result, system: str, workers: int, servers: int | None = None) -> list[Row]:
-    """The system's rows with the machine's own congestion control, by number of servers."""
+    """Return the system's rows that use the default congestion control, sorted by the number of servers."""
     rows = [row for rows in result["parts"].values() for row in rows if row.get("system") == system]
     rows = [row for row in rows if row["workers"] == workers and servers in (None, row["servers"])]
     return sorted((row for row in rows if row["congestion"] is None), key=lambda row: row["servers"])
 
 
 def transfers(row: Row) -> float:
+    """Return the median step time, as a multiple of the time to send the model over one link."""
     return median(row["transfers"])
 
 
@@ -100,14 +101,14 @@ def disturbances(result: Result) -> str:
 def servers_needed(_: Result) -> str:
     workers = (2, 4, 8, 16, 32, 64)
     lines = [
-        ("Servers to beat all-reduce", *(sizing.servers_to_match_ring(one, 16) for one in workers)),
-        ("Servers beyond which little is gained", *(one + 2 for one in workers)),
+        ("Servers to beat all-reduce", *(sizing.servers_to_match_ring(worker, 16) for worker in workers)),
+        ("Servers beyond which little is gained", *(worker + 2 for worker in workers)),
     ]
     return "\n".join(grid(("Workers", *map(str, workers)), lines))
 
 
 def large(_: Result) -> str:
-    """64 workers and a model of 4 GB."""
+    """Return the table of calculated step times for 64 workers and a 4 GB model."""
     workers, model_gb, disk_gb_per_s, counts = 64, 4, 0.6, (16, 32, 48, 64)
     blocks = model_gb * 1e9 / (2 << 20)
     lines = []

@@ -1,15 +1,18 @@
-"""The arithmetic of a step's time, in model transfers. Must not know: measurements."""
+"""Formulas for the time of a step. The unit is one model transfer: the time to send the model over one link."""
 
 from __future__ import annotations
 
 HEADERS = 1.07
-"""What paced plain TCP takes, as a multiple of its payload's time."""
+"""The overhead of packet headers: the time of a paced TCP transfer divided by the time of its payload alone."""
 DISK_WRITES = 3 * 1.2
 """Bytes written per model byte and step: the log and snapshots of three replicas."""
 
 
 def limit(workers: int, servers: int) -> float:
-    """A worker sends the model once. A server exchanges its shard with every worker and two followers."""
+    """Return the shortest possible step time.
+
+    A worker sends the model once. A server exchanges its shard with every worker and two followers.
+    """
     return max(1, (workers + 2) / servers)
 
 
@@ -18,7 +21,7 @@ def ring_limit(workers: int) -> float:
 
 
 def expected(workers: int, servers: int, blocks: float) -> float:
-    """The limit, with packet headers and the time to fill the pipeline. `blocks`: of the whole model."""
+    """Return the step time including packet headers and filling the pipeline, for a model of `blocks` blocks."""
     per_server = blocks / servers
     return HEADERS * max((workers + 2) / servers * (1 + 1.5 / per_server), 1 + 3 / per_server)
 

@@ -1,4 +1,4 @@
-"""Step times on healthy links: paramserver, gloo and plain TCP in turns. Must not know: how results are shown."""
+"""Measures the step times of paramserver, gloo and plain TCP on healthy links."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Row = dict[str, Any]
 
 
 def measure(setting: Setting, *names: str, turns: int = TURNS, congestion: str | None = None) -> list[Row]:
-    """A row for each named system. In a turn, each takes one step."""
+    """Return a row for each named system. The systems alternate, and each takes one step per turn."""
     with (
         Hosts(setting.workers + setting.servers, mbit=setting.mbit, congestion=congestion) as hosts,
         ExitStack() as stack,

@@ -1,7 +1,7 @@
 """Starts paramserver, gloo and plain TCP on the hosts, and times their steps.
 
 Hosts 0 to W - 1 are the workers and the servers follow. A step lasts from a common start until the last worker has its
-result, so consecutive steps never overlap. Must not know: which cases are measured, how results are shown.
+result, so consecutive steps never overlap.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from paramserver.processes.errors import Died, NotReady
 
 FOLLOWERS = 2
 PACED_SHARE = 0.94
-"""Of a link's rate, for the payload of plain TCP. Headers take 4.4%, and acknowledgments take some more."""
+"""The share of a link's rate that plain TCP uses for payload. Headers take 4.4%, and acknowledgments a little more."""
 POLL_S = 0.5
 PORTS = count(7101)
 
@@ -51,7 +51,7 @@ class Setting:
 
     @property
     def flags(self) -> tuple[str, ...]:
-        """Every pair of servers exchanges heartbeats. With many servers on one machine, those would use up its CPU."""
+        """Server flags that slow the heartbeats of larger clusters, which would otherwise use up the shared CPU."""
         return ("--heartbeat-ms", "250", "--election-timeout-ms", "1500") if self.servers > 3 else ()
 
     @property
@@ -70,7 +70,7 @@ class Setting:
 
 
 class System:
-    """Processes that take steps together. They end with the `with` block."""
+    """A context manager for processes that take steps together."""
 
     def __init__(self, hosts: Hosts) -> None:
         self.hosts = hosts
@@ -82,30 +82,32 @@ class System:
         raise NotImplementedError
 
     def step(self, nodes: Iterable[Node] | None = None) -> float:
-        """Take one step, and return its seconds."""
+        """Take one step, and return its duration in seconds."""
         began = time.perf_counter()
         self.ask("step", nodes)
         return time.perf_counter() - began
 
     def ask(self, command: str, nodes: Iterable[Node] | None = None) -> list[Any]:
+        """Send a command to the processes, and return their responses."""
         asked = list(self.nodes if nodes is None else nodes)
         self.tell(command, asked)
         return self.responses(asked)
 
     def tell(self, command: str, nodes: Iterable[Node]) -> None:
+        """Send a command to the processes without waiting for their responses."""
         for node in nodes:
             print(command, file=node.stdin, flush=True)
 
     def responses(self, nodes: Iterable[Node]) -> list[Any]:
-        found = []
+        result = []
         for node in nodes:
             assert node.stdout is not None
             if not select.select([node.stdout], [], [], TIMEOUT_S)[0]:
                 raise NotReady(f"a process of {type(self).__name__} did not respond within {TIMEOUT_S} s")
             if not (line := node.stdout.readline()):
                 raise Died(f"a process of {type(self).__name__} exited with {node.wait()}", "see its output above")
-            found.append(json.loads(line))
-        return found
+            result.append(json.loads(line))
+        return result
 
     def spawn(
         self, host: int, system: str, environment: Mapping[str, str], python: str = sys.executable, **settings: Any
@@ -132,7 +134,7 @@ class System:
 
 
 class Ours(System):
-    """Servers with three replicas and fsync, and the workers of one model. `environment` is for all of them."""
+    """Servers with three replicas and fsync, and the workers of one model. `environment` applies to all processes."""
 
     def __init__(
         self, hosts: Hosts, setting: Setting, *, tls: bool = False, environment: Mapping[str, str] | None = None
@@ -153,7 +155,7 @@ class Ours(System):
         for node, host in enumerate(setting.server_hosts, 1):
             own = ["--node", str(node), "--data-dir", str(self.directory / f"node-{node}")]
             log = self._stack.enter_context((self.directory / f"server-{node}.log").open("w"))
-            environment = self._environment | self._shown(hosts.address(host))
+            environment = self._environment | self._certificate_variables(hosts.address(host))
             self.servers.append(self.run(host, [*PARAMSERVER, "server", *own, *flags], environment, stderr=log))
         for node, server in enumerate(self.servers, 1):
             assert server.stdout is not None
@@ -171,20 +173,23 @@ class Ours(System):
         """Start the workers of another model, one on each of these hosts."""
         model = {"name": f"model-{next(self._models)}", "block_bytes": block_bytes, "ranks": len(hosts)}
         common = {"model_bytes": self._setting.model_bytes, "servers": self.addresses, **model}
-        variables = {**(self._environment if environment is None else environment), **self._shown(secured.CLIENT)}
+        variables = {
+            **(self._environment if environment is None else environment),
+            **self._certificate_variables(secured.CLIENT),
+        }
         nodes = [self.spawn(host, "ours", variables, rank=rank, **common) for rank, host in enumerate(hosts)]
         self.responses(nodes)
         return nodes
 
-    def _shown(self, name: str) -> dict[str, str]:
+    def _certificate_variables(self, name: str) -> dict[str, str]:
         return secured.environment(self.directory, name) if self._tls else {}
 
     def _leaders(self) -> list[tuple[int, int, int]]:
         """The group, node and term of each leader, once every group has exactly one."""
 
         def complete() -> Any:
-            found = self.ask("leaders", self.nodes[:1])[0]
-            return [group for group, _, _ in found] == list(range(len(self.servers) + 1)) and found
+            result = self.ask("leaders", self.nodes[:1])[0]
+            return [group for group, _, _ in result] == list(range(len(self.servers) + 1)) and result
 
         return wait_for(complete, "a leader of every group", TIMEOUT_S, POLL_S)
 
@@ -195,7 +200,7 @@ class Ours(System):
         wait_for(balanced, "each server to lead one data group", TIMEOUT_S, POLL_S)
 
     def terms(self) -> int:
-        """The sum of all groups' terms, which every change of a leader raises."""
+        """Return the sum of all groups' terms, which increases with every leader change."""
         return sum(term for _, _, term in self._leaders())
 
 
@@ -213,8 +218,10 @@ class Gloo(System):
 
 
 class PlainTcp(System):
-    """The bytes of a replicated step with no dependencies between them, and each connection paced to its share of a
-    rate that it is told. No real protocol can be faster."""
+    """Sends the same bytes as a replicated step, but without waiting for any of them to arrive first.
+
+    Each connection is paced to its share of the known link rate. No real protocol can be faster.
+    """
 
     def __init__(self, hosts: Hosts, setting: Setting) -> None:
         super().__init__(hosts)

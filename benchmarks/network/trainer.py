@@ -18,18 +18,18 @@ MUON_ROWS = 4
 def commands(
     rank: int, ranks: int, model_bytes: int, compute_s: float, store: str, servers: list[str], muon: bool = False
 ) -> dict[str, Callable[..., Any]]:
-    """The commands of `node.py`. `ddp` and `ours` each begin a run from the same weights."""
+    """Return the commands for `node.py`. `ddp` and `ours` each start a run from the same weights."""
     torch.set_num_threads(1)
     run: dict[str, Any] = {}
 
-    def made(**adamw: Any) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
+    def build(**adamw: Any) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
         net = emulated_net(model_bytes, compute_s, (MUON_ROWS, -1) if muon else (-1,))
         return net, torch.optim.Muon(net.parameters()) if muon else torch.optim.AdamW(net.parameters(), 1e-3, **adamw)
 
     def ddp(bucket_mb: float) -> None:
         if not torch.distributed.is_initialized():
             torch.distributed.init_process_group("gloo", f"file://{store}", rank=rank, world_size=ranks)
-        net, optimizer = made(fused=True)
+        net, optimizer = build(fused=True)
         wrapped = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=bucket_mb, gradient_as_bucket_view=True)
         run.setdefault("kept", []).append(wrapped)  # Freeing a DDP module can deadlock with gloo's threads.
         run.update(net=wrapped, optimizer=optimizer, clips=True)
@@ -37,13 +37,13 @@ def commands(
     def ours(name: str, local_update: bool) -> None:
         from paramserver.torch import DistributedOptimizer
 
-        net, own = made()
-        where: dict[str, Any] = {"name": name, "servers": servers, "rank": rank, "ranks": ranks}
-        optimizer = DistributedOptimizer(own, net, max_grad_norm=MAX_NORM, local_update=local_update, **where)
+        net, inner = build()
+        options: dict[str, Any] = {"name": name, "servers": servers, "rank": rank, "ranks": ranks}
+        optimizer = DistributedOptimizer(inner, net, max_grad_norm=MAX_NORM, local_update=local_update, **options)
         run.update(net=net, optimizer=optimizer, clips=False)
 
     def train(steps: int) -> list[float]:
-        """The time at which each step ended. All hosts share one clock."""
+        """Train, and return the time at which each step ended. All hosts share one clock."""
         net, optimizer, ends = run["net"], run["optimizer"], []
         for _ in range(steps):
             if not run["clips"]:
@@ -61,7 +61,9 @@ def commands(
         if not run["clips"]:
             run["optimizer"].close()
         return [
-            value for one in run["net"].parameters() for value in one.detach().view(-1)[:: one.numel() // 8].tolist()
+            value
+            for parameter in run["net"].parameters()
+            for value in parameter.detach().view(-1)[:: parameter.numel() // 8].tolist()
         ]
 
     return {"ddp": ddp, "ours": ours, "train": train, "finish": finish}

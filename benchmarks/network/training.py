@@ -1,4 +1,4 @@
-"""Times whole training steps of paramserver and DDP on the same hosts. Must not know: how results are shown."""
+"""Times complete training steps of paramserver and DDP on the same hosts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DDP, LOCAL, REMOTE = "ddp", "local update", "server update"
 MUON = "Muon"
 WARM_UP, STEPS, TRIAL_STEPS = 2, 5, 1
 BUCKETS_MB = (1, 2.5, 6)
-"""The model stands for one that is ten times as large, so 2.5 corresponds to DDP's default."""
+"""The DDP bucket sizes to try. The model is scaled down tenfold, so 2.5 corresponds to DDP's default of 25."""
 SEPARATE = Setting(workers=4, servers=6, model_mb=24, mbit=120)
 COLOCATED = replace(SEPARATE, servers=4, colocated=True)
 EIGHT = Setting(workers=8, servers=8, model_mb=24, mbit=80, colocated=True)
@@ -45,7 +45,7 @@ class Trainers(Ours):
         return self.ask(f"{command} {json.dumps(arguments)}")
 
     def timed(self, steps: int) -> list[float]:
-        """Consecutive steps after the warm-up, in model transfers. A step ends when its last worker has finished."""
+        """Return the step times after the warm-up, in model transfers. A step ends when its last worker finishes."""
         ends = [max(ranks) for ranks in zip(*self.call("train", WARM_UP + steps), strict=True)][WARM_UP - 1 :]
         return [round((end - begin) / self._setting.transfer_s, 3) for begin, end in pairwise(ends)]
 
@@ -58,8 +58,10 @@ class Trainers(Ours):
 
 
 def measure(setting: Setting, compute: float, *names: str) -> list[Row]:
-    """A row for DDP and each named system. `compute`: the forward and backward pass, in model transfers. With
-    MUON, both systems run that optimizer."""
+    """Return a row for DDP and for each named variant. With MUON, both systems run that optimizer.
+
+    `compute` is the duration of the forward and backward pass, in model transfers.
+    """
     count = max(setting.workers, setting.server_hosts.stop)
     with Hosts(count, mbit=setting.mbit) as hosts, Trainers(hosts, setting, compute, muon=MUON in names) as trainers:
         common = {**asdict(setting), "compute": compute}
