@@ -1,1 +1,1 @@
-"""What `benchmarks.overload` is made of: a flood of clients, and the watch over the servers meanwhile."""
+"""The overload benchmark: clients that flood a cluster, and a monitor for its servers."""

@@ -44,10 +44,11 @@ WORKERS_MODEL_MB = 16
 WARM_UP_STEPS = 5
 BUSY = "refused_RESOURCE_EXHAUSTED_BUSY"
 QUICK_NICE = 5
-"""Where tests share the machine, clients of the lowest priority would get next to no time."""
+"""The clients' nice value with `--quick`. On a busy test machine, the lowest priority would starve them."""
 QUICK_FLAGS = ("--heartbeat-ms", "200", "--election-timeout-ms", "3000")
-"""Where tests share the machine, a process may not run for as long as an election timeout; that says nothing about
-heartbeats."""
+"""Longer timeouts for `--quick`. A busy test machine can delay a server for longer than the default election
+timeout.
+"""
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -68,7 +69,7 @@ def parsed(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--pulls", type=int, default=4, help="--pulls-max of each server")
     parser.add_argument("--window-mb", type=int, default=16, help="size of each of the servers' byte windows")
     parser.add_argument("--hot", action="store_true", help="all clients pull the same model")
-    parser.add_argument("--quick", action="store_true", help="run for 20 s, and skip timing-dependent checks")
+    parser.add_argument("--quick", action="store_true", help="apply load for 6 s, and skip timing-dependent checks")
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args(arguments)
     if options.quick:
@@ -99,31 +100,34 @@ def overload(options: argparse.Namespace) -> dict[str, Any]:
     if options.quick:
         flags += QUICK_FLAGS
     with Cluster(3, options=ServerOptions(flags=tuple(flags))) as cluster:
-        orders, clients = start_clients(cluster, options)
+        control_file, clients = start_clients(cluster, options)
         watch = Watch(cluster)
-        each = max(1, options.load // options.processes)
-        tell(orders, each)
+        per_process = max(1, options.load // options.processes)
+        tell(control_file, per_process)
         peak_from = settle(watch, clients, options.seconds / 24)
         flood_from = sample_for(watch, clients, options.seconds / 6)
-        tell(orders, TIMES * each)
+        tell(control_file, TIMES * per_process)
         end = sample_for(watch, clients, options.seconds * 5 / 6)
         if options.quick:
             end = await_all(watch, clients, ("steps", "pulls", BUSY))
-        peak, good = rate(clients, peak_from, flood_from), rate(clients, flood_from, end)
+        peak, goodput = rate(clients, peak_from, flood_from), rate(clients, flood_from, end)
         report = watch.report(peak_from)
         counts = Counter({name: count for name, count in counted(clients).items() if not name[-1].isdigit()})
         counters = {str(node.node): dict(node.counters) for node in cluster.statuses() if hasattr(node, "counters")}
-    peak_mb, good_mb = round(peak / 1e6, 1), round(good / 1e6, 1)
-    ratio = round(good / peak, 3) if peak else None
+    peak_mb, good_mb = round(peak / 1e6, 1), round(goodput / 1e6, 1)
+    ratio = round(goodput / peak, 3) if peak else None
     checks = always(report, counts)
     checks["something_was_refused"] = counts[BUSY] > 0
     if not options.quick:
         checks["goodput"] = ratio is not None and ratio >= GOODPUT_MIN
-        checks |= timed(report)
+        checks |= timing_checks(report)
     return {
         "mode": "hot" if options.hot else "overload",
         "seconds": options.seconds,
-        "clients": {"peak": 2 * each * options.processes, "overload": 2 * TIMES * each * options.processes},
+        "clients": {
+            "peak": 2 * per_process * options.processes,
+            "overload": 2 * TIMES * per_process * options.processes,
+        },
         "peak_mb_per_s": peak_mb,
         "goodput_mb_per_s": good_mb,
         "goodput_ratio": ratio,
@@ -135,50 +139,52 @@ def overload(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def start_clients(cluster: Cluster, options: argparse.Namespace) -> tuple[Path, list[Child]]:
-    orders = cluster.folder / "orders"
-    tell(orders, 0)
-    each = TIMES * max(1, options.load // options.processes)
+    control_file = cluster.folder / "orders"
+    tell(control_file, 0)
+    per_process = TIMES * max(1, options.load // options.processes)
     clients = []
     for number in range(options.processes):
-        line = [sys.executable, "-m", "benchmarks.overload.flood", "--servers", cluster.endpoints]
-        line += ["--orders", str(orders), "--number", str(number)]
-        line += ["--pushers", str(each), "--pullers", str(each)]
-        line += ["--model-bytes", str(int(options.model_mb * MIB)), "--block-bytes", str(MIB // 4)]
-        line += ["--hot"] * options.hot
-        line += ["--nice", str(QUICK_NICE)] * options.quick
-        clients.append(cluster.start_child(f"flood {number}", line, {"PYTHONPATH": str(ROOT)}))
+        command = [sys.executable, "-m", "benchmarks.overload.flood", "--servers", cluster.endpoints]
+        command += ["--orders", str(control_file), "--number", str(number)]
+        command += ["--pushers", str(per_process), "--pullers", str(per_process)]
+        command += ["--model-bytes", str(int(options.model_mb * MIB)), "--block-bytes", str(MIB // 4)]
+        command += ["--hot"] * options.hot
+        command += ["--nice", str(QUICK_NICE)] * options.quick
+        clients.append(cluster.start_child(f"flood {number}", command, {"PYTHONPATH": str(ROOT)}))
     for client in clients:
         client.await_line("ready", READY_S)
-    return orders, clients
+    return control_file, clients
 
 
-def tell(orders: Path, count: int) -> None:
-    new = orders.with_suffix(".new")
+def tell(control_file: Path, count: int) -> None:
+    """Atomically write the number of pushers and pullers that each client process should run."""
+    new = control_file.with_suffix(".new")
     new.write_text(str(count))
-    new.rename(orders)
+    new.rename(control_file)
 
 
 def settle(watch: Watch, clients: list[Child], seconds: float) -> float:
+    """Let the load stabilize, discard the samples so far, and return the time of a new first sample."""
     sample_for(watch, clients, seconds)
     watch.samples.clear()
     return sample_for(watch, clients, 0.0)
 
 
 def sample_for(watch: Watch, processes: list[Child], seconds: float) -> float:
-    """Returns the time of the last sample."""
+    """Sample the servers for `seconds`, and return the time of the last sample. Exits if a process has died."""
     end = time.monotonic() + seconds
     while True:
-        taken = watch.sample()
+        sample = watch.sample()
         for child in (*processes, *watch.cluster.servers.values()):
             if not child.running:
-                raise SystemExit(f"{child.name} ended with {child.code}:\n{child.last_words()}")
+                raise SystemExit(f"{child.name} exited with {child.code}:\n{child.last_words()}")
         if time.monotonic() >= end:
-            return taken.t
+            return sample.t
         time.sleep(min(SAMPLE_S, max(0.0, end - time.monotonic())))
 
 
 def await_all(watch: Watch, clients: list[Child], names: Sequence[str]) -> float:
-    """Until each was counted: how soon that is, a busy machine decides. Returns the time of the last sample."""
+    """Sample until each named counter is nonzero, or until the timeout. Return the time of the last sample."""
     deadline = time.monotonic() + READY_S
     while True:
         end = sample_for(watch, clients, 0.0)
@@ -188,25 +194,26 @@ def await_all(watch: Watch, clients: list[Child], names: Sequence[str]) -> float
         time.sleep(SAMPLE_S)
 
 
-def told(client: Child) -> list[dict[str, Any]]:
+def reports(client: Child) -> list[dict[str, Any]]:
     return [
         json.loads(line) for line in client.output().splitlines(keepends=True) if line[0] == "{" and line[-1] == "\n"
     ]
 
 
 def rate(clients: list[Child], begin: float, end: float) -> float:
-    """Bytes a second, of what the clients say they moved between the two times."""
+    """Return the bytes per second that the clients report between the two times."""
     total = 0.0
     for client in clients:
-        points = [(one["t"], one.get("bytes", 0)) for one in told(client) if begin <= one["t"] <= end]
+        points = [(one["t"], one.get("bytes", 0)) for one in reports(client) if begin <= one["t"] <= end]
         total += slope(points)
     return total
 
 
 def counted(clients: list[Child]) -> Counter[str]:
+    """Return the sum of the clients' latest counters."""
     counts: Counter[str] = Counter()
     for client in clients:
-        last = (told(client) or [{}])[-1]
+        last = (reports(client) or [{}])[-1]
         counts.update({name: count for name, count in last.items() if name not in ("t", "active")})
     return counts
 
@@ -228,7 +235,7 @@ def workers(options: argparse.Namespace) -> dict[str, Any]:
     checks = always(report, Counter())
     checks["steps_were_made"] = done > 0
     if not options.quick:
-        checks |= timed(report)
+        checks |= timing_checks(report)
     return {
         "mode": "workers",
         "seconds": options.seconds,
@@ -241,21 +248,21 @@ def workers(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def start_rank(cluster: Cluster, rank: int, ranks: int, model_bytes: int, file: Path) -> Child:
-    line = [sys.executable, "-m", "benchmarks.overload.load", "--servers", cluster.endpoints]
-    line += ["--rank", str(rank), "--ranks", str(ranks), "--model-bytes", str(model_bytes), "--record", str(file)]
-    return cluster.start_child(f"load {rank}", line, {"PYTHONPATH": str(ROOT)})
+    command = [sys.executable, "-m", "benchmarks.overload.load", "--servers", cluster.endpoints]
+    command += ["--rank", str(rank), "--ranks", str(ranks), "--model-bytes", str(model_bytes), "--record", str(file)]
+    return cluster.start_child(f"load {rank}", command, {"PYTHONPATH": str(ROOT)})
 
 
 def steps(files: list[Path]) -> list[int]:
     return [records.read(file, rank).last_step + 1 for rank, file in enumerate(files)]
 
 
-# --- what must hold
+# --- checks
 
 
 def always(report: dict[str, Any], counts: Counter[str]) -> dict[str, bool]:
-    """Whatever the machine."""
-    fine = (BUSY, "refused_DEADLINE_EXCEEDED", "refused_CANCELLED")
+    """Return the checks that must pass on any machine."""
+    expected = (BUSY, "refused_DEADLINE_EXCEEDED", "refused_CANCELLED")
     return {
         "no_leader_changes": report["leader_changes"] == 0,
         "memory_within_its_bound": all(one["mb_max"] <= one["mb_bound"] for one in report["memory"].values()),
@@ -265,12 +272,15 @@ def always(report: dict[str, Any], counts: Counter[str]) -> dict[str, bool]:
         "status_always_answers": report["answers"] == report["questions"],
         "refusals_name_a_time": not counts["refused_without_a_time"],
         "who_was_refused_waits": not counts["came_too_early"],
-        "nothing_else_was_refused": not [name for name in counts if name.startswith("refused_R") and name not in fine],
+        "nothing_else_was_refused": not [
+            name for name in counts if name.startswith("refused_R") and name not in expected
+        ],
         "nobody_failed": not [name for name in counts if name.startswith("failed_")],
     }
 
 
-def timed(report: dict[str, Any]) -> dict[str, bool]:
+def timing_checks(report: dict[str, Any]) -> dict[str, bool]:
+    """Return the checks that depend on timing, and therefore need an idle machine."""
     return {
         "memory_flat": all(
             one["mb_per_minute"] <= max(FLAT_MB_PER_MINUTE, FLAT_SHARE_PER_MINUTE * one["mb_begin"])

@@ -1,9 +1,10 @@
-"""Many clients in one process, with the public API alone: `python -m benchmarks.overload.flood`.
+"""Runs many clients in one process, using only the public API.
 
-Pushers train a model of their own each, as fast as they may; pullers pull models of the pushers of this process, one
-after the other, or all of them one model. A file says how many of its pushers, and of its pullers, work now: the first
-ones. Every half second it prints one JSON object: what was moved so far, and how attempts ended. From `ready` on it
-runs at a lower priority than the servers: these clients stand for other machines.
+Each pusher trains its own model as fast as possible. Each puller repeatedly pulls one pusher's model. With `--hot`, all
+pull the same model. The file `--orders` holds the number of pushers, and of pullers, that should be active.
+
+Every half second, the process prints a JSON object with the bytes transferred and the outcomes of its requests. After
+printing `ready`, it runs at a lower priority than the servers, because its clients represent other machines.
 """
 
 from __future__ import annotations
@@ -31,38 +32,38 @@ from paramserver.worker.transport.network import PushMethod, PushStream
 REPORT_S = 0.5
 SETUP_TIMEOUT_S = 60.0
 EARLY_MS = 5
-"""Timers of an event loop may be that much early."""
+"""The tolerance for early retries, because an event loop's timers can fire slightly early."""
 
 
 class Seen:
-    """How attempts of one process ended."""
+    """Counts the outcomes of this process's requests."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self.counts: Counter[str] = Counter()
         self.until_s: dict[tuple[int, str, str], float] = {}
-        """(client, address, what) -> when a refusal said to come again."""
+        """The earliest retry time that a server allowed, by client, address and operation."""
 
     def add(self, name: str, count: int = 1) -> None:
         with self.lock:
             self.counts[name] += count
 
-    def attempt(self, client: int, address: str, what: str) -> None:
+    def attempt(self, client: int, address: str, operation: str) -> None:
         self.add(f"attempts_{client}")
-        due_s = self.until_s.pop((client, address, what), 0.0)
+        due_s = self.until_s.pop((client, address, operation), 0.0)
         if time.monotonic() < due_s - EARLY_MS / 1000:
             self.add("came_too_early")
 
-    def refused(self, client: int, address: str, what: str, refusal: Refusal) -> None:
+    def refused(self, client: int, address: str, operation: str, refusal: Refusal) -> None:
         self.add(f"refused_{refusal.code}_{refusal.reason.value}")
         if refusal.code == "RESOURCE_EXHAUSTED":
             if refusal.retry_after_ms <= 0:
                 self.add("refused_without_a_time")
-            self.until_s[client, address, what] = time.monotonic() + refusal.retry_after_ms / 1000
+            self.until_s[client, address, operation] = time.monotonic() + refusal.retry_after_ms / 1000
 
 
 class Network(GrpcNetwork):
-    """Counts refusals, and whether who was refused came again too early."""
+    """A network that counts rejected requests, and retries that are sent too early."""
 
     def __init__(self, seen: Seen, client: int) -> None:
         super().__init__()
@@ -73,32 +74,32 @@ class Network(GrpcNetwork):
         return _Stream(super().push(address, method), self._seen, self._client, address)
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
-        what = f"pull {request.group}"
-        self._seen.attempt(self._client, address, what)
+        operation = f"pull {request.group}"
+        self._seen.attempt(self._client, address, operation)
         try:
             async for frame in super().pull(address, request, timeout_s):
                 yield frame
         except Refusal as refusal:
-            self._seen.refused(self._client, address, what, refusal)
+            self._seen.refused(self._client, address, operation, refusal)
             raise
 
 
 class _Stream:
     def __init__(self, stream: PushStream, seen: Seen, client: int, address: str) -> None:
         self._stream, self._seen, self._client, self._address = stream, seen, client, address
-        self._what = "push"
+        self._operation = "push"
 
     async def send(self, frame: PushFrame) -> None:
         if frame.hello is not None:
-            self._what = f"push {frame.hello.group}"
-            self._seen.attempt(self._client, self._address, self._what)
+            self._operation = f"push {frame.hello.group}"
+            self._seen.attempt(self._client, self._address, self._operation)
         await self._stream.send(frame)
 
     async def receive(self) -> BlockFrame | None:
         try:
             return await self._stream.receive()
         except Refusal as refusal:
-            self._seen.refused(self._client, self._address, self._what, refusal)
+            self._seen.refused(self._client, self._address, self._operation, refusal)
             raise
 
     def cancel(self) -> None:
@@ -111,22 +112,22 @@ class Flood:
         self.seen = Seen()
         self.active = 0
         self.changed = threading.Condition()
-        self.up = threading.Semaphore(0)
+        self.started = threading.Semaphore(0)
         self.elements = options.model_bytes // 4
 
     def run(self) -> None:
         options = self.options
-        pushers = [threading.Thread(target=self.push, args=(one,), daemon=True) for one in range(options.pushers)]
+        pushers = [threading.Thread(target=self.push, args=(number,), daemon=True) for number in range(options.pushers)]
         for thread in pushers:
             thread.start()
         for _ in pushers:
-            if not self.up.acquire(timeout=SETUP_TIMEOUT_S):
-                raise SystemExit("not all pushers came up")
-        for one in range(options.pullers):
-            threading.Thread(target=self.pull, args=(one,), daemon=True).start()
+            if not self.started.acquire(timeout=SETUP_TIMEOUT_S):
+                raise SystemExit("not all pushers started in time")
+        for number in range(options.pullers):
+            threading.Thread(target=self.pull, args=(number,), daemon=True).start()
         for _ in range(options.pullers):
-            if not self.up.acquire(timeout=SETUP_TIMEOUT_S):
-                raise SystemExit("not all pullers came up")
+            if not self.started.acquire(timeout=SETUP_TIMEOUT_S):
+                raise SystemExit("not all pullers started in time")
         yield_to_servers(options.nice)
         print("ready", flush=True)
         while True:
@@ -137,8 +138,8 @@ class Flood:
             with self.seen.lock:
                 print(json.dumps({"t": time.monotonic(), "active": self.active, **self.seen.counts}), flush=True)
 
-    def turn(self, number: int) -> None:
-        """Returns when client `number` is to work."""
+    def await_active(self, number: int) -> None:
+        """Block until client `number` should be active."""
         with self.changed:
             self.changed.wait_for(lambda: number < self.active)
 
@@ -163,20 +164,20 @@ class Flood:
         gradient["weights"][:] = 1e-3
         if number == 0:
             gradient["weights"][0] = 1.0
-        self.up.release()
-        begun = ranked = False
+        self.started.release()
+        in_flight = has_rank = False
         while True:
-            self.turn(number)
+            self.await_active(number)
             try:
-                if not ranked:  # from here on it holds streams
+                if not has_rank:  # Once the client has a rank, it holds push streams.
                     model = client.model(self.name(number), rank=0)
-                    ranked = True
-                waiting = model.resume(timeout=self.options.patience_s) if begun else model.push_pull(
+                    has_rank = True
+                future = model.resume(timeout=self.options.patience_s) if in_flight else model.push_pull(
                     gradient, out=out, timeout=self.options.patience_s
                 )  # fmt: skip
-                begun = True
-                waiting.result()
-                begun = False
+                in_flight = True
+                future.result()
+                in_flight = False
                 self.seen.add("steps")
                 self.seen.add(f"steps_{number}")
                 self.seen.add("bytes", 2 * self.options.model_bytes)
@@ -191,9 +192,9 @@ class Flood:
         client = self.client(self.options.pushers + number)
         model = client.model(self.name(0 if self.options.hot else number % self.options.pushers))
         out = model.pull()
-        self.up.release()
+        self.started.release()
         while True:
-            self.turn(number)
+            self.await_active(number)
             try:
                 model.pull(min_version=0, out=out, timeout=self.options.patience_s)
                 self.seen.add("pulls")
@@ -209,15 +210,15 @@ class Flood:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--servers", required=True)
-    parser.add_argument("--orders", type=Path, required=True, help="file with the number of clients that work")
-    parser.add_argument("--number", type=int, required=True, help="of this process")
+    parser.add_argument("--orders", type=Path, required=True, help="file with the number of active clients")
+    parser.add_argument("--number", type=int, required=True, help="the index of this process")
     parser.add_argument("--pushers", type=int, required=True)
     parser.add_argument("--pullers", type=int, required=True)
     parser.add_argument("--model-bytes", type=int, required=True)
     parser.add_argument("--block-bytes", type=int, required=True)
-    parser.add_argument("--patience-s", type=float, default=5.0)
+    parser.add_argument("--patience-s", type=float, default=5.0, help="the timeout of each push or pull")
     parser.add_argument("--hot", action="store_true", help="all pullers pull the same model")
-    parser.add_argument("--nice", type=int, default=NICE, help="priority of the load")
+    parser.add_argument("--nice", type=int, default=NICE, help="the clients' nice value")
     Flood(parser.parse_args()).run()
 
 

@@ -1,4 +1,4 @@
-"""One rank that pushes and pulls as fast as it may, by the public API alone: `python -m benchmarks.overload.load`."""
+"""One rank that pushes and pulls as fast as possible, using only the public API."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def main() -> None:
             initial=lambda: {"weights": np.zeros(elements, np.float32)},
         )
         gradient = model.buffer()
-        draw = np.random.default_rng(SEED + options.rank)
-        gradient["weights"][:] = draw.standard_normal(elements, dtype=np.float32)
+        rng = np.random.default_rng(SEED + options.rank)
+        gradient["weights"][:] = rng.standard_normal(elements, dtype=np.float32)
         weights = model.pull()
         yield_to_servers()
         record.write("start", rank=options.rank, pid=0, first_step=model.step)

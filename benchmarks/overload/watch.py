@@ -1,7 +1,4 @@
-"""What servers do meanwhile: memory, descriptors, leaders, lag; sampled, and judged.
-
-Must not know: what the clients do.
-"""
+"""Samples and summarizes the servers' memory, file descriptors, leaders and event loop lag."""
 
 from __future__ import annotations
 
@@ -22,14 +19,14 @@ GAUGES += ("pulls_bytes_most", "memory_bytes_bound", "push_streams", "pulls", "c
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """Of all servers at one time. `gauges` and `leading` only of those that answered."""
+    """The state of all servers at time `t`. `gauges` and `leading` cover only the servers that responded."""
 
     t: float
     resident: Mapping[int, int]
     descriptors: Mapping[int, int]
     gauges: Mapping[int, Mapping[str, float]]
     leading: Mapping[int, tuple[int, int]]
-    """Group -> (term, node)."""
+    """The term and the leader of each group."""
 
 
 @dataclass(slots=True)
@@ -38,8 +35,8 @@ class Watch:
     samples: list[Sample] = field(default_factory=list)
 
     def sample(self) -> Sample:
-        answers = self.cluster.statuses(timeout_s=ASK_TIMEOUT_S)
-        reached = status.reached(answers)
+        responses = self.cluster.statuses(timeout_s=ASK_TIMEOUT_S)
+        reached = status.reached(responses)
         pids = {node: server.pid for node, server in self.cluster.servers.items()}
         taken = Sample(
             time.monotonic(),
@@ -60,18 +57,18 @@ class Watch:
         return cpu_s(server.pid for server in self.cluster.servers.values())
 
     def report(self, begun_s: float) -> dict[str, Any]:
-        """Of the samples since then."""
-        samples = [one for one in self.samples if one.t >= begun_s]
-        late = samples[len(samples) // 2 :]
+        """Summarize the samples taken since `begun_s`."""
+        samples = [sample for sample in self.samples if sample.t >= begun_s]
+        second_half = samples[len(samples) // 2 :]
         nodes = sorted(self.cluster.servers)
         return {
             "memory": {
                 str(node): {
                     "mb_begin": _mb(samples[0].resident[node]),
                     "mb_end": _mb(samples[-1].resident[node]),
-                    "mb_max": _mb(max(one.resident[node] for one in samples)),
-                    "mb_bound": _mb(min(_of(samples, node, "memory_bytes_bound"), default=0)),
-                    "mb_per_minute": round(slope([(one.t / 60, one.resident[node] / 1e6) for one in late]), 2),
+                    "mb_max": _mb(max(sample.resident[node] for sample in samples)),
+                    "mb_bound": _mb(min(_gauge_values(samples, node, "memory_bytes_bound"), default=0)),
+                    "mb_per_minute": round(slope([(one.t / 60, one.resident[node] / 1e6) for one in second_half]), 2),
                 }
                 for node in nodes
             },
@@ -79,53 +76,53 @@ class Watch:
                 str(node): {
                     "begin": samples[0].descriptors[node],
                     "end": samples[-1].descriptors[node],
-                    "max": max(one.descriptors[node] for one in samples),
-                    "per_minute": round(slope([(one.t / 60, one.descriptors[node]) for one in late]), 2),
+                    "max": max(sample.descriptors[node] for sample in samples),
+                    "per_minute": round(slope([(one.t / 60, one.descriptors[node]) for one in second_half]), 2),
                 }
                 for node in nodes
             },
             "loop_lag_ms": {
                 str(node): {
-                    which: max(_of(samples, node, f"loop_lag_ms_{which}_1m"), default=None)
+                    which: max(_gauge_values(samples, node, f"loop_lag_ms_{which}_1m"), default=None)
                     for which in ("p50", "p99", "max")
                 }
                 for node in nodes
             },
             "most": {
                 str(node): {
-                    name: max(_of(samples, node, name), default=None)
+                    name: max(_gauge_values(samples, node, name), default=None)
                     for name in GAUGES
                     if not name.startswith(("loop_lag", "memory"))
                 }
                 for node in nodes
             },
-            "leader_changes": changes([one.leading for one in samples]),
-            "answers": sum(len(one.gauges) for one in samples),
+            "leader_changes": changes([sample.leading for sample in samples]),
+            "answers": sum(len(sample.gauges) for sample in samples),
             "questions": len(samples) * len(nodes),
         }
 
 
 def changes(leading: Sequence[Mapping[int, tuple[int, int]]]) -> int:
-    """How often a group was seen with another term or leader than before."""
+    """Count how often a group's term or leader changed between samples."""
     known: dict[int, tuple[int, int]] = {}
     count = 0
     for seen in leading:
-        for group, who in seen.items():
-            if known.get(group, who) != who:
+        for group, leader in seen.items():
+            if known.get(group, leader) != leader:
                 count += 1
-            known[group] = who
+            known[group] = leader
     return count
 
 
 def slope(points: Sequence[tuple[float, float]]) -> float:
-    """Of the line through the points, by least squares; 0 of fewer than two."""
+    """Return the slope of the least-squares line through the points, or 0 if there are fewer than two."""
     if len({x for x, _ in points}) < 2:
         return 0.0
     return statistics.linear_regression([x for x, _ in points], [y for _, y in points]).slope
 
 
-def _of(samples: Sequence[Sample], node: int, name: str) -> list[float]:
-    return [one.gauges[node][name] for one in samples if node in one.gauges]
+def _gauge_values(samples: Sequence[Sample], node: int, name: str) -> list[float]:
+    return [sample.gauges[node][name] for sample in samples if node in sample.gauges]
 
 
 def _mb(count: float) -> float:
