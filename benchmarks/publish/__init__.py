@@ -1,1 +1,1 @@
-"""The processes of `benchmarks.publish`: trainers and readers, on our servers, on Redis and on a folder."""
+"""The benchmark of publishing weights from a trainer to readers, through paramserver, Redis or a shared directory."""

@@ -1,4 +1,4 @@
-"""Readers that join at once, some in each process, and each take the newest version. Must not know: who publishes."""
+"""A process with several readers that all join at once and pull the newest version."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import paramserver
 from benchmarks.publish.node import NAME
-from benchmarks.publish.orders import POLL_S, tell
+from benchmarks.publish.orders import POLL_S, emit
 
 TIMEOUT_S = 600.0
 
@@ -18,15 +18,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("servers")
     parser.add_argument("--readers", type=int, required=True)
-    parser.add_argument("--go", type=Path, required=True, help="they begin when this file is there")
+    parser.add_argument("--go", type=Path, required=True, help="the readers start once this file exists")
     options = parser.parse_args()
 
     def join(_: int) -> None:
         with paramserver.connect(options.servers, timeout=TIMEOUT_S) as client:
             weights = paramserver.Subscriber(client, NAME).pull(timeout=TIMEOUT_S)
-            tell(joined=weights.version)
+            emit(joined=weights.version)
 
-    tell(ready=True)
+    emit(ready=True)
     while not options.go.exists():
         time.sleep(POLL_S)
     with ThreadPoolExecutor(options.readers) as threads:

@@ -1,8 +1,8 @@
-"""One trainer, or one reader, of a system: `ours`, `redis` or `folder`.
+"""One trainer or reader process for a system: `ours` (paramserver), `redis` or `folder` (a shared directory).
 
-A trainer takes orders (`step`, `renewed`) and tells when it began to publish and when that returned; a reader tells
-when it has a version in its memory. Redis and the folder get the bits as they lie in memory: no names, no digests. Must
-not know: other processes.
+A trainer publishes one version per order (`step` or `renewed`), and reports when each publish starts and returns. A
+reader reports when it has a version in memory. Redis and the directory store only raw bytes, without tensor names or
+digests.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.publish.orders import taken, tell
-from benchmarks.publish.weights import Bits, Trained
+from benchmarks.publish.orders import emit, follow_orders
+from benchmarks.publish.weights import Bits, SyntheticWeights
 
 NAME = "policy"
 ROWS = 1024
-LOOK_S = 0.001
+POLL_INTERVAL_S = 0.001
 WAIT_MS = 60_000
 
 
@@ -35,9 +35,9 @@ def our_publisher(servers: str) -> Callable[[Bits, int], dict[str, Any]]:
     def publish(bits: Bits, version: int) -> dict[str, Any]:
         layers = np.split(bits, max(1, bits.size // (ROWS * ROWS)))
         contents = NamedTensors(
-            written({f"layers.{place}.weight": (BF16, one) for place, one in enumerate(layers)}).raw
+            written({f"layers.{index}.weight": (BF16, one) for index, one in enumerate(layers)}).raw
         )
-        tell(begins=version)
+        emit(begins=version)
         published = publisher.publish(contents, version=version, timeout=300)
         return {"digest": published.digest}
 
@@ -48,7 +48,7 @@ def our_versions(servers: str) -> Iterator[dict[str, Any]]:
     import paramserver
 
     reader = paramserver.Subscriber(paramserver.connect(servers, timeout=120), NAME)
-    tell(ready=True)
+    emit(ready=True)
     for weights in reader.follow():
         yield {"version": weights.version, "digest": weights.digest}
 
@@ -59,7 +59,7 @@ def redis_publisher(port: str) -> Callable[[Bits, int], dict[str, Any]]:
     client = redis.Redis(host="127.0.0.1", port=int(port), single_connection_client=True)
 
     def publish(bits: Bits, version: int) -> dict[str, Any]:
-        tell(begins=version)
+        emit(begins=version)
         client.set(f"{NAME}:{version % 2}", memoryview(bits).cast("B"))
         if client.execute_command("WAIT", 1, WAIT_MS) < 1:
             raise RuntimeError("no replica has acknowledged")
@@ -73,50 +73,50 @@ def redis_versions(port: str) -> Iterator[dict[str, Any]]:
     import redis
 
     client = redis.Redis(host="127.0.0.1", port=int(port), single_connection_client=True)
-    news = redis.Redis(host="127.0.0.1", port=int(port)).pubsub(ignore_subscribe_messages=True)
-    news.subscribe(NAME)
-    tell(ready=True)
-    for message in news.listen():
+    subscription = redis.Redis(host="127.0.0.1", port=int(port)).pubsub(ignore_subscribe_messages=True)
+    subscription.subscribe(NAME)
+    emit(ready=True)
+    for message in subscription.listen():
         version = int(message["data"])
         weights = np.frombuffer(client.get(f"{NAME}:{version % 2}"), np.uint16)
         yield {"version": version, "size": weights.nbytes}
 
 
-def folder_publisher(place: str) -> Callable[[Bits, int], dict[str, Any]]:
-    folder = Path(place)
+def folder_publisher(location: str) -> Callable[[Bits, int], dict[str, Any]]:
+    directory = Path(location)
 
-    def synced(path: Path) -> None:
+    def fsync_path(path: Path) -> None:
         file = os.open(path, os.O_RDONLY)
         os.fsync(file)
         os.close(file)
 
     def publish(bits: Bits, version: int) -> dict[str, Any]:
-        tell(begins=version)
-        with (folder / f"{version % 2}.safetensors").open("wb") as file:
+        emit(begins=version)
+        with (directory / f"{version % 2}.safetensors").open("wb") as file:
             file.write(memoryview(bits).cast("B"))
             file.flush()
             os.fsync(file.fileno())
-        marker = folder / "latest.unfinished"
+        marker = directory / "latest.unfinished"
         marker.write_text(str(version))
-        synced(marker)
-        marker.replace(folder / "latest")
-        synced(folder)
+        fsync_path(marker)
+        marker.replace(directory / "latest")
+        fsync_path(directory)
         return {}
 
     return publish
 
 
-def folder_versions(place: str) -> Iterator[dict[str, Any]]:
-    folder, last = Path(place), 0
-    tell(ready=True)
+def folder_versions(location: str) -> Iterator[dict[str, Any]]:
+    directory, last = Path(location), 0
+    emit(ready=True)
     while True:
-        marker = folder / "latest"
+        marker = directory / "latest"
         version = int(marker.read_text()) if marker.exists() else 0
         if version > last:
-            weights = np.fromfile(folder / f"{version % 2}.safetensors", np.uint16)
+            weights = np.fromfile(directory / f"{version % 2}.safetensors", np.uint16)
             last = version
             yield {"version": version, "size": weights.nbytes}
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 PUBLISHERS = {"ours": our_publisher, "redis": redis_publisher, "folder": folder_publisher}
@@ -126,19 +126,19 @@ READERS = {"ours": our_versions, "redis": redis_versions, "folder": folder_versi
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("system", choices=PUBLISHERS)
-    parser.add_argument("where", help="servers, a port, or a folder")
-    parser.add_argument("--orders", type=Path, help="publish as this file says; without it: read")
+    parser.add_argument("where", help="the server addresses, the Redis port, or the directory")
+    parser.add_argument("--orders", type=Path, help="run as the trainer, with this file of orders (default: a reader)")
     parser.add_argument("--elements", type=int, default=0)
     options = parser.parse_args()
     if options.orders is None:
-        for facts in READERS[options.system](options.where):
-            tell(**facts)
+        for fields in READERS[options.system](options.where):
+            emit(**fields)
         return
-    publish, trained = PUBLISHERS[options.system](options.where), Trained(options.elements)
-    tell(ready=True)
-    for version, order in enumerate(taken(options.orders), start=1):
+    publish, trained = PUBLISHERS[options.system](options.where), SyntheticWeights(options.elements)
+    emit(ready=True)
+    for version, order in enumerate(follow_orders(options.orders), start=1):
         bits = trained.step() if order == "step" else trained.renewed()
-        tell(published=version, **publish(bits, version))
+        emit(published=version, **publish(bits, version))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What a process is told to do, a line of a file at a time, and what it tells. Must not know: what that is."""
+"""Communication with a child process, which reads one order per line from a file and prints events as JSON lines."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from typing import Any
 POLL_S = 0.002
 
 
-def tell(**facts: Any) -> None:
-    # In one piece: threads tell at the same time.
-    sys.stdout.write(json.dumps({"at": time.monotonic(), **facts}) + "\n")
+def emit(**fields: Any) -> None:
+    # Use a single write, because several threads print concurrently.
+    sys.stdout.write(json.dumps({"at": time.monotonic(), **fields}) + "\n")
     sys.stdout.flush()
 
 
-def told(output: str) -> list[dict[str, Any]]:
-    """What a process has told so far."""
+def parse_events(output: str) -> list[dict[str, Any]]:
+    """Return the events in a process's output so far."""
     return [json.loads(line) for line in output.splitlines(keepends=True) if line[:1] == "{" and line[-1:] == "\n"]
 
 
-def give(file: Path, word: str) -> None:
+def send_order(file: Path, order: str) -> None:
     with file.open("a") as orders:
-        orders.write(f"{word}\n")
+        orders.write(f"{order}\n")
 
 
-def taken(file: Path) -> Iterator[str]:
-    """Each order, once it is there."""
+def follow_orders(file: Path) -> Iterator[str]:
+    """Yield each order as soon as it is appended to the file."""
     done = 0
     while True:
         lines = file.read_text().splitlines(keepends=True) if file.exists() else []

@@ -1,4 +1,4 @@
-"""Trainer and readers of each system, and what they tell. Must not know: figures."""
+"""Starts the trainer and the readers of each system, and times each version that they exchange."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 from benchmarks.peers import redis as peer_redis
 from benchmarks.peers.environment import interpreter
-from benchmarks.publish.orders import give, told
+from benchmarks.publish.orders import parse_events, send_order
 from paramserver.lab.cluster import Cluster
 from paramserver.lab.usage import cpu_s
 from paramserver.processes.child import Child
@@ -18,13 +18,13 @@ from paramserver.processes.ports import ReservedPorts
 NODE = "benchmarks.publish.node"
 TIMEOUT_S = 300.0
 START_S = 120.0
-LOOK_S = 0.05
-"""While a version travels. Processes note their times themselves, and each look takes CPU time from them."""
+POLL_INTERVAL_S = 0.05
+"""Polling is slow to leave the CPU to the measured processes, which record their own timestamps."""
 
 
 @dataclass
 class System:
-    """`where`: as its nodes are told."""
+    """One system's trainer and readers. `where` is the server addresses, the Redis port, or the directory."""
 
     cluster: Cluster
     name: str
@@ -41,42 +41,46 @@ class System:
         return self.cluster.folder / f"{self.name}.orders"
 
     def start(self) -> None:
-        line = [self.python, "-m", NODE, self.name, self.where]
+        command = [self.python, "-m", NODE, self.name, self.where]
         train = ["--orders", str(self.orders), "--elements", str(self.elements)]
-        self.nodes = [self.cluster.start_child(f"{self.name} trainer", [*line, *train])]
-        self.nodes += [self.cluster.start_child(f"{self.name} reader {at}", line) for at in range(self.readers)]
+        self.nodes = [self.cluster.start_child(f"{self.name} trainer", [*command, *train])]
+        self.nodes += [self.cluster.start_child(f"{self.name} reader {at}", command) for at in range(self.readers)]
         self.cluster.wait_for(lambda: all(self.find(one, "ready") for one in self.nodes), f"{self.name}", START_S)
 
     def find(self, node: Child, key: str, value: int | None = None) -> dict[str, Any] | None:
+        """Return the process's first event that has `key`, with this `value` if one is given."""
         if not node.running:
-            raise RuntimeError(f"{node.name} ended: {node.last_words()}")
-        facts = (one for one in told(node.output()) if key in one)
-        return next((one for one in facts if value is None or one[key] == value), None)
+            raise RuntimeError(f"{node.name} exited: {node.last_words()}")
+        events = (one for one in parse_events(node.output()) if key in one)
+        return next((event for event in events if value is None or event[key] == value), None)
 
     def publish(self, order: str) -> dict[str, float]:
-        """Have the next version published and read by all. Returns in ms how long that took, how long `publish` did,
-        and in s the CPU time of servers, trainer and readers."""
+        """Publish the next version, and wait until every reader has it.
+
+        Return the time until the last read, the duration of the publish call, and the CPU time of all processes.
+        """
         self.versions += 1
-        pids = [*self.servers, *(one.pid for one in self.nodes)]
-        give(self.orders, order)
-        began = self._when("begins", self.nodes[0])
-        before_s = sum(map(cpu_s, ([one] for one in pids)))
-        published = self._when("published", self.nodes[0])
-        last = max(self._when("version", one) for one in self.nodes[1:])
+        pids = [*self.servers, *(node.pid for node in self.nodes)]
+        send_order(self.orders, order)
+        began = self._await_event("begins", self.nodes[0])
+        before_s = sum(map(cpu_s, ([pid] for pid in pids)))
+        published = self._await_event("published", self.nodes[0])
+        last = max(self._await_event("version", node) for node in self.nodes[1:])
         return {
             "read_ms": round((last - began) * 1000, 1),
             "published_ms": round((published - began) * 1000, 1),
-            "cpu_s": round(sum(map(cpu_s, ([one] for one in pids))) - before_s, 2),
+            "cpu_s": round(sum(map(cpu_s, ([pid] for pid in pids))) - before_s, 2),
         }
 
-    def _when(self, key: str, node: Child) -> float:
-        found = self.cluster.wait_for(
+    def _await_event(self, key: str, node: Child) -> float:
+        """Wait for the process to report `key` for the current version, and return the event's time."""
+        result = self.cluster.wait_for(
             lambda: self.find(node, key, self.versions),
             f"{key} {self.versions} of {node.name}",
             TIMEOUT_S,
-            poll_s=0.003 if key == "begins" else LOOK_S,
+            poll_s=0.003 if key == "begins" else POLL_INTERVAL_S,
         )
-        return float(found["at"])
+        return float(result["at"])
 
 
 def ours(cluster: Cluster, elements: int, readers: int) -> System:
@@ -85,7 +89,7 @@ def ours(cluster: Cluster, elements: int, readers: int) -> System:
 
 
 def redis(cluster: Cluster, elements: int, readers: int) -> System:
-    """A primary and a replica. Raises Unavailable."""
+    """Start a Redis primary and a replica. Raises `Unavailable` if Redis is not installed."""
     peer_redis.program()
     python = interpreter("redis")
     with ReservedPorts(2) as ports:
@@ -96,6 +100,6 @@ def redis(cluster: Cluster, elements: int, readers: int) -> System:
 
 
 def folder(cluster: Cluster, elements: int, readers: int) -> System:
-    place = cluster.folder / "weights"
-    place.mkdir()
-    return System(cluster, "folder", str(place), elements, readers)
+    directory = cluster.folder / "weights"
+    directory.mkdir()
+    return System(cluster, "folder", str(directory), elements, readers)
