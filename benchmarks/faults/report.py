@@ -22,12 +22,12 @@ class Series:
 
 
 def series() -> list[Series]:
-    faults = [one for name in CHAOS_RUNS for one in from_json(stored(name)).faults if one.valid]
+    faults = [fault for name in CHAOS_RUNS for fault in from_json(stored(name)).faults if fault.valid]
     loaded = next(row for row in stored("push_pull-stalls")["rows"] if "kills" in row)
-    transfers = [stall for one in faults for stall in one.parameters.get("stalls_ms", ())]
+    transfers = [stall for fault in faults for stall in fault.parameters.get("stalls_ms", ())]
 
     def stalls(kind: str) -> list[float]:
-        return [one.stall_ms for one in faults if one.kind == kind and one.stall_ms is not None]
+        return [fault.stall_ms for fault in faults if fault.kind == kind and fault.stall_ms is not None]
 
     return [
         Series(KILLED, SMALL, stalls("kill_leader")),
@@ -40,8 +40,8 @@ def series() -> list[Series]:
 
 def failover() -> str:
     rows = (
-        [one.fault, one.workload, len(one.stalls_ms), round(median(one.stalls_ms)), round(max(one.stalls_ms))]
-        for one in series()
+        [item.fault, item.workload, len(item.stalls_ms), round(median(item.stalls_ms)), round(max(item.stalls_ms))]
+        for item in series()
     )
 
     def total(key: str) -> int:

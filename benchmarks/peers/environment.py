@@ -1,4 +1,4 @@
-"""The Python that has the peers' libraries. Must not know: what they are compared with."""
+"""Finds a Python interpreter that has another system's libraries installed."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ INSTALL = "make install-peers"
 
 
 class Unavailable(Exception):
-    """A system that cannot run here; the message says what would change that."""
+    """A system cannot run on this machine. The message gives the reason or the install command."""
 
 
 @cache
 def interpreter(module: str) -> str:
-    """One that can import `module`. Raises `Unavailable`."""
+    """Return the path of an interpreter that can import `module`. Raises `Unavailable` if there is none."""
     for path in (ROOT / ".venv-peers/bin/python", sys.executable, ROOT / ".venv-torch/bin/python"):
-        asked = ["-c", f"import importlib.util as u, sys; sys.exit(u.find_spec({module!r}) is None)"]
+        arguments = ["-c", f"import importlib.util as u, sys; sys.exit(u.find_spec({module!r}) is None)"]
         try:
-            if subprocess.run([str(path), *asked], capture_output=True, check=False).returncode == 0:
+            if subprocess.run([str(path), *arguments], capture_output=True, check=False).returncode == 0:
                 return str(path)
         except OSError:
             continue
@@ -31,5 +31,5 @@ def interpreter(module: str) -> str:
 @cache
 def version(module: str, distribution: str) -> str:
     code = f"from importlib import metadata; print(metadata.version({distribution!r}))"
-    line = [interpreter(module), "-c", code]
-    return subprocess.run(line, capture_output=True, text=True, check=True).stdout.strip()
+    command = [interpreter(module), "-c", code]
+    return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()

@@ -1,7 +1,7 @@
-"""etcd as a peer: three members from Debian's `etcd-server` package, and the few bytes of its gRPC API that are needed.
+"""Runs a three-member etcd cluster from Debian's `etcd-server` package, and implements a minimal client.
 
-Owns its command line and its messages, written by hand: a Put has its key in field 1 and its value in field 2, and an
-answer to Status names who answers and who leads. Must not know: what is measured.
+The protobuf messages are encoded by hand. A Put has its key in field 1 and its value in field 2. A Status response
+identifies the responding member and the leader.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ INSTALL = "apt-get install --no-install-recommends etcd-server"
 START_TIMEOUT_S = 30.0
 POLL_S = 0.05
 QUOTA_BYTES = 8 << 30
-"""Its default of 2 GiB would end a run with large values."""
+"""The storage quota. A run with large values would exceed etcd's default of 2 GiB."""
 
 
 def program() -> str:
-    """Raises `Unavailable`."""
-    found = shutil.which("etcd")
-    if found is None:
+    """Return the path of etcd. Raises `Unavailable` if it is not installed."""
+    result = shutil.which("etcd")
+    if result is None:
         raise Unavailable(INSTALL)
-    return found
+    return result
 
 
 def versions() -> dict[str, str]:
-    """Raises `Unavailable`."""
+    """Return etcd's version. Raises `Unavailable` if it is not installed."""
     output = subprocess.run([program(), "--version"], capture_output=True, text=True, check=True).stdout
     return {"etcd": output.split("Version:")[1].split()[0]}
 
@@ -55,8 +55,8 @@ def put_request(key: bytes, value: bytes) -> bytes:
 
 
 def fields_of(data: bytes) -> dict[int, int | bytes]:
-    """The last value of each field of a message that has only numbers, strings and messages."""
-    found: dict[int, int | bytes] = {}
+    """Decode a protobuf message with varint and length-delimited fields. A repeated field keeps its last value."""
+    result: dict[int, int | bytes] = {}
     at = 0
 
     def number() -> int:
@@ -73,20 +73,20 @@ def fields_of(data: bytes) -> dict[int, int | bytes]:
     while at < len(data):
         tag = number()
         if tag & 7 == 0:
-            found[tag >> 3] = number()
+            result[tag >> 3] = number()
         elif tag & 7 == 2:
             length = number()
-            found[tag >> 3] = data[at : at + length]
+            result[tag >> 3] = data[at : at + length]
             at += length
         else:
             raise ValueError(f"field {tag >> 3} has wire type {tag & 7}")
-    return found
+    return result
 
 
 class Etcd:
-    """Three members on loopback, in a folder of the caller's."""
+    """An etcd cluster on loopback, which stores its data in the given directory."""
 
-    def __init__(self, folder: Path, members: int = 3) -> None:
+    def __init__(self, directory: Path, members: int = 3) -> None:
         path = program()
         self._ports = ReservedPorts(2 * members)
         numbers = self._ports.numbers
@@ -98,21 +98,21 @@ class Etcd:
             name: Child(
                 f"etcd {name}",
                 [
-                    *(path, "--name", name, "--data-dir", str(folder / name), "--logger", "zap"),
+                    *(path, "--name", name, "--data-dir", str(directory / name), "--logger", "zap"),
                     *("--log-level", "error", "--quota-backend-bytes", str(QUOTA_BYTES)),
                     *("--listen-peer-urls", peers[name], "--initial-advertise-peer-urls", peers[name]),
                     *("--listen-client-urls", f"http://{self.addresses[name]}"),
                     *("--advertise-client-urls", f"http://{self.addresses[name]}"),
                     *("--initial-cluster", cluster, "--initial-cluster-state", "new"),
                 ],
-                folder / f"{name}.log",
+                directory / f"{name}.log",
             )
             for name in names
         }
 
     def start(self) -> str:
-        """Returns the address of the member that leads."""
-        # Its listener does not set SO_REUSEADDR the way gRPC does, so the ports can't stay reserved.
+        """Start the members, wait for an election, and return the leader's address."""
+        # Unlike gRPC, etcd does not set SO_REUSEADDR, so the reserved ports must be released first.
         self._ports.close()
         for member in self.members.values():
             member.start()
@@ -123,26 +123,26 @@ class Etcd:
                 return leader
             for member in self.members.values():
                 if not member.running:
-                    raise SystemExit(f"{member.name} ended with {member.code}: {member.last_words()}")
+                    raise SystemExit(f"{member.name} exited with {member.code}: {member.last_words()}")
             time.sleep(POLL_S)
         raise SystemExit(f"etcd elected no leader within {START_TIMEOUT_S:g} s")
 
     def leader(self) -> str:
-        found = self._leader()
-        if found is None:
+        result = self._leader()
+        if result is None:
             raise SystemExit("etcd has no leader")
-        return found
+        return result
 
     def _leader(self) -> str | None:
         for address in self.addresses.values():
             try:
                 with open_channel(address) as channel:
                     call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(STATUS)
-                    answer = fields_of(call(b"", timeout=1.0))
+                    response = fields_of(call(b"", timeout=1.0))
             except grpc.RpcError:
                 return None
-            header = answer.get(1, b"")
-            leader = answer.get(4, 0)
+            header = response.get(1, b"")
+            leader = response.get(4, 0)
             if isinstance(header, bytes) and leader and fields_of(header).get(2) == leader:
                 return address
         return None

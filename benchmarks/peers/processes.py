@@ -1,6 +1,6 @@
-"""The processes and directories of one system under measurement.
+"""Manages the processes and directories of one system under measurement.
 
-Invariant: `close` ends every process, including those that the system started itself. Must not know: what is measured.
+`close` kills every process, including those that the system started itself.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ START_TIMEOUT_S = 60.0
 
 
 class SystemFailed(RuntimeError):
-    """A process ended or made no progress in time. The message has its last output."""
+    """A process exited or made no progress in time. The message includes its last output."""
 
 
 class Processes(ABC):
@@ -45,23 +45,23 @@ class Processes(ABC):
         self._folders.append(Path(tempfile.mkdtemp(prefix="psray-", dir="/tmp")))
         return self._folders[-1]
 
-    def child(self, name: str, line: Sequence[object]) -> Child:
+    def child(self, name: str, command: Sequence[object]) -> Child:
         log = self.folder / f"{name.replace(' ', '-')}.log"
-        started = Child(name, [str(word) for word in line], log, environment=self.tree.environment)
+        started = Child(name, [str(word) for word in command], log, environment=self.tree.environment)
         self.children.append(started)
         started.start()
         return started
 
     def check(self) -> None:  # noqa: B027
-        """Called during `wait`. A subclass whose processes must not end raises `SystemFailed` here."""
+        """Called during `wait`. A subclass can raise `SystemFailed` here if a process has exited unexpectedly."""
 
     def wait(self, condition: Callable[[], bool], what: str, timeout_s: float = START_TIMEOUT_S) -> None:
         patience = Patience(timeout_s)
         while not condition():
             self.check()
             if patience.over:
-                words = "\n".join(f"{child.name}: {child.last_words()}" for child in self.children)
-                raise SystemFailed(f"{self.name}: no {what} within {timeout_s:g} s\n{words}")
+                output = "\n".join(f"{child.name}: {child.last_words()}" for child in self.children)
+                raise SystemFailed(f"{self.name}: no {what} within {timeout_s:g} s\n{output}")
             time.sleep(self.poll_s)
 
     def close(self) -> None:
@@ -70,8 +70,8 @@ class Processes(ABC):
                 os.kill(pid, signal.SIGKILL)
         for child in self.children:
             child.kill()
-        for folder in self._folders:
-            shutil.rmtree(folder, ignore_errors=True)
+        for directory in self._folders:
+            shutil.rmtree(directory, ignore_errors=True)
 
     def __enter__(self) -> Self:
         try:

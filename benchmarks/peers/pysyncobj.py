@@ -1,4 +1,4 @@
-"""Addresses for a PySyncObj cluster, whose nodes are each benchmark's own program."""
+"""Allocates addresses for a PySyncObj cluster. Each benchmark provides its own node program."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from paramserver.processes.ports import ReservedPorts
 
 
 def addresses(nodes: int) -> list[tuple[str, str]]:
-    """Each node's own address, and the others' with commas between them."""
+    """Return a pair for each node: its own address, and the comma-separated addresses of the others."""
     with ReservedPorts(nodes) as ports:
-        every = [f"127.0.0.1:{number}" for number in ports.numbers]
-    return [(own, ",".join(other for other in every if other != own)) for own in every]
+        all_addresses = [f"127.0.0.1:{number}" for number in ports.numbers]
+    return [(own, ",".join(other for other in all_addresses if other != own)) for own in all_addresses]

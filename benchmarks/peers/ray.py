@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 ENVIRONMENT = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_DEDUP_LOGS": "0"}
-"""For the driver's process: Ray reads it on import."""
+"""Environment variables for the driver process. Ray reads them on import."""
 
 
-def start(cpus: int, store_mb: int, folder: str) -> None:
-    """Called by the driver, in the environment that has Ray."""
+def start(cpus: int, store_mb: int, directory: str) -> None:
+    """Start Ray. The driver calls this, because only its environment has Ray installed."""
     import ray
 
     ray.init(
@@ -16,6 +16,6 @@ def start(cpus: int, store_mb: int, folder: str) -> None:
         include_dashboard=False,
         log_to_driver=False,
         object_store_memory=store_mb << 20,
-        _temp_dir=folder,
+        _temp_dir=directory,
         _node_ip_address="127.0.0.1",
     )

@@ -1,7 +1,8 @@
-"""The same drill for ours and for peers: a server killed or paused, a worker killed, while workers count.
+"""Runs the same fault drills on other systems (peers): a server is killed or paused, or a worker is killed.
 
     python -m benchmarks.faults.peers --out benchmarks/results/faults_peers.json
 
-Each peer is a short adapter: one file that starts it and knows its processes, one (`*_node`) that is the training
-script as its documentation would have it written.
+The workers increment counters, so the final values reveal lost and duplicated updates. An episode is one run of one
+peer with one fault. Each peer has two modules: NAME.py starts its processes, and NAME_node.py is the training script,
+written as the peer's documentation recommends.
 """

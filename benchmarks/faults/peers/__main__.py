@@ -47,7 +47,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     chosen: list[type[Peer]] = []
     missing: dict[str, str] = {}
     versions: dict[str, str] = {}
-    for peer in (one for one in PEERS if one.name in names):
+    for peer in (peer for peer in PEERS if peer.name in names):
         try:
             versions |= peer.versions()
             chosen.append(peer)
@@ -95,24 +95,24 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def attempt(kind: type[Peer], fault: str, seed: int) -> dict[str, Any]:
-    """An episode that proves nothing is tried once more, and says so if that one does not, either."""
+    """Run an episode, and retry once if it fails to run. If the retry also fails, mark the result as invalid."""
     for last in (False, True):
         try:
-            found = drill.episode(kind, fault, seed)
+            result = drill.episode(kind, fault, seed)
             break
         except (SystemFailed, OSError) as error:
-            found = {"peer": kind.name, "fault": fault, "seed": seed, "invalid": str(error)}
+            result = {"peer": kind.name, "fault": fault, "seed": seed, "invalid": str(error)}
             if last:
                 break
-    print(f"{found['peer']:<30} {fault:<13} {outcome(found)}", file=sys.stderr, flush=True)
-    return found
+    print(f"{result['peer']:<30} {fault:<13} {outcome(result)}", file=sys.stderr, flush=True)
+    return result
 
 
-def outcome(found: dict[str, Any]) -> str:
-    if "invalid" in found:
-        return f"INVALID: {found['invalid']}"
+def outcome(result: dict[str, Any]) -> str:
+    if "invalid" in result:
+        return f"INVALID: {result['invalid']}"
     keys = ("seen", "after_ms", "goes_on", "restarted", "stall_ms", "acknowledged", "lost", "duplicated")
-    return " ".join(f"{key}={found[key]}" for key in (*keys, "steps_redone", "what"))
+    return " ".join(f"{key}={result[key]}" for key in (*keys, "steps_redone", "what"))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""One episode: a peer works, is struck, and is watched until it goes on or is known not to.
+"""Runs one episode: start a peer, inject a fault, and watch until the workers resume, exit or hang.
 
-Owns the order of things and the clock. Invariants: workers count before the fault, or the episode is invalid and says
-so; a hang is named as such only after HANG_S without a sign of a worker that runs. Must not know: what a peer is.
+An episode is invalid if the workers make no progress before the fault. A hang is reported only after every running
+worker has been silent for HANG_S.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from benchmarks.faults.peers.system import KILL_WORKER, PAUSE_SERVER, Peer, Supe
 HANG_S = 30.0
 PAUSE_S = 5.0
 BACK_S = 1.0
-"""After this a killed worker is started again."""
+"""The delay before a killed worker is restarted."""
 SETTLE_S = 2.0
-"""After the last thing that was done, for what comes late."""
+"""How long to keep running after the fault ends, so that delayed effects are recorded."""
 STEPS_AFTER = 30
 POLL_S = 0.05
 START_S_MAX = 60.0
@@ -31,24 +31,24 @@ STOP_S_MAX = 15.0
 
 
 def episode(kind: type[Peer], fault: str, seed: int) -> dict[str, Any]:
-    """The row of one run."""
-    draw = random.Random(seed)
-    steps = kind.steps_before + draw.randrange(CHECKPOINT_EVERY)
+    """Run one episode, and return its result row."""
+    rng = random.Random(seed)
+    steps = kind.steps_before + rng.randrange(CHECKPOINT_EVERY)
     with kind() as peer:
         peer.wait(lambda: all(one.pushed("step") >= steps for one in peer.records()), f"step {steps}", START_S_MAX)
         pid = peer.worker_pid() if fault == KILL_WORKER else peer.server_pid()
-        at_s = strike(peer, fault, pid)
+        at_s = inject(peer, fault, pid)
         healed_s = heal(peer, fault, pid)
         restarted = watch(peer, healed_s)
-        goes_on = gone_on(peer.records(), healed_s)
-        if goes_on:
+        resumed = all_resumed(peer.records(), healed_s)
+        if resumed:
             time.sleep(max(0.0, healed_s + SETTLE_S - time.monotonic()))
             stop(peer)
-        found = peer.records()
-    return row(kind, fault, seed, found, at_s, goes_on=goes_on, restarted=restarted)
+        records = peer.records()
+    return row(kind, fault, seed, records, at_s, resumed=resumed, restarted=restarted)
 
 
-def strike(peer: Peer, fault: str, pid: int) -> float:
+def inject(peer: Peer, fault: str, pid: int) -> float:
     at_s = time.monotonic()
     os.kill(pid, signal.SIGSTOP if fault == PAUSE_SERVER else signal.SIGKILL)
     peer.struck = {rank for rank, child in peer.workers.items() if child.pid == pid}
@@ -56,8 +56,11 @@ def strike(peer: Peer, fault: str, pid: int) -> float:
 
 
 def heal(peer: Peer, fault: str, pid: int) -> float:
-    """What happens without anybody's decision: a paused process goes on, a killed worker is started again (also one
-    that lives in a server). A killed server is left dead."""
+    """End the fault, and return the time at which it ended.
+
+    A paused process resumes. A killed worker restarts, even if its process is also a server. Any other killed server
+    stays down.
+    """
     if fault == PAUSE_SERVER:
         time.sleep(PAUSE_S)
         os.kill(pid, signal.SIGCONT)
@@ -69,60 +72,60 @@ def heal(peer: Peer, fault: str, pid: int) -> float:
 
 
 def watch(peer: Peer, healed_s: float) -> bool:
-    """Until all go on, or each has ended or is silent; whether the job was started again."""
+    """Wait until all workers have resumed, or all have exited or hung. Return whether the job was restarted."""
     restarted = False
-    while not gone_on(peer.records(), healed_s):
+    while not all_resumed(peer.records(), healed_s):
         if isinstance(peer, Supervised) and not restarted and any(not child.running for child in peer.children):
             peer.restart()
             restarted, healed_s = True, time.monotonic()
         since_s = time.monotonic() - HANG_S
-        alive = [one for one in peer.records() if peer.workers[one.ranks[0]].running]
-        if all(max(healed_s, one.last_sign_s) < since_s for one in alive):
+        alive = [record for record in peer.records() if peer.workers[record.ranks[0]].running]
+        if all(max(healed_s, record.last_event_s) < since_s for record in alive):
             break
         time.sleep(POLL_S)
     return restarted
 
 
-def gone_on(records: Iterable[Watched], since_s: float) -> bool:
-    return all(one.steps_after(since_s) >= STEPS_AFTER and one.caught_up for one in records)
+def all_resumed(records: Iterable[Watched], since_s: float) -> bool:
+    return all(record.steps_after(since_s) >= STEPS_AFTER and record.caught_up for record in records)
 
 
 def stop(peer: Peer) -> None:
-    """Have them say what they hold."""
+    """Stop the workers, and wait for them to record their final counters."""
     peer.stop_file.touch()
     deadline_s = time.monotonic() + STOP_S_MAX
-    while time.monotonic() < deadline_s and not all(one.final for one in peer.records()):
+    while time.monotonic() < deadline_s and not all(record.final for record in peer.records()):
         time.sleep(POLL_S)
 
 
 def row(
-    kind: type[Peer], fault: str, seed: int, found: list[Watched], at_s: float, *, goes_on: bool, restarted: bool
+    kind: type[Peer], fault: str, seed: int, records: list[Watched], at_s: float, *, resumed: bool, restarted: bool
 ) -> dict[str, Any]:
-    errors = judge.errors(found, at_s)
-    seen = judge.ENDED if restarted else judge.ERROR if errors else judge.NOTHING if goes_on else judge.HANG
-    counted = judge.counted(found)
-    stalled = judge.stall_ms(found, at_s) if goes_on else None
+    errors = judge.errors(records, at_s)
+    seen = judge.ENDED if restarted else judge.ERROR if errors else judge.NOTHING if resumed else judge.HANG
+    counted = judge.counted(records)
+    stalled = judge.stall_ms(records, at_s) if resumed else None
     return {
         "peer": kind.name,
         "fault": fault,
         "seed": seed,
-        "steps_before": min(one.pushed("step") - one.steps_after(at_s) for one in found),
+        "steps_before": min(record.pushed("step") - record.steps_after(at_s) for record in records),
         "seen": seen,
         "what": errors[0][1] if errors and not restarted else None,
         "after_ms": round(errors[0][0] * 1000, 1) if errors and not restarted else None,
-        "goes_on": goes_on and not restarted,
+        "goes_on": resumed and not restarted,
         "restarted": restarted,
         "stall_ms": None if stalled is None else round(stalled, 1),
         **counted,
-        "steps_redone": redone(found, at_s) if restarted else None,
+        "steps_redone": repeated_steps(records, at_s) if restarted else None,
     }
 
 
-def redone(found: Iterable[Watched], at_s: float) -> int:
-    """Steps that were acknowledged before the fault and made again after it."""
+def repeated_steps(records: Iterable[Watched], at_s: float) -> int:
+    """Return the number of steps that were acknowledged before the fault and repeated after it."""
     before: set[int] = set()
     after: set[int] = set()
-    for worker in found:
+    for worker in records:
         for line in worker.lines:
             if line["event"] == "step":
                 (before if line["time"] < at_s else after).add(line["step"])

@@ -1,4 +1,4 @@
-"""etcd as a store: three members, each rank adds by transactions."""
+"""Runs the drill on three etcd members. Each rank increments its counters in transactions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ NODE = "benchmarks.faults.peers.etcd_node"
 
 class Etcd(Peer):
     name = "etcd"
-    label = "three members, defaults; a transaction a push that compares and carries the step; calls time out after 5 s"
+    label = (
+        "three members, defaults; one conditional transaction per push, which stores the step; calls time out after 5 s"
+    )
     durability = "fsync of a majority"
 
     def __init__(self) -> None:

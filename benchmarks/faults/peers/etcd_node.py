@@ -1,8 +1,8 @@
-"""One rank on etcd: a transaction a push, which adds to the rank's cell of each block.
+"""One rank on etcd. Each push is a transaction that increments the rank's counter in every block.
 
-The value of a key carries the step, and a transaction compares the revision that was read before: who repeats a push
-without an answer reads again, and finds whether it was applied. Calls time out after 5 s, as etcdctl's do; at an
-error the next member is asked.
+Each value includes the last step, and the transaction checks the revision that was read. A retry can therefore detect
+whether the push was already applied. Calls time out after 5 s, as in etcdctl. After an error, the rank tries the next
+member.
 """
 
 from __future__ import annotations
@@ -13,21 +13,23 @@ from pathlib import Path
 
 import grpc
 
-from benchmarks.faults.peers.ledger import BLOCKS, Ledger, Unanswered
+from benchmarks.faults.peers.ledger import BLOCKS, Ledger, OutcomeUnknown
 from benchmarks.peers.etcd import fields_of, put_request, varint
 from paramserver.net.channels import open_channel
 
 RANGE, TXN = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"
 TIMEOUT_S = 5.0
 VALUE = struct.Struct("<Qq")
-"""The sum, and the last step in it."""
+"""The counter, and the last step that it includes."""
 
 
 def field(number: int, data: bytes) -> bytes:
+    """Encode a length-delimited protobuf field."""
     return varint(number << 3 | 2) + varint(len(data)) + data
 
 
 def number(at: int, value: int) -> bytes:
+    """Encode an integer as the protobuf field with the number `at`."""
     return varint(at << 3) + varint(value)
 
 
@@ -44,14 +46,14 @@ class Rank:
             return fields_of(call(request, timeout=TIMEOUT_S))
         except grpc.RpcError as error:
             self._at = (self._at + 1) % len(self._channels)
-            raise Unanswered(f"gRPC {error.code().name}: {error.details()}") from None
+            raise OutcomeUnknown(f"gRPC {error.code().name}: {error.details()}") from None
 
     def get(self, block: int) -> tuple[int, int, int]:
-        """(sum, last step, revision); linearizable, as etcd's reads are."""
-        found = self._call(RANGE, field(1, self._key[block])).get(2)
-        if not isinstance(found, bytes):
+        """Return the counter, its last step and its revision, using a linearizable read."""
+        result = self._call(RANGE, field(1, self._key[block])).get(2)
+        if not isinstance(result, bytes):
             return 0, -1, 0
-        pair = fields_of(found)
+        pair = fields_of(result)
         revision, value = pair[3], pair[5]
         total, step = VALUE.unpack(value if isinstance(value, bytes) else b"")
         return total, step, int(revision) if isinstance(revision, int) else 0
@@ -61,12 +63,12 @@ class Rank:
         for block, key in enumerate(self._key):
             total, last, revision = self.get(block)
             if last >= step:
-                return  # applied before, in one transaction with the others
+                return  # An earlier attempt already updated all blocks in one transaction.
             # Compare: result EQUAL (0, left out), target MOD (2), key (3), mod_revision (6).
             compares += field(1, number(2, 2) + field(3, key) + number(6, revision))
             puts += field(2, field(2, put_request(key, VALUE.pack(total + 1, step))))
         if not self._call(TXN, compares + puts).get(2):
-            raise Unanswered(f"step {step}: somebody else wrote")
+            raise OutcomeUnknown(f"step {step}: a concurrent write changed the key")
 
 
 def main() -> None:
@@ -79,7 +81,7 @@ def main() -> None:
     rank = Rank(options.rank, options.addresses.split(","))
     ledger = Ledger(options.record, options.stop)
     ledger.write("start", step=ledger.next_step)
-    ledger.insist(rank.push, Unanswered)
+    ledger.insist(rank.push, OutcomeUnknown)
     ledger.final({options.rank: [rank.get(block)[0] for block in range(BLOCKS)]})
 
 

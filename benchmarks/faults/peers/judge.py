@@ -1,8 +1,4 @@
-"""What the records of one episode say: error or hang, how long it stood still, what was lost or counted twice.
-
-Owns the counting. Invariant: pure; what cannot be read at the end counts as lost, unless work was done again from a
-checkpoint. Must not know: systems, processes.
-"""
+"""Analyzes the records of one episode: errors, the length of the stall, and lost or duplicated updates."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ NOTHING, ERROR, HANG, ENDED = "nothing", "error", "hang", "ended"
 
 @dataclass(frozen=True, slots=True)
 class Watched:
-    """One worker's record. `ranks`: whose pushes it speaks of; `struck`: it was killed or paused itself."""
+    """One worker's record. It covers the pushes of `ranks`. `struck` is true if this worker was killed or paused."""
 
     name: str
     lines: Lines
@@ -34,16 +30,16 @@ class Watched:
 
     @property
     def caught_up(self) -> bool:
-        """Its last step is its furthest: what was done before a restart is done again."""
+        """Whether the worker has repeated all steps that a restart rolled back."""
         steps = [line["step"] for line in self.lines if line["event"] == "step"]
         return bool(steps) and steps[-1] == max(steps)
 
     @property
-    def last_sign_s(self) -> float:
+    def last_event_s(self) -> float:
         return float(self.lines[-1]["time"]) if self.lines else 0.0
 
     def pushed(self, event: str) -> int:
-        """Distinct steps."""
+        """Return the number of distinct steps that have this event."""
         return len({line["step"] for line in self.lines if line["event"] == event})
 
     @property
@@ -52,18 +48,20 @@ class Watched:
 
 
 def errors(workers: Iterable[Watched], since_s: float) -> list[tuple[float, str]]:
-    """(seconds after the fault, what it was), the first of each worker that was not struck itself."""
-    found = []
+    """Return the first error of each healthy worker, as the seconds after the fault and the message."""
+    result = []
     for worker in workers:
         if not worker.struck:
-            of_this = [line for line in worker.lines if line["event"] == "error" and line["time"] >= since_s]
-            found += [(line["time"] - since_s, line["what"]) for line in of_this[:1]]
-    return sorted(found)
+            worker_errors = [line for line in worker.lines if line["event"] == "error" and line["time"] >= since_s]
+            result += [(line["time"] - since_s, line["what"]) for line in worker_errors[:1]]
+    return sorted(result)
 
 
 def stall_ms(workers: Iterable[Watched], fault_s: float) -> float | None:
-    """F1 stall, of the workers that were not struck: the longest time between two completed steps in a row that ends
-    after the fault, less the median step. None when nobody completed a step after it."""
+    """Return the stall of the healthy workers (F1 stall), or None if they completed no step after the fault.
+
+    The stall is the longest gap between consecutive steps that ends after the fault, minus the median step time.
+    """
     gaps = [gap for worker in workers if not worker.struck for gap in pairwise(worker.times("step"))]
     around = [after - before for before, after in gaps if after >= fault_s]
     if not around:
@@ -72,8 +70,11 @@ def stall_ms(workers: Iterable[Watched], fault_s: float) -> float | None:
 
 
 def counted(workers: Iterable[Watched]) -> dict[str, int | None]:
-    """Pushes, over all ranks. `lost`: acknowledged, and not in every block in the end. `duplicated`: in some block
-    more often than they were begun. None: the end could not be read."""
+    """Count the acknowledged, lost and duplicated pushes of all ranks.
+
+    A push is lost if it was acknowledged but is missing from a block. Pushes are duplicated if a block counts more than
+    were started. Both counts are None if the final counters could not be read.
+    """
     acknowledged, lost, duplicated, known = 0, 0, 0, True
     for worker in workers:
         done, begun, final = worker.pushed("step"), worker.pushed("begin"), worker.final
@@ -82,9 +83,9 @@ def counted(workers: Iterable[Watched]) -> dict[str, int | None]:
             if final is None:
                 known = False
                 continue
-            cells = final[str(rank)]
-            lost += max(0, done - min(cells))
-            duplicated += max(0, max(cells) - begun)
+            counters = final[str(rank)]
+            lost += max(0, done - min(counters))
+            duplicated += max(0, max(counters) - begun)
     return {
         "acknowledged": acknowledged,
         "lost": lost if known else None,

@@ -1,4 +1,4 @@
-"""The peers of the drill by name."""
+"""The list of systems that the fault drills support."""
 
 from __future__ import annotations
 

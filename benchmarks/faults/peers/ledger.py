@@ -1,16 +1,16 @@
-"""What a worker of the drill does and writes down: steps that each add one to a cell of every block.
+"""The step loop of a drill's worker, and the record that it writes.
 
-A step is a pause (the computing) and a push; a push that is acknowledged counts, and so the sum that the system holds
-in the end says how many were lost or counted twice. One JSON object a line, `time` in seconds of CLOCK_MONOTONIC:
+Each step sleeps to simulate computation, and then pushes an increment to one counter in every block. The final counters
+show how many acknowledged pushes were lost or duplicated. The record has one JSON object per line, and `time` is in
+seconds of CLOCK_MONOTONIC:
 
     {"event": "begin", "time": 1.0, "step": 0}
     {"event": "step",  "time": 1.1, "step": 0}                  acknowledged
     {"event": "error", "time": 1.2, "step": 1, "what": "ConnectionError: ..."}
     {"event": "final", "time": 9.0, "counts": {"0": [57, 57, 57, 57]}}
 
-Owns the record and the loop. Invariants: a line is one write, so that a record survives kill -9; a worker that is
-started again goes on behind its record. Standard library only: peers use it in environments of their own. Must not
-know: systems.
+Each line is a single write, so the record survives SIGKILL. A restarted worker resumes after its last acknowledged
+step. This module uses only the standard library, because peers import it in their own environments.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from typing import Any
 
 BLOCKS = 4
 COMPUTE_S = 0.004
-"""Between two pushes: what a step of training computes."""
+"""The simulated computation time between two pushes."""
 BETWEEN_TRIES_S = 0.05
 CHECKPOINT_EVERY = 100
-"""Steps, where there are checkpoints."""
+"""The number of steps between checkpoints, for systems that write them."""
 WHAT_CHARACTERS_MAX = 200
 
 
-class Unanswered(Exception):
-    """A push that may or may not count, of a library without an exception for it; says by itself what it was."""
+class OutcomeUnknown(Exception):
+    """A push may or may not have been applied. Used for libraries that have no exception for this case."""
 
 
 class Ledger:
-    """Of one worker. `stop`: a file that exists once the drill is over."""
+    """The record and step loop of one worker. The drill is over once the file `stop` exists."""
 
     def __init__(self, record: Path, stop: Path) -> None:
         self._stop = stop
@@ -47,22 +47,24 @@ class Ledger:
     def over(self) -> bool:
         return self._stop.exists()
 
-    def write(self, event: str, **more: Any) -> None:
-        line = json.dumps({"event": event, "time": time.monotonic(), **more}) + "\n"
+    def write(self, event: str, **extra: Any) -> None:
+        line = json.dumps({"event": event, "time": time.monotonic(), **extra}) + "\n"
         os.write(self._file, line.encode())
 
     def error(self, step: int, error: BaseException) -> None:
-        """Its name and first line."""
+        """Record the error's type and the first line of its message."""
         line = str(error).strip().partition("\n")[0]
-        said = line if isinstance(error, Unanswered) else f"{type(error).__name__}: {line}"
-        self.write("error", step=step, what=said[:WHAT_CHARACTERS_MAX])
+        message = line if isinstance(error, OutcomeUnknown) else f"{type(error).__name__}: {line}"
+        self.write("error", step=step, what=message[:WHAT_CHARACTERS_MAX])
 
     def final(self, counts: dict[int, Sequence[float]]) -> None:
-        """Rank -> what each block says that it has pushed."""
-        self.write("final", counts={str(rank): [int(one) for one in cells] for rank, cells in counts.items()})
+        """Record the final counters. `counts` maps each rank to its counter in every block."""
+        self.write("final", counts={str(rank): [int(one) for one in counters] for rank, counters in counts.items()})
 
     def steps(self) -> Iterator[int]:
-        """Each is acknowledged when the next is asked for."""
+        """Yield step numbers until the drill is over. Requesting the next step records the previous one as
+        acknowledged.
+        """
         while not self.over:
             time.sleep(COMPUTE_S)
             step = self.next_step
@@ -72,7 +74,7 @@ class Ledger:
             self.next_step += 1
 
     def insist(self, push: Callable[[int], object], retriable: type[Exception]) -> None:
-        """Push step after step until the drill is over; one that fails is written down and sent again."""
+        """Push steps until the drill is over. Record each failed push, and retry it."""
         for step in self.steps():
             while True:
                 try:
@@ -86,7 +88,7 @@ class Ledger:
 
 
 def read(record: Path) -> list[dict[str, Any]]:
-    """The last line may have been cut by a kill."""
+    """Return the recorded events, ignoring a last line that a kill has truncated."""
     try:
         lines = record.read_bytes().split(b"\n")[:-1]
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""PySyncObj: three nodes with a replicated dict of blocks, a worker in each."""
+"""Runs the drill on three PySyncObj nodes, each of which also runs a worker."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NODE = "benchmarks.faults.peers.pysyncobj_node"
 
 class PySyncObj(Peer):
     name = "pysyncobj"
-    label = "three nodes, a worker in each; defaults; an addition that fails or has no answer in 5 s is sent again"
+    label = "three nodes, a worker in each; defaults; an increment is retried after an error or a timeout of 5 s"
     durability = "memory of a majority"
     ranks = 3
 
@@ -26,15 +26,15 @@ class PySyncObj(Peer):
         return {"pysyncobj": version("pysyncobj", "pysyncobj")}
 
     def start(self) -> None:
-        for rank, (me, others) in enumerate(addresses(self.ranks)):
-            self.worker(rank, NODE, "--me", me, "--others", others, python=self._python)
+        for rank, (address, others) in enumerate(addresses(self.ranks)):
+            self.worker(rank, NODE, "--me", address, "--others", others, python=self._python)
 
     def _leader(self) -> int:
         for rank in self.workers:
-            told = [line for line in ledger.read(self.record_file(rank)) if line["event"] == "leader"]
-            if told and told[-1]["leads"]:
+            reports = [line for line in ledger.read(self.record_file(rank)) if line["event"] == "leader"]
+            if reports and reports[-1]["leads"]:
                 return rank
-        raise SystemFailed("no node says that it leads")
+        raise SystemFailed("no node reports that it is the leader")
 
     def server_pid(self) -> int:
         return self.workers[self._leader()].pid

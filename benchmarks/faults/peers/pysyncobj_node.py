@@ -1,7 +1,7 @@
-"""One node of PySyncObj that holds a replicated dict of blocks, and the worker that lives in it.
+"""One PySyncObj node with a replicated dict of counters, and the worker that runs in its process.
 
-The library's client is a node itself. Batches are off, as its documentation says for the speed of single requests;
-calls are synchronous, with a timeout.
+In PySyncObj, every client is also a node. Batching is off, as its documentation recommends for fast single requests.
+Calls are synchronous and have a timeout.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, SyncObjException, replicated
 
-from benchmarks.faults.peers.ledger import BLOCKS, Ledger, Unanswered
+from benchmarks.faults.peers.ledger import BLOCKS, Ledger, OutcomeUnknown
 
 TIMEOUT_S = 5.0
 READY_POLL_S = 0.02
@@ -20,7 +20,7 @@ REASONS = {code: name for name, code in vars(FAIL_REASON).items() if name.isuppe
 
 
 class Blocks(SyncObj):
-    """(rank, block) -> what was added."""
+    """The replicated counters, by rank and block."""
 
     def __init__(self, me: str, others: list[str]) -> None:
         super().__init__(me, others, SyncObjConf(appendEntriesUseBatch=False))
@@ -52,11 +52,11 @@ def main() -> None:
         try:
             node.add(options.rank, 1, sync=True, timeout=TIMEOUT_S)
         except SyncObjException as error:
-            raise Unanswered(f"SyncObjException: {REASONS.get(error.errorCode, error.errorCode)}") from None
+            raise OutcomeUnknown(f"SyncObjException: {REASONS.get(error.errorCode, error.errorCode)}") from None
 
-    ledger.insist(push, Unanswered)
+    ledger.insist(push, OutcomeUnknown)
     ledger.final({options.rank: [node.blocks.get((options.rank, block), 0) for block in range(BLOCKS)]})
-    while True:  # the others may still need it
+    while True:  # The other nodes may still need this one for a quorum.
         time.sleep(1)
 
 

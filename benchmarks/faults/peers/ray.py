@@ -1,4 +1,4 @@
-"""Ray: an actor with the weights, a worker actor a rank, and the driver, which is the training script."""
+"""Runs the drill on Ray, with one actor for the weights, one actor per rank, and a driver as the training script."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ class Ray(Peer):
         return {"ray": version("ray", "ray")}
 
     def start(self) -> None:
-        self.worker(0, NODE, "--ranks", self.ranks, "--folder", self._sockets, *self.more(), python=self._python)
+        self.worker(0, NODE, "--ranks", self.ranks, "--folder", self._sockets, *self.extra_flags(), python=self._python)
 
-    def more(self) -> list[object]:
+    def extra_flags(self) -> list[object]:
         return list(self.flags)
 
-    def _pid(self, who: str) -> int:
+    def _pid(self, role: str) -> int:
         starts = [line for line in ledger.read(self.record_file(0)) if line["event"] == "start"]
         if not starts:
-            raise SystemFailed("Ray's driver has not said who is who")
-        return int(starts[-1]["pids"][who])
+            raise SystemFailed("Ray's driver has not reported its actors' process IDs")
+        return int(starts[-1]["pids"][role])
 
     def server_pid(self) -> int:
         return self._pid("server")
@@ -48,22 +48,22 @@ class Ray(Peer):
         return self._pid("worker")
 
     def records(self) -> list[Watched]:
-        """The driver's, which speaks of all ranks."""
+        """Return the driver's record, which covers all ranks."""
         return [Watched("driver", ledger.read(self.record_file(0)), tuple(range(self.ranks)))]
 
 
 class RayRestarts(Ray):
     name = "ray-restarts"
-    label = "max_restarts=-1, max_task_retries=-1: Ray starts actors again and repeats calls"
+    label = "max_restarts=-1, max_task_retries=-1: Ray restarts actors and retries calls"
     flags = ("--restarts",)
 
 
 class RayCheckpoint(RayRestarts):
     name = "ray-restarts-checkpoint"
-    label = "as ray-restarts, and the server's actor loads what it saved every 100 steps when it comes back"
+    label = "like ray-restarts; the server actor saves a checkpoint every 100 steps and loads it on restart"
     durability = "checkpoint every 100 steps"
     steps_before = CHECKPOINT_EVERY + 20
     faults = (KILL_SERVER,)
 
-    def more(self) -> list[object]:
+    def extra_flags(self) -> list[object]:
         return [*self.flags, "--checkpoint", self.folder / "checkpoint.npz"]

@@ -1,8 +1,8 @@
-"""The driver of Ray's parameter server, as in Ray's own example: worker actors compute, the server's actor adds.
+"""The driver of a Ray parameter server, based on Ray's example: worker actors compute, and a server actor sums.
 
-`--restarts`: actors come back, and calls are tried again, as often as needed (`max_restarts`, `max_task_retries`).
-`--checkpoint FILE`: the server's actor saves every so many steps, and one that was reconstructed begins with what it
-finds, as Ray's documentation on actor checkpoints shows.
+With `--restarts`, Ray restarts actors and retries calls without limit (`max_restarts`, `max_task_retries`). With
+`--checkpoint FILE`, the server actor saves periodically and loads the file after a restart, as Ray's documentation on
+actor checkpoints shows.
 """
 
 from __future__ import annotations
@@ -61,9 +61,9 @@ def main() -> None:
     parser.add_argument("--checkpoint")
     options = parser.parse_args()
     peer_ray.start(options.ranks + 1, 100, options.folder)
-    forever = {"max_restarts": -1, "max_task_retries": -1} if options.restarts else {}
-    server = ray.remote(Server).options(**forever).remote(options.ranks, options.checkpoint)
-    remote = ray.remote(Worker).options(**forever)
+    retries = {"max_restarts": -1, "max_task_retries": -1} if options.restarts else {}
+    server = ray.remote(Server).options(**retries).remote(options.ranks, options.checkpoint)
+    remote = ray.remote(Worker).options(**retries)
     workers = [remote.remote(rank, options.ranks) for rank in range(options.ranks)]
     ledger = Ledger(options.record, options.stop)
     pids = {"server": ray.get(server.pid.remote()), "worker": ray.get(workers[-1].pid.remote())}
@@ -73,7 +73,7 @@ def main() -> None:
         try:
             weights = ray.get(server.apply.remote(*[worker.compute.remote(weights) for worker in workers]))
         except Exception as error:
-            # Of a call that failed for what it was called with, the cause says more than its wrapping.
+            # If a call failed because one of its inputs failed, the cause is more informative than the wrapper.
             ledger.error(step, getattr(error, "cause", None) or error)
             raise
     ledger.final({rank: weights[rank].tolist() for rank in range(options.ranks)})

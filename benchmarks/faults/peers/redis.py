@@ -1,4 +1,4 @@
-"""Redis as a store: a primary, two replicas and three Sentinels, each rank adds by HINCRBY and waits for a replica."""
+"""Runs the drill on a Redis primary with two replicas and three Sentinels. Each rank uses HINCRBY and WAIT."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from benchmarks.faults.peers.system import Peer
 from benchmarks.peers import redis
 from benchmarks.peers.environment import interpreter
 from benchmarks.peers.processes import SystemFailed
-from benchmarks.peers.redis import ask, says
+from benchmarks.peers.redis import ask, responds_with
 from paramserver.processes.child import Child
 from paramserver.processes.ports import ReservedPorts
 
 NODE = "benchmarks.faults.peers.redis_node"
 PRIMARY = "drill"
-"""As Sentinel calls it."""
+"""The primary's name in the Sentinel configuration."""
 SENTINELS = 3
 DOWN_AFTER_MS = 5000
 
 
 class Redis(Peer):
     name = "redis"
-    label = "a primary, two replicas, three Sentinels that wait 5 s; WAIT 1 a push; additions are sent again on error"
+    label = "a primary, two replicas, three Sentinels that wait 5 s; WAIT 1 per push; increments are retried on error"
     durability = "appendonly everysec; one replica's memory"
 
     def __init__(self) -> None:
@@ -42,12 +42,12 @@ class Redis(Peer):
         self._servers = redis.start((primary, *replicas), flags, self.folder, self.child, self.wait)
         for port in self._sentinels:
             self._sentinel(port, primary)
-        known = (f"num-other-sentinels\r\n$1\r\n{SENTINELS - 1}\r\n", f"num-slaves\r\n$1\r\n{len(replicas)}\r\n")
+        expected = (f"num-other-sentinels\r\n$1\r\n{SENTINELS - 1}\r\n", f"num-slaves\r\n$1\r\n{len(replicas)}\r\n")
         for port in self._sentinels:
-            self.wait(partial(says, port, f"SENTINEL MASTER {PRIMARY}", *known), "Sentinel that knows")
+            self.wait(partial(responds_with, port, f"SENTINEL MASTER {PRIMARY}", *expected), "Sentinel discovery")
         for rank in range(self.ranks):
-            places = ",".join(map(str, self._sentinels))
-            self.worker(rank, NODE, "--sentinels", places, "--primary", PRIMARY, python=self._python)
+            sentinels = ",".join(map(str, self._sentinels))
+            self.worker(rank, NODE, "--sentinels", sentinels, "--primary", PRIMARY, python=self._python)
 
     def _sentinel(self, port: int, primary: int) -> None:
         path = self.folder / f"sentinel-{port}.conf"
@@ -60,8 +60,8 @@ class Redis(Peer):
         self.child(f"sentinel {port}", [redis.program(), str(path), "--sentinel"])
 
     def server_pid(self) -> int:
-        said = ask(self._sentinels[0], f"SENTINEL GET-MASTER-ADDR-BY-NAME {PRIMARY}").split("\r\n")
+        response = ask(self._sentinels[0], f"SENTINEL GET-MASTER-ADDR-BY-NAME {PRIMARY}").split("\r\n")
         for port, child in self._servers.items():
-            if str(port) in said:
+            if str(port) in response:
                 return child.pid
-        raise SystemFailed(f"Sentinel knows no primary: {said}")
+        raise SystemFailed(f"Sentinel knows no primary: {response}")

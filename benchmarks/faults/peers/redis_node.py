@@ -1,7 +1,7 @@
-"""One rank on Redis: a push adds to the rank's cell of each block in one MULTI, and counts when a replica has it.
+"""One rank on Redis. Each push increments the rank's counter in every block in one MULTI transaction.
 
-The primary is found by Sentinel, as redis-py has it, with its own retries. `WAIT 1` says how many replicas have the
-addition; fewer than one, and it is asked again.
+redis-py finds the primary through Sentinel, and uses its default retries. A push is acknowledged once `WAIT 1` reports
+that a replica has it. Otherwise, the push is retried.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from redis.sentinel import Sentinel
 
-from benchmarks.faults.peers.ledger import BLOCKS, Ledger, Unanswered
+from benchmarks.faults.peers.ledger import BLOCKS, Ledger, OutcomeUnknown
 
 WAIT_MS = 1000
 TIMEOUT_S = 5.0
@@ -25,8 +25,8 @@ def main() -> None:
     parser.add_argument("--sentinels", required=True)
     parser.add_argument("--primary", required=True)
     options = parser.parse_args()
-    places = [("127.0.0.1", int(port)) for port in options.sentinels.split(",")]
-    sentinel = Sentinel(places, socket_timeout=TIMEOUT_S)
+    addresses = [("127.0.0.1", int(port)) for port in options.sentinels.split(",")]
+    sentinel = Sentinel(addresses, socket_timeout=TIMEOUT_S)
     client = sentinel.master_for(options.primary, socket_timeout=TIMEOUT_S)
     ledger = Ledger(options.record, options.stop)
     ledger.write("start", step=ledger.next_step)
@@ -38,7 +38,7 @@ def main() -> None:
                 pipe.hincrby(key, str(options.rank), 1)
             pipe.execute()
         if client.execute_command("WAIT", 1, WAIT_MS) < 1:
-            raise Unanswered("WAIT: no replica has it")
+            raise OutcomeUnknown("WAIT: no replica acknowledged the write")
 
     ledger.insist(push, Exception)
     ledger.final({options.rank: [int(client.hget(key, str(options.rank)) or 0) for key in keys]})

@@ -22,7 +22,7 @@ from benchmarks.faults.peers.system import KILL_SERVER, KILL_WORKER, KINDS, PAUS
 Row: TypeAlias = dict[str, Any]
 OURS = "paramserver"
 OUR_KINDS = {"kill_leader": KILL_SERVER, "pause_leader": PAUSE_SERVER, "kill_worker": KILL_WORKER}
-SAID = {
+HEADINGS = {
     KILL_SERVER: "Server killed",
     PAUSE_SERVER: "Server paused for {pause_s:g} s",
     KILL_WORKER: "Worker killed",
@@ -30,7 +30,7 @@ SAID = {
 
 
 def from_chaos(result: dict[str, Any]) -> list[Row]:
-    """Ours as episodes of the drill; what was invalid there is left out."""
+    """Convert the valid faults of a `paramserver chaos run` result to episode rows."""
     rows = []
     for fault in result["faults"]:
         if fault["kind"] in OUR_KINDS and not fault["invalid"]:
@@ -55,88 +55,92 @@ def from_chaos(result: dict[str, Any]) -> list[Row]:
 
 
 def episodes(result: dict[str, Any], ours: dict[str, Any] | None) -> list[Row]:
-    found: list[Row] = ([] if ours is None else from_chaos(ours)) + result["episodes"]
-    return found
+    runs: list[Row] = ([] if ours is None else from_chaos(ours)) + result["episodes"]
+    return runs
 
 
 def page(result: dict[str, Any], ours: dict[str, Any] | None) -> str:
-    every = episodes(result, ours)
+    all_episodes = episodes(result, ours)
     head = ("System", "Runs", "Script sees", "Median (worst) stall, ms", "Lost updates", "Duplicated", "Resumes")
     lines = []
     for fault in KINDS:
         rows = (
-            [name, len(found), sees(found), stall(found), lost(found), twice(found), goes_on(found)]
-            for name, found in grouped(fault, every)
+            [name, len(runs), sees(runs), stall(runs), lost(runs), duplicated(runs), goes_on(runs)]
+            for name, runs in grouped(fault, all_episodes)
         )
         lines += [f"### {heading(fault, result)}", "", *grid(head, rows), ""]
     lines += [f"Not run: {name}: `{how}`." for name, how in result["missing"].items()]
-    lines += [f"Invalid: {one['peer']}, {one['fault']}, seed {one['seed']}." for one in every if "invalid" in one]
+    lines += [
+        f"Invalid: {one['peer']}, {one['fault']}, seed {one['seed']}." for one in all_episodes if "invalid" in one
+    ]
     # The other systems' runs execute no paramserver code, so the version that matters is that of our own run.
     versions = result["versions"] | {"paramserver": (ours or result)["versions"]["paramserver"]}
     return "\n".join([*lines, source(result | {"peers": {}, "versions": versions})])
 
 
 def heading(fault: str, result: dict[str, Any]) -> str:
-    return SAID[fault].format(**result["settings"])
+    return HEADINGS[fault].format(**result["settings"])
 
 
 def grouped(fault: str, episodes: Iterable[Row]) -> list[tuple[str, list[Row]]]:
-    found: dict[str, list[Row]] = {}
+    runs: dict[str, list[Row]] = {}
     for one in episodes:
         if one["fault"] == fault and "invalid" not in one:
-            found.setdefault(one["peer"], []).append(one)
-    return list(found.items())
+            runs.setdefault(one["peer"], []).append(one)
+    return list(runs.items())
 
 
-# --- cells
+# --- Table cells, each of which summarizes the episodes of one system and fault
 
 
-def sees(found: Sequence[Row]) -> str:
+def sees(runs: Sequence[Row]) -> str:
+    """Describe what the training script observed, such as an error or a hang."""
     parts = []
-    for seen, count in Counter(one["seen"] for one in found).most_common():
-        what = Counter(one["what"] for one in found if one["seen"] == seen and one["what"])
-        said = {NOTHING: "nothing", ERROR: "an error", HANG: "a hang", ENDED: "termination"}[seen]
+    for seen, count in Counter(run["seen"] for run in runs).most_common():
+        what = Counter(run["what"] for run in runs if run["seen"] == seen and run["what"])
+        label = {NOTHING: "nothing", ERROR: "an error", HANG: "a hang", ENDED: "termination"}[seen]
         if what:
             text = what.most_common(1)[0][0].partition(":")[0]
-            said = f"`{escaped(text)}`"
-        parts.append(said + (f" ({count} of {len(found)})" if count < len(found) else ""))
+            label = f"`{escaped(text)}`"
+        parts.append(label + (f" ({count} of {len(runs)})" if count < len(runs) else ""))
     return ", ".join(parts)
 
 
 def escaped(text: str) -> str:
-    """For a cell: what an error says may hold anything."""
+    """Replace the characters of an error message that would break a Markdown table."""
     return "".join(one if one.isprintable() and one not in "|`<>" else " " for one in text)
 
 
-def stall(found: Sequence[Row]) -> str:
-    times = [one["stall_ms"] for one in found if one["stall_ms"] is not None]
+def stall(runs: Sequence[Row]) -> str:
+    times = [run["stall_ms"] for run in runs if run["stall_ms"] is not None]
     return f"{median(times):,.0f} ({max(times):,.0f})" if times else "permanent"
 
 
-def lost(found: Sequence[Row]) -> str:
-    if all(one["restarted"] for one in found):
-        redone = [one["steps_redone"] for one in found]
+def lost(runs: Sequence[Row]) -> str:
+    if all(run["restarted"] for run in runs):
+        redone = [run["steps_redone"] for run in runs]
         return f"{span(redone)} steps repeated"
-    if all(one["lost"] is None for one in found):
+    if all(run["lost"] is None for run in runs):
         return "all"
-    known = [one["lost"] for one in found if one["lost"] is not None]
-    return span(known) + ("" if len(known) == len(found) else f"; all in {len(found) - len(known)} of {len(found)}")
+    known = [run["lost"] for run in runs if run["lost"] is not None]
+    return span(known) + ("" if len(known) == len(runs) else f"; all in {len(runs) - len(known)} of {len(runs)}")
 
 
-def twice(found: Sequence[Row]) -> str:
-    known = [one["duplicated"] for one in found if one["duplicated"] is not None]
+def duplicated(runs: Sequence[Row]) -> str:
+    known = [run["duplicated"] for run in runs if run["duplicated"] is not None]
     return span(known) if known else "-"
 
 
-def goes_on(found: Sequence[Row]) -> str:
-    if all(one["restarted"] for one in found):
+def goes_on(runs: Sequence[Row]) -> str:
+    """Describe whether and how training resumed."""
+    if all(run["restarted"] for run in runs):
         return "from a checkpoint"
-    count = sum(one["goes_on"] for one in found)
-    return {len(found): "automatically", 0: "no"}.get(count, f"{count} of {len(found)}")
+    count = sum(run["goes_on"] for run in runs)
+    return {len(runs): "automatically", 0: "no"}.get(count, f"{count} of {len(runs)}")
 
 
 def span(values: Sequence[int]) -> str:
-    """Of one run: all alike, or from and to."""
+    """Format the values as a range, or as one number if all are equal."""
     low, high = min(values), max(values)
     return f"{low}" if low == high else f"{low} to {high}"
 
@@ -144,7 +148,7 @@ def span(values: Sequence[int]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("result", type=Path)
-    parser.add_argument("--ours", type=Path, metavar="FILE", help="what `paramserver chaos run` wrote")
+    parser.add_argument("--ours", type=Path, metavar="FILE", help="the result of `paramserver chaos run`")
     options = parser.parse_args()
     ours = None if options.ours is None else json.loads(options.ours.read_text())
     print(page(json.loads(options.result.read_text()), ours))

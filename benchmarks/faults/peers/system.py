@@ -1,7 +1,4 @@
-"""One peer while it runs a drill: its processes, their records, and what may be struck.
-
-Invariant: a peer that cannot run here says what to install. Must not know: what is asserted of it.
-"""
+"""The base classes for a system under a fault drill: its processes, their records, and the targets of faults."""
 
 from __future__ import annotations
 
@@ -19,37 +16,37 @@ KINDS = (KILL_SERVER, PAUSE_SERVER, KILL_WORKER)
 
 
 class Peer(Processes):
-    """Subclasses start processes in `start`, and know which one serves."""
+    """A system under test. Subclasses launch its processes in `start`, and identify its active server."""
 
     label = ""
-    """How it is set up, in a line."""
+    """A one-line description of the configuration."""
     durability = "memory only"
     load = "each rank at its own pace"
     faults: tuple[str, ...] = KINDS
     ranks = 2
     steps_before = 30
-    """At least, before the fault."""
+    """The minimum number of steps before the fault."""
 
     def __init__(self) -> None:
         super().__init__(malloc=False)
         self.stop_file = self.folder / "stop"
         self.workers: dict[int, Child] = {}
         self.struck: set[int] = set()
-        """Ranks of workers that were killed or paused themselves."""
+        """The ranks of the workers that were killed or paused."""
 
-    # --- what subclasses say
+    # --- Methods for subclasses to override
 
     @staticmethod
     @abstractmethod
     def versions() -> dict[str, str]:
-        """Raises `Unavailable`."""
+        """Return the installed versions. Raises `Unavailable` with the install command if the system is missing."""
 
     @abstractmethod
     def server_pid(self) -> int:
-        """Of the process that serves now."""
+        """Return the process ID of the active server."""
 
     def worker_pid(self) -> int:
-        """Of the one that a kill of a worker strikes."""
+        """Return the process ID of the worker to kill."""
         return self.workers[max(self.workers)].pid
 
     # --- records
@@ -66,14 +63,14 @@ class Peer(Processes):
     # --- processes
 
     def worker(self, rank: int, module: str, *flags: object, python: str = sys.executable) -> None:
-        line: list[object] = [python, "-m", module, "--rank", rank, "--record", self.record_file(rank)]
-        line += ["--stop", self.stop_file, *flags]
-        self.workers[rank] = self.child(f"worker {rank}", line)
+        command: list[object] = [python, "-m", module, "--rank", rank, "--record", self.record_file(rank)]
+        command += ["--stop", self.stop_file, *flags]
+        self.workers[rank] = self.child(f"worker {rank}", command)
 
 
 class Supervised(Peer):
-    """Somebody ends everything and starts it again when a process has died."""
+    """A system whose supervisor restarts the entire job when any process dies, as torchrun does."""
 
     @abstractmethod
     def restart(self) -> None:
-        """The whole job anew, from its checkpoint."""
+        """Restart the entire job from its checkpoint."""

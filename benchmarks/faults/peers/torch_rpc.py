@@ -1,4 +1,4 @@
-"""torch RPC: one server process with the weights, a trainer process a rank, synchronous steps."""
+"""Runs the drill on torch RPC, with one server process, one trainer process per rank, and synchronous steps."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NODE = "benchmarks.faults.peers.torch_rpc_node"
 
 class TorchRpc(Peer):
     name = "torch-rpc"
-    label = "one server, not replicated; timeouts as they come (60 s)"
+    label = "one server, not replicated; default timeouts (60 s)"
     load = "synchronous steps"
     checkpoint = False
 
@@ -30,8 +30,8 @@ class TorchRpc(Peer):
             self._flags: list[object] = ["--ranks", self.ranks, "--port", ports.numbers[0]]
         if self.checkpoint:
             self._flags += ["--checkpoint", self.folder / "checkpoint"]
-        line: list[object] = [self._python, "-m", NODE, "--rank", -1, "--record", self.folder / "none"]
-        self._server: Child = self.child("server", [*line, "--stop", self.stop_file, *self._flags])
+        command: list[object] = [self._python, "-m", NODE, "--rank", -1, "--record", self.folder / "none"]
+        self._server: Child = self.child("server", [*command, "--stop", self.stop_file, *self._flags])
         for rank in range(self.ranks):
             self.worker(rank, NODE, *self._flags, python=self._python)
 
@@ -41,7 +41,7 @@ class TorchRpc(Peer):
 
 class TorchRpcCheckpoint(TorchRpc, Supervised):
     name = "torch-rpc-checkpoint"
-    label = "as torchrun does: a process that died has all ended and started again, from a checkpoint every 100 steps"
+    label = "like torchrun: if a process dies, all restart from a checkpoint that is saved every 100 steps"
     durability = "checkpoint every 100 steps"
     steps_before = CHECKPOINT_EVERY + 20
     faults = (KILL_SERVER, KILL_WORKER)

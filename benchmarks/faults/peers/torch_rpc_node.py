@@ -1,8 +1,8 @@
-"""One process of torch RPC's parameter server: number 0 is the server, the others are trainers.
+"""One process of a torch RPC parameter server. `--rank -1` is the server, and the other ranks are trainers.
 
-As PyTorch's tutorial on batch updates has it: the last trainer's call of a step applies the sum, and all are answered
-with the weights. `--checkpoint FILE`: the server saves every so many steps, and begins with what it finds. Timeouts
-are the library's own.
+It follows PyTorch's tutorial on batch updates: the last call of a step applies the sum, and all calls return the new
+weights. With `--checkpoint FILE`, the server saves periodically and loads the file at startup. All timeouts are
+PyTorch's defaults.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from benchmarks.faults.peers.ledger import BLOCKS, CHECKPOINT_EVERY, Ledger
 
 
 class Server:
-    """Of this process, if it is the server."""
+    """The weights and the current step's sum. Only the server process has an instance."""
 
     def __init__(self, ranks: int, checkpoint: Path | None, stop: Path) -> None:
         self.ranks, self.checkpoint, self.stop = ranks, checkpoint, stop
@@ -33,11 +33,11 @@ class Server:
 
     def begin(self) -> None:
         self.sum, self.count = torch.zeros(self.ranks, BLOCKS), 0
-        self.answer: Any = torch.futures.Future()
+        self.response: Any = torch.futures.Future()
 
-    def take(self, gradient: Any) -> Any:
+    def add_gradient(self, gradient: Any) -> Any:
         with self.lock:
-            answer = self.answer
+            response = self.response
             self.sum += gradient
             self.count += 1
             if self.count == self.ranks:
@@ -46,9 +46,9 @@ class Server:
                 if self.checkpoint is not None and self.version % CHECKPOINT_EVERY == 0:
                     self.save(self.checkpoint)
                 self.begin()
-                # All take the same number of steps, so the server says when the drill is over.
-                answer.set_result((self.weights, self.stop.exists()))
-        return answer
+                # All trainers must take the same number of steps, so the server decides when the drill is over.
+                response.set_result((self.weights, self.stop.exists()))
+        return response
 
     def save(self, path: Path) -> None:
         torch.save({"weights": self.weights, "version": self.version}, f"{path}.new")
@@ -61,12 +61,12 @@ server: Server | None = None
 @rpc.functions.async_execution
 def push_pull(gradient: Any) -> Any:
     if server is None:
-        raise RuntimeError("the server is not there yet")
-    return server.take(gradient)
+        raise RuntimeError("the server is not ready yet")
+    return server.add_gradient(gradient)
 
 
 def version() -> int:
-    """-1: not there yet."""
+    """Return the version of the weights, or -1 if the server is not ready."""
     return server.version if server is not None else -1
 
 
@@ -92,7 +92,7 @@ def train(rank: int, ranks: int, ledger: Ledger) -> None:
 def main() -> None:
     global server
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rank", type=int, required=True, help="-1: the server")
+    parser.add_argument("--rank", type=int, required=True, help="a trainer's rank, or -1 for the server")
     parser.add_argument("--ranks", type=int, required=True)
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--record", type=Path, required=True)
@@ -108,7 +108,7 @@ def main() -> None:
         rpc_backend_options=rpc.TensorPipeRpcBackendOptions(init_method=f"tcp://127.0.0.1:{options.port}"),
     )
     if options.rank >= 0:
-        # The server decides when it ends: a stop of the ledger's own would leave the others behind.
+        # The ledger gets no stop file, because a trainer that stopped on its own would leave the others waiting.
         train(options.rank, options.ranks, Ledger(options.record, Path("/nonexistent")))
     rpc.shutdown()
 
