@@ -1,1 +1,1 @@
-"""What benchmarks share: the description of the machine, the load, profiles."""
+"""Helpers that all benchmarks share: result files, Markdown tables, machine details, certificates and profiling."""

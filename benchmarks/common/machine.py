@@ -1,4 +1,4 @@
-"""On what a figure was measured, and by which command."""
+"""Describes the machine, the package versions and the command that produced a result."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Parts of the documentation's tables.
-
-Invariant: what a result does not have is a dash, never a zero. Must not know: what is measured.
-"""
+"""Formats tables and source lines for the documentation. A missing value is shown as a dash, never as zero."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from benchmarks.common.targets import number
 
 
 def grid(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> list[str]:
-    """A table's lines."""
+    """Return the lines of a Markdown table."""
     lines = ["| " + " | ".join(head) + " |", "|" + "---|" * len(head)]
     return lines + ["| " + " | ".join(_cell(cell) for cell in row) + " |" for row in rows]
 
@@ -33,7 +30,7 @@ def source(result: dict[str, Any]) -> str:
 
 
 def sourced(lines: Iterable[str], result: dict[str, Any]) -> str:
-    """A block of the documentation: `lines`, what could not be measured, and the source."""
+    """Return `lines` as one block, followed by the measurements that are missing and by the source line."""
     missing = [
         f"Not measured: {what} ({why.strip().splitlines()[0]})." for what, why in result.get("missing", {}).items()
     ]

@@ -1,6 +1,6 @@
-"""Where the time goes: CPU seconds by thread from /proc, and py-spy's frames in them.
+"""Profiles processes: CPU time per thread from /proc, and stack samples from py-spy.
 
-Threads of gRPC have names of their own; Python's have them only inside, so py-spy says which is which.
+The kernel knows the names of gRPC's threads. The names of Python's threads come from py-spy.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from pathlib import Path
 TOP = 5
 SHARE_MIN = 0.02
 GIL_RATE = 250
-"""Looks a second at who holds the interpreter."""
+"""Samples per second when measuring how long the GIL is held."""
 
 
 def py_spy() -> str:
-    found = shutil.which("py-spy") or str(Path(sys.executable).with_name("py-spy"))
-    if not Path(found).exists():
+    result = shutil.which("py-spy") or str(Path(sys.executable).with_name("py-spy"))
+    if not Path(result).exists():
         raise SystemExit("--profile needs py-spy: pip install 'paramserver[dev]'")
-    return found
+    return result
 
 
 class Threads:
-    """CPU seconds of the threads of `processes` (name -> pid) since it was made."""
+    """Tracks CPU time per thread from the moment it is created. `processes` maps names to process IDs."""
 
     def __init__(self, processes: Mapping[str, int]) -> None:
         self._processes = processes
@@ -36,7 +36,7 @@ class Threads:
         self._before = {name: thread_cpu_s(pid) for name, pid in processes.items()}
 
     def since(self, moved_gb: float) -> dict[str, list[str]]:
-        """A line a thread, busiest first: CPU seconds per GB pushed and pulled."""
+        """Return one line per thread of each process, busiest first, with its CPU seconds per GB pushed and pulled."""
         lines = {}
         for process, pid in self._processes.items():
             spent: Counter[str] = Counter()
@@ -49,32 +49,34 @@ class Threads:
 
 
 def thread_names(pid: int) -> dict[str, str]:
-    line = [py_spy(), "dump", "--nonblocking", "--pid", str(pid)]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=30, check=False)
+    command = [py_spy(), "dump", "--nonblocking", "--pid", str(pid)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     return {match[1]: match[2] for match in re.finditer(r'^Thread (\d+) \(.*?\): "([^"]+)"', done.stdout, re.MULTILINE)}
 
 
 def thread_cpu_s(pid: int) -> dict[str, tuple[str, float]]:
-    """Thread -> (its name in the kernel, CPU seconds so far)."""
-    found = {}
+    """Return each thread's kernel name and CPU seconds, by thread ID."""
+    result = {}
     for task in Path(f"/proc/{pid}/task").iterdir():
         text = (task / "stat").read_text()
         fields = text[text.rfind(")") + 2 :].split()
         seconds = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-        found[task.name] = (text[text.find("(") + 1 : text.rfind(")")], seconds)
-    return found
+        result[task.name] = (text[text.find("(") + 1 : text.rfind(")")], seconds)
+    return result
 
 
-def record(processes: Mapping[str, int], seconds: int, folder: Path) -> dict[str, list[str]]:
-    """Sample all `processes` (name -> pid) at once; collapsed stacks lie in `folder`/NAME.txt. Returns for each
-    what `top` says. Threads that wait are not counted."""
-    folder.mkdir(parents=True, exist_ok=True)
+def record(processes: Mapping[str, int], seconds: int, directory: Path) -> dict[str, list[str]]:
+    """Sample all processes concurrently, and return the summary from `top` for each.
+
+    The collapsed stacks are written to NAME.txt in `directory`. Idle threads are not sampled.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
     running = {}
     for name, pid in processes.items():
-        out = folder / f"{name.replace(' ', '-')}.txt"
-        line = [py_spy(), "record", "--pid", str(pid), "--duration", str(seconds), "--rate", "200", "--threads"]
-        line += ["--nonblocking", "--format", "raw", "--output", str(out)]
-        running[name] = (out, subprocess.Popen(line, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE))
+        out = directory / f"{name.replace(' ', '-')}.txt"
+        command = [py_spy(), "record", "--pid", str(pid), "--duration", str(seconds), "--rate", "200", "--threads"]
+        command += ["--nonblocking", "--format", "raw", "--output", str(out)]
+        running[name] = (out, subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE))
     tops = {}
     for name, (out, process) in running.items():
         _, errors = process.communicate(timeout=seconds + 60)
@@ -82,33 +84,33 @@ def record(processes: Mapping[str, int], seconds: int, folder: Path) -> dict[str
     return tops
 
 
-def interpreter_held_s(processes: Mapping[str, int], seconds: int, folder: Path) -> dict[str, float]:
-    """How long some thread of each of `processes` held the interpreter in so many seconds."""
-    folder.mkdir(parents=True, exist_ok=True)
+def interpreter_held_s(processes: Mapping[str, int], seconds: int, directory: Path) -> dict[str, float]:
+    """Sample the processes for `seconds`, and return how long the GIL was held in each."""
+    directory.mkdir(parents=True, exist_ok=True)
     running = {}
     for name, pid in processes.items():
-        out = folder / f"{name.replace(' ', '-')}-interpreter.txt"
-        line = [py_spy(), "record", "--gil", "--pid", str(pid), "--duration", str(seconds), "--rate", str(GIL_RATE)]
-        line += ["--nonblocking", "--format", "raw", "--output", str(out)]
-        running[name] = (out, subprocess.Popen(line, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
+        out = directory / f"{name.replace(' ', '-')}-interpreter.txt"
+        command = [py_spy(), "record", "--gil", "--pid", str(pid), "--duration", str(seconds), "--rate", str(GIL_RATE)]
+        command += ["--nonblocking", "--format", "raw", "--output", str(out)]
+        running[name] = (out, subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
     held = {}
     for name, (out, process) in running.items():
         process.wait(timeout=seconds + 60)
         lines = out.read_text().splitlines() if out.exists() else []
-        held[name] = sum(int(one.rpartition(" ")[2]) for one in lines) / GIL_RATE
+        held[name] = sum(int(line.rpartition(" ")[2]) for line in lines) / GIL_RATE
     return held
 
 
 def top(collapsed: str) -> list[str]:
-    """A line a thread, busiest first: its share of the process, and its top frames by own time."""
-    own: dict[str, Counter[str]] = {}
+    """Return one line per thread, busiest first, with its share of the samples and its top frames by self time."""
+    by_thread: dict[str, Counter[str]] = {}
     for line in collapsed.splitlines():
         stack, _, count = line.rpartition(" ")
         frames = stack.split(";")
-        own.setdefault(thread_name(frames[0]), Counter())[frames[-1]] += int(count)
-    total = sum(frames.total() for frames in own.values()) or 1
+        by_thread.setdefault(thread_name(frames[0]), Counter())[frames[-1]] += int(count)
+    total = sum(frames.total() for frames in by_thread.values()) or 1
     lines = []
-    for thread, frames in sorted(own.items(), key=lambda item: -item[1].total()):
+    for thread, frames in sorted(by_thread.items(), key=lambda item: -item[1].total()):
         share = frames.total() / total
         if share >= SHARE_MIN:
             named = ", ".join(f"{frame} {count / total:.1%}" for frame, count in frames.most_common(TOP))
@@ -117,5 +119,5 @@ def top(collapsed: str) -> list[str]:
 
 
 def thread_name(frame: str) -> str:
-    """`thread (0x7f..): name` without the number."""
+    """Extract the name from a frame of the form `thread (0x7f..): name`."""
     return frame.split(": ", 1)[1] if frame.startswith("thread (") and ": " in frame else "?"

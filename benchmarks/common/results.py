@@ -1,4 +1,4 @@
-"""Where results go: standard output, and a file if one is named."""
+"""Reads stored benchmark results, and writes new ones to standard output and to a file."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ DIRECTORIES = (ROOT / "benchmarks/results", ROOT / "docs/benchmarks")
 
 
 def stored(name: str) -> Any:
-    """The stored result `name`.json."""
+    """Load the stored result with this name."""
     paths = [directory / f"{name}.json" for directory in DIRECTORIES]
     return json.loads(next(filter(Path.exists, paths), paths[0]).read_text(encoding="utf-8"))
 
@@ -29,7 +29,7 @@ def save(result: dict[str, Any], out: str) -> None:
 
 
 def percentile(values: list[float], fraction: float) -> float | None:
-    """Nearest rank, two digits; None of nothing."""
+    """Return the nearest-rank percentile, rounded to two decimals, or None if there are no values."""
     if not values:
         return None
     ordered = sorted(values)

@@ -1,7 +1,4 @@
-"""Certificates for a cluster that a benchmark starts on this machine.
-
-Must not know: what is measured.
-"""
+"""Creates TLS certificates for a benchmark's local cluster."""
 
 from __future__ import annotations
 
@@ -18,20 +15,20 @@ CLIENT = "client"
 DAYS = 2
 
 
-def create(folder: Path) -> None:
-    """Again, if there are some: under the same CA."""
-    certificates.create(folder, [HOST], days=DAYS)
+def create(directory: Path) -> None:
+    """Create the certificates. If they exist, reissue them from the same CA."""
+    certificates.create(directory, [HOST], days=DAYS)
 
 
-def environment(folder: Path, name: str) -> dict[str, str]:
-    """What a process that shows this certificate is started with; of a server: HOST."""
-    files = (folder / "ca.crt", folder / f"{name}.crt", folder / f"{name}.key")
+def environment(directory: Path, name: str) -> dict[str, str]:
+    """Return the environment variables for the certificate `name`: HOST for a server, or CLIENT for a client."""
+    files = (directory / "ca.crt", directory / f"{name}.crt", directory / f"{name}.key")
     return dict(zip(ENVIRONMENT, map(str, files), strict=True))
 
 
 @contextlib.contextmanager
-def shown(values: Mapping[str, str]) -> Iterator[None]:
-    """This process itself shows that certificate meanwhile."""
+def using_certificate(values: Mapping[str, str]) -> Iterator[None]:
+    """Set the variables from `environment` in this process for the duration of the `with` block."""
     before = {name: os.environ.get(name) for name in values}
     os.environ.update(values)
     try:

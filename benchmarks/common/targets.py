@@ -1,8 +1,4 @@
-"""What a benchmark should reach, and how tables and documentation show it.
-
-Owns the judgement of a figure. Invariant: what was not
-measured is said to be so, never met. Must not know: what is measured.
-"""
+"""Compares measurements with their targets, and formats the outcome. A target without a measurement is never met."""
 
 from __future__ import annotations
 
@@ -15,8 +11,11 @@ Row: TypeAlias = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """`at_least` must be reached (None: nothing must), `aim` is hoped for. Of times and costs (`less`) a smaller value
-    is better."""
+    """The target for one measurement, which `what` describes.
+
+    `at_least` is the required value, or None if there is no requirement. `aim` is a stretch goal. If `less` is true,
+    lower values are better, and both are upper limits.
+    """
 
     name: str
     what: str
@@ -24,13 +23,13 @@ class Target:
     aim: float | None
     less: bool = False
 
-    def meets(self, value: float | None, bound: float | None) -> bool | None:
-        if value is None or bound is None:
+    def meets(self, value: float | None, limit: float | None) -> bool | None:
+        if value is None or limit is None:
             return None
-        return value <= bound if self.less else value >= bound
+        return value <= limit if self.less else value >= limit
 
     def judged(self, value: float | None, note: str = "") -> Row:
-        """`met` is None when nothing was measured, or nothing must be reached."""
+        """Return the result row for `value`. Its `met` is None if there is no measurement or no requirement."""
         return {
             "name": self.name,
             "what": self.what,
@@ -44,23 +43,23 @@ class Target:
         }
 
 
-def table(found: Iterable[Row]) -> list[str]:
-    """Lines of Markdown."""
+def table(rows: Iterable[Row]) -> list[str]:
+    """Return the lines of a Markdown table for rows from `Target.judged`."""
     lines = ["| against | at least | aim | measured | |", "|---|---|---|---|---|"]
-    for one in found:
-        sign = "at most " if one["better"] == "less" else ""
-        bounds = ["" if one[key] is None else sign + number(one[key]) for key in ("target", "aim")]
-        value = one.get("note") or number(one["value"])
-        lines.append(f"| {one['what']} | {bounds[0]} | {bounds[1]} | {value} | {_said(one)} |")
+    for row in rows:
+        sign = "at most " if row["better"] == "less" else ""
+        limits = ["" if row[key] is None else sign + number(row[key]) for key in ("target", "aim")]
+        value = row.get("note") or number(row["value"])
+        lines.append(f"| {row['what']} | {limits[0]} | {limits[1]} | {value} | {_verdict(row)} |")
     return lines
 
 
-def _said(one: Row) -> str:
-    if one["met"] is None:
-        if one["value"] is None:
+def _verdict(row: Row) -> str:
+    if row["met"] is None:
+        if row["value"] is None:
             return "not measured"
-        return "aim met" if one["aim_met"] else "aim missed"
-    return ("met" if one["met"] else "missed") + (", aim too" if one["aim_met"] else "")
+        return "aim met" if row["aim_met"] else "aim missed"
+    return ("met" if row["met"] else "missed") + (", aim too" if row["aim_met"] else "")
 
 
 def number(value: float | None) -> str:

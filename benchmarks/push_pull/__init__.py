@@ -1,1 +1,1 @@
-"""What `benchmarks.push_pull` is made of: systems that push and pull, turns between them, suites, tables, plots."""
+"""The benchmark of push and pull throughput, compared with other systems. See docs/benchmarks/push-pull.md."""

@@ -41,21 +41,21 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     effort = Effort(
         rounds=options.rounds, seconds=options.seconds, warm_up_mb=options.warm_up_mb, settle_s=options.settle_s
     )
-    found = SUITES[options.suite](options, effort)
+    result = SUITES[options.suite](options, effort)
     return {
         "benchmark": "push_pull",
         "suite": options.suite,
         "command": machine.command("push_pull"),
         "machine": machine.machine(),
-        "versions": {**machine.versions(), **found.peers},
+        "versions": {**machine.versions(), **result.peers},
         "malloc": MALLOC,
         "kernels": kernels.in_use(),
         "quick": options.quick,
         "rounds": options.rounds,
         "seconds_a_turn": options.seconds,
-        "rows": found.rows,
-        "ratios": found.ratios,
-        "missing": found.missing,
+        "rows": result.rows,
+        "ratios": result.ratios,
+        "missing": result.missing,
         "wall_s": round(time.monotonic() - began_s, 1),
     }
 
@@ -105,23 +105,27 @@ def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
 
 
 def numbers(low: int, high: int) -> Callable[[str], list[int]]:
+    """Return an argparse type for comma-separated integers from `low` to `high`."""
+
     def read(text: str) -> list[int]:
-        found = [int(one) for one in text.split(",")]
-        odd = [one for one in found if not low <= one <= high]
-        if odd:
-            raise argparse.ArgumentTypeError(f"{odd[0]}: expected {low} to {high}")
-        return found
+        result = [int(item) for item in text.split(",")]
+        invalid = [one for one in result if not low <= one <= high]
+        if invalid:
+            raise argparse.ArgumentTypeError(f"{invalid[0]}: expected {low} to {high}")
+        return result
 
     return read
 
 
 def names(known: Sequence[str]) -> Callable[[str], list[str]]:
+    """Return an argparse type for a comma-separated subset of `known`."""
+
     def read(text: str) -> list[str]:
-        found = [one for one in text.split(",") if one]
-        odd = [one for one in found if one not in known]
-        if odd:
-            raise argparse.ArgumentTypeError(f"{odd[0]!r}: expected some of {', '.join(known)}")
-        return found
+        result = [item for item in text.split(",") if item]
+        invalid = [one for one in result if one not in known]
+        if invalid:
+            raise argparse.ArgumentTypeError(f"{invalid[0]!r}: expected some of {', '.join(known)}")
+        return result
 
     return read
 

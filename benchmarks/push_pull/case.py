@@ -1,7 +1,7 @@
-"""What is pushed: one line of a table, the same for every system.
+"""The workload of one measurement, which is the same for every system.
 
-Owns the units: a model of N MB has N * 2**20 bytes; MB/s and GB are powers of ten (F2 model-bytes counts fp32 bytes,
-whatever the codec sends). Must not know: systems.
+A model of N MB has N * 2**20 bytes, but MB/s and GB use powers of ten. Throughput counts fp32 bytes regardless of the
+codec (F2 model-bytes).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ SEED = 7
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """`workers` ranks push a gradient of the model and pull the new weights, step by step."""
+    """A workload in which each of `workers` ranks pushes a gradient and pulls the new weights in every step."""
 
     model_mb: int
     workers: int
@@ -31,11 +31,11 @@ class Case:
 
     @property
     def step_bytes(self) -> int:
-        """Pushed and pulled in one step, over all workers, as fp32."""
+        """The fp32 bytes that all workers push and pull in one step."""
         return 2 * self.model_bytes * self.workers
 
     @property
     def name(self) -> str:
-        """As in the names of ratios."""
+        """The prefix of this case's ratio names."""
         optimizer = "" if self.optimizer == "sgd" else f"_{self.optimizer}"
         return f"{self.codec}_{self.model_mb}mb_w{self.workers}{optimizer}"

@@ -1,8 +1,7 @@
-"""One case on ours and on others, side by side.
+"""Measures one case on paramserver and on other systems, which take turns.
 
-Owns which of them fit into memory at once: a peer that does not fit beside the others runs in a batch of its own, with
-ours again, so that every ratio is of systems that took turns. A system that cannot run here is named, with why. Must
-not know: which cases matter.
+If the systems do not all fit in memory, they run in batches. Every batch includes paramserver, so each ratio compares
+systems that ran under the same conditions. The result names each system that could not run, with the reason.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ from benchmarks.push_pull.turns import Effort, Turns, interleaved
 from paramserver.processes.errors import ProcessError
 
 MEMORY_SHARE = 0.75
-"""Of what is available, for all that runs side by side."""
+"""The share of the available memory that one batch of systems may use."""
 
 
 @dataclass(slots=True)
 class Found:
-    """What goes into the result."""
+    """The results of a suite. `missing` holds the reason for each skipped system, and `peers` holds versions."""
 
     rows: list[rows.Row] = field(default_factory=list)
     ratios: dict[str, float] = field(default_factory=dict)
@@ -43,24 +42,24 @@ class Found:
         self.peers |= other.peers
 
     def add_row(self, row: rows.Row) -> None:
-        """A run takes minutes: show what there is."""
+        """Add a row and print it, because a full run takes minutes."""
         print(f"row: {row}", file=sys.stderr, flush=True)
         self.rows.append(row)
 
 
-Make = Callable[[], System]
+SystemFactory = Callable[[], System]
 
 
 def compare(
     case: Case, options: OurOptions, *, peers: Sequence[str] = (), against_one: bool = False, effort: Effort
 ) -> Found:
-    """Rows and ratios of ours, of ours with one replica if `against_one`, and of each peer."""
+    """Compare paramserver with each peer, and also with a single replica if `against_one` is set."""
     found = Found()
-    others: dict[str, tuple[Make, int]] = {}
+    others: dict[str, tuple[SystemFactory, int]] = {}
     if against_one and options.replicas != 1:
         single = replace(options, replicas=1)
         others["paramserver, one replica"] = (lambda: Ours(case, single), Ours.resident_bytes(case) // 2)
-    for name in dict.fromkeys(one for peer in peers for one in (peer, PLAIN.get(peer, peer))):
+    for name in dict.fromkeys(other for peer in peers for other in (peer, PLAIN.get(peer, peer))):
         kind = PEERS[name]
         if case.codec not in kind.codecs:
             found.missing[f"{name} {case.codec}"] = f"it is measured with {' and '.join(kind.codecs)} only"
@@ -70,7 +69,7 @@ def compare(
             others[name] = ((lambda kind=kind: kind(case)), kind.resident_bytes(case))
     sizes = {name: size for name, (_, size) in others.items()}
     batches = fitting(sizes, Ours.resident_bytes(case), MEMORY_SHARE * available_bytes())
-    shown = False
+    ours_reported = False
     logged = {} if options.log_codec == "fp32" else {"log_codec": options.log_codec}
     for batch in batches:
         ours, turns = side_by_side(
@@ -78,19 +77,22 @@ def compare(
         )
         if ours is None:
             break
-        if not shown:
+        if not ours_reported:
             found.add_row(rows.row(ours, **logged))
-            shown = True
-        for one in turns:
-            found.add_row(rows.row(one))
-            if one.system.name in PEERS:
-                found.peers |= PEERS[one.system.name].versions()
+            ours_reported = True
+        for other in turns:
+            found.add_row(rows.row(other))
+            if other.system.name in PEERS:
+                found.peers |= PEERS[other.system.name].versions()
         found.ratios |= rows.ratios(ours, turns)
     return found
 
 
 def fitting(sizes: Mapping[str, int], base: int, room: float) -> list[list[str]]:
-    """Batches of names, in order, each of which fits into `room` bytes beside `base`; one that never fits is alone."""
+    """Split the systems, in order, into batches that fit in `room` bytes together with `base` bytes.
+
+    A system that is too large for any batch gets its own.
+    """
     batches: list[list[str]] = [[]]
     used = base
     for name, size in sizes.items():
@@ -103,10 +105,12 @@ def fitting(sizes: Mapping[str, int], base: int, room: float) -> list[list[str]]
 
 
 def side_by_side(
-    make_ours: Make, others: Mapping[str, Make], effort: Effort, found: Found, what: str
+    make_ours: SystemFactory, others: Mapping[str, SystemFactory], effort: Effort, found: Found, case_name: str
 ) -> tuple[Turns | None, list[Turns]]:
-    """Ours (None when it cannot run here) and those of the others that could be measured; why the rest could not goes
-    into `found.missing`."""
+    """Run the systems in turns. Return the turns of paramserver (None if it cannot run) and of the other systems.
+
+    A system that fails or is unavailable is added to `found.missing` with the reason.
+    """
     systems: list[System] = []
     first: System | None = None
     try:
@@ -115,14 +119,14 @@ def side_by_side(
                 system = make()
                 systems.append(system)
                 system.start()
-            except Unavailable as why:
-                found.missing[f"{name} {what}"] = str(why)
+            except Unavailable as reason:
+                found.missing[f"{name} {case_name}"] = str(reason)
                 if name == "paramserver":
                     return None, []
             except (SystemFailed, ProcessError) as error:
                 if name == "paramserver":
                     raise
-                found.missing[f"{name} {what}"] = str(error)
+                found.missing[f"{name} {case_name}"] = str(error)
                 systems.remove(system)
                 system.close()
             else:
@@ -131,22 +135,22 @@ def side_by_side(
     finally:
         for system in systems:
             system.close()
-    ours = next(one for one in turns if one.system is first)
+    ours = next(turn for turn in turns if turn.system is first)
     if not ours.turns:
         raise SystemFailed(ours.failure)
-    good = []
-    for one in turns:
-        if one.failure:
-            found.missing[f"{one.system.name} {what}"] = one.failure
-        if one is not ours and one.turns:
-            good.append(one)
-    return ours, good
+    completed = []
+    for other in turns:
+        if other.failure:
+            found.missing[f"{other.system.name} {case_name}"] = other.failure
+        if other is not ours and other.turns:
+            completed.append(other)
+    return ours, completed
 
 
-def measured(system: System, effort: Effort, **more: Any) -> rows.Row:
-    """One system alone, started here."""
+def measured(system: System, effort: Effort, **extra: Any) -> rows.Row:
+    """Start and measure a single system."""
     with system:
         (turns,) = interleaved([system], effort)
         if not turns.turns:
             raise SystemFailed(turns.failure)
-        return rows.row(turns, **more)
+        return rows.row(turns, **extra)

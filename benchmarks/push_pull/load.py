@@ -1,4 +1,4 @@
-"""One rank that pushes and pulls when its gate lets it, with the public API alone: `-m benchmarks.push_pull.load`."""
+"""One rank that pushes and pulls whenever its gate grants a step (see `pacing.py`). It uses only the public API."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ def main() -> None:
     parser.add_argument("--record", type=Path, required=True)
     options = parser.parse_args()
     shapes = {"weights": (options.elements,)}
-    more: dict[str, Any] = {}
+    codec_options: dict[str, Any] = {}
     if options.codec != "fp32":
-        more |= {"codec": options.codec, "weights_codec": options.codec}
+        codec_options |= {"codec": options.codec, "weights_codec": options.codec}
     if options.log_codec != "fp32":
-        more["log_codec"] = options.log_codec
+        codec_options["log_codec"] = options.log_codec
     pace = Pace(options.gate, options.record)
     with paramserver.connect(options.servers, timeout=TIMEOUT_S, transport=options.transport) as client:
         model = client.model(
@@ -44,11 +44,11 @@ def main() -> None:
             ranks=options.ranks,
             rank=options.rank,
             initial=lambda: {name: np.zeros(shape, np.float32) for name, shape in shapes.items()},
-            **more,
+            **codec_options,
         )
-        draw = np.random.default_rng(SEED + options.rank)
+        rng = np.random.default_rng(SEED + options.rank)
         gradient = model.buffer()
-        gradient["weights"][:] = draw.standard_normal(options.elements, dtype=np.float32)
+        gradient["weights"][:] = rng.standard_normal(options.elements, dtype=np.float32)
         weights = model.pull()
         for _ in pace.steps():
             model.push_pull(gradient, out=weights).result()

@@ -1,7 +1,4 @@
-"""This project as a system under measurement: a local cluster, and worker processes that use the public API alone.
-
-Must not know: turns, peers.
-"""
+"""Runs paramserver for a measurement: a local cluster, and worker processes that use only the public API."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ from benchmarks.push_pull.system import System
 from paramserver.lab.cluster import Cluster, ServerOptions
 
 LEASE_FLAGS = ("--lease-ms", "3600000")
-"""A rank that is stopped while others have their turn keeps its place."""
+"""A long lease lets a worker keep its rank while it is paused during other systems' turns."""
 CODEC_MISSING = "Client.model() takes no codec in this version, so only fp32 can be pushed"
 
 
@@ -61,15 +58,15 @@ class Ours(System):
 
     def start(self) -> None:
         environment = dict(self.tree.environment)
-        shown: dict[str, str] = {}
+        client_tls: dict[str, str] = {}
         if self.options.tls:
             secured.create(self.certificates)
             environment |= secured.environment(self.certificates, secured.HOST)
-            shown = secured.environment(self.certificates, secured.CLIENT)
-            self.tree.environment |= shown
+            client_tls = secured.environment(self.certificates, secured.CLIENT)
+            self.tree.environment |= client_tls
         options = ServerOptions(flags=LEASE_FLAGS, environment=environment)
         self._cluster = Cluster(self.options.replicas, folder=self.folder / "cluster", options=options)
-        with secured.shown(shown):
+        with secured.using_certificate(client_tls):
             self._cluster.start()
         self.children += self._cluster.servers.values()
         for rank in range(self.case.workers):

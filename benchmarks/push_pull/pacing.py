@@ -1,9 +1,10 @@
-"""How processes that push are made to take turns: a gate that says how many steps they may take, and a record a rank.
+"""Paces worker processes with a gate file that grants steps, and one record file per rank.
 
-The measuring process grants steps and waits until every rank has recorded them; so systems that run side by side are
-measured in turn, and a machine that gets slower meanwhile gets slower for all. Owns both files. Invariants: ranks of a
-system always take the same number of steps; a record is one write, so it is there whole or not at all. Standard library
-only: peers use it too. Must not know: systems.
+The benchmark grants steps to one system and waits until every rank has recorded them. Systems can thus take turns, so
+that changes in machine load affect all of them. All ranks of a system take the same number of steps, and each step is
+recorded with one atomic write.
+
+This module uses only the standard library, because peers import it in their own environments.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from pathlib import Path
 
 POLL_S = 0.0005
 LONG_POLL_S = 0.02
-"""After so many short ones: who waits for its turn takes nothing from whoever has it."""
+"""The interval after SHORT_POLLS polls, so that a waiting rank uses almost no CPU time."""
 SHORT_POLLS = 200
 _COUNT = struct.Struct("<Q")
 _RECORD = struct.Struct("<dd")
 
 
 class Gate:
-    """Steps granted so far, in a file of eight bytes that both sides map."""
+    """The number of steps granted so far, in an eight-byte file that the benchmark and the ranks map into memory."""
 
     def __init__(self, path: Path) -> None:
         if not path.exists():
@@ -39,28 +40,28 @@ class Gate:
         return count
 
     def grant(self, steps: int) -> int:
-        """So many more; returns how many there are now."""
+        """Grant more steps, and return the new total."""
         _COUNT.pack_into(self._map, 0, self.granted + steps)
         return self.granted
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Seconds of CLOCK_MONOTONIC, one clock for all processes of a machine."""
+    """A step's start and end in seconds of CLOCK_MONOTONIC, which all processes on a machine share."""
 
     begin_s: float
     end_s: float
 
 
 class Pace:
-    """Of one rank: `for step in pace.steps(): push_pull()`."""
+    """Paces and records the steps of one rank: `for step in pace.steps(): push_pull()`."""
 
     def __init__(self, gate: Path, record: Path) -> None:
         self._gate = Gate(gate)
         self._record = os.open(record, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
 
     def steps(self) -> Iterator[int]:
-        """Without end: the measuring process ends this one."""
+        """Yield each step once it is granted. The loop runs until the benchmark kills the process."""
         number = 0
         while True:
             polls = 0
@@ -74,7 +75,7 @@ class Pace:
 
 
 def taken(record: Path) -> int:
-    """Steps that the rank has recorded."""
+    """Return the number of steps that the rank has recorded."""
     try:
         return record.stat().st_size // _RECORD.size
     except FileNotFoundError:

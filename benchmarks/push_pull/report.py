@@ -43,7 +43,7 @@ def tls(result: Result) -> list[str]:
 
 
 def stalls(result: Result) -> list[str]:
-    """The killed leaders of this suite are in `benchmarks.faults.report`."""
+    """Return the table of event loop lag. `benchmarks.faults.report` shows this suite's leader kills."""
     head = ("Model, MB", "Workers", "MB/s", "Event loop lag, p99, ms", "GIL held, s/GB")
     keys = ("model_mb", "workers", "mb_per_s", "loop_lag_p99_ms", "interpreter_held_s_per_gb")
     return grid(head, ([row[key] for key in keys] for row in result["rows"] if "loop_lag_p99_ms" in row))

@@ -1,7 +1,7 @@
-"""What turns say: rows and ratios of the result.
+"""Summarizes measured turns as the rows and ratios of a result.
 
-Owns their form. A figure of a row is the median over its turns; a ratio is the median over rounds of what the two did
-in the same round. Must not know: how turns are taken, targets.
+A row holds medians over a system's turns. A ratio compares two systems within each round, and is the median over the
+rounds.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from benchmarks.push_pull.turns import Turns
 Row: TypeAlias = dict[str, Any]
 
 
-def row(one: Turns, **more: Any) -> Row:
-    """`more`: what sets this row apart from others of the same case."""
-    system, case = one.system, one.system.case
-    lengths = [length for turn in one.turns for length in turn.lengths_ms]
-    found: Row = {
+def row(measured: Turns, **extra: Any) -> Row:
+    """Return one system's row. `extra` holds fields that distinguish it from other rows of the same case."""
+    system, case = measured.system, measured.system.case
+    durations = [duration for turn in measured.turns for duration in turn.lengths_ms]
+    result: Row = {
         "system": system.name,
         "model_mb": case.model_mb,
         "workers": case.workers,
@@ -28,26 +28,26 @@ def row(one: Turns, **more: Any) -> Row:
         "codec": case.codec,
         "durability": system.durability,
         "transport": system.transport,
-        "mb_per_s": round(statistics.median(one.rates), 1),
-        "step_ms": {"p50": results.percentile(lengths, 0.5), "p99": results.percentile(lengths, 0.99)},
-        "cpu_s_per_gb": round(statistics.median(turn.cpu_s_per_gb for turn in one.turns), 3),
+        "mb_per_s": round(statistics.median(measured.rates), 1),
+        "step_ms": {"p50": results.percentile(durations, 0.5), "p99": results.percentile(durations, 0.99)},
+        "cpu_s_per_gb": round(statistics.median(turn.cpu_s_per_gb for turn in measured.turns), 3),
         "server_cpu_s_per_gb": [
             round(statistics.median(costs), 3)
-            for costs in zip(*(turn.server_cpu_s_per_gb for turn in one.turns), strict=True)
+            for costs in zip(*(turn.server_cpu_s_per_gb for turn in measured.turns), strict=True)
         ],
-        "server_peak_mb": round(one.turns[-1].server_peak_bytes / 1e6) or None,
-        "steps": sum(turn.steps for turn in one.turns),
-        "mb_per_s_by_round": [round(rate, 1) for rate in one.rates],
-        "cores_busy_elsewhere": round(statistics.median(turn.elsewhere for turn in one.turns), 2),
-        **more,
+        "server_peak_mb": round(measured.turns[-1].server_peak_bytes / 1e6) or None,
+        "steps": sum(turn.steps for turn in measured.turns),
+        "mb_per_s_by_round": [round(rate, 1) for rate in measured.rates],
+        "cores_busy_elsewhere": round(statistics.median(turn.elsewhere for turn in measured.turns), 2),
+        **extra,
     }
     if case.optimizer != "sgd":
-        found["optimizer"] = case.optimizer
-    return found
+        result["optimizer"] = case.optimizer
+    return result
 
 
 def ratio(ours: Turns, other: Turns) -> float | None:
-    """None when one of them has no turn."""
+    """Return the median ratio of the throughputs, or None if either system completed no turn."""
     return _median_ratio(ours.rates, other.rates)
 
 
@@ -57,13 +57,13 @@ def _median_ratio(ours: Sequence[float], others: Sequence[float]) -> float | Non
 
 
 def ratios(ours: Turns, others: Sequence[Turns]) -> dict[str, float]:
-    """By the names that the documentation uses."""
-    found = {}
+    """Return the ratio to each other system, under the name that the documentation uses."""
+    result = {}
     case = ours.system.case
     for other in others:
         same = other.system.name == ours.system.name
         against = f"replicas{ours.system.replicas}_vs_{other.system.replicas}" if same else f"vs_{other.system.name}"
         value = ratio(ours, other)
         if value is not None:
-            found[f"{case.name}{ours.system.variant}_{against}"] = value
-    return found
+            result[f"{case.name}{ours.system.variant}_{against}"] = value
+    return result

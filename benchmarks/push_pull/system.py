@@ -1,7 +1,4 @@
-"""What a system under measurement is: processes that push and pull a `Case` when their gate lets them.
-
-Owns the gate and the records. Must not know: turns, rows.
-"""
+"""The base class for a measured system, whose processes push and pull whenever its gate grants steps (`pacing.py`)."""
 
 from __future__ import annotations
 
@@ -17,13 +14,13 @@ FIRST_STEP_TIMEOUT_S = 120.0
 
 
 class System(Processes):
-    """Subclasses start processes in `start`."""
+    """One system that runs one `Case`. Subclasses launch its processes in `start`."""
 
     poll_s = 0.002
     durability = "none"
     transport = "tcp"
     variant = ""
-    """What sets it apart from another of the same name and case, as names of ratios have it."""
+    """A suffix for ratio names, which distinguishes configurations of the same system and case."""
     replicas = 1
     codecs: tuple[str, ...] = ("fp32",)
     optimizers: tuple[str, ...] = ("sgd",)
@@ -33,11 +30,11 @@ class System(Processes):
         self.case = case
         self.gate = pacing.Gate(self.gate_file)
 
-    # --- what subclasses say
+    # --- Methods for subclasses to override
 
     @property
     def recorders(self) -> int:
-        """Processes that record steps; together they stand for all workers."""
+        """The number of processes that record steps. Together, their records cover all workers."""
         return self.case.workers
 
     def server_pids(self) -> list[int]:
@@ -45,7 +42,7 @@ class System(Processes):
 
     @classmethod
     def resident_bytes(cls, case: Case) -> int:
-        """About how much it will take, so that not too much runs side by side."""
+        """Estimate the system's memory, which determines how many systems can run at once."""
         return (1 + case.workers) * (4 * case.model_bytes + (150 << 20))
 
     # --- files
@@ -67,18 +64,20 @@ class System(Processes):
         return self.child(name, [python, "-m", module, *map(str, flags)])
 
     def check(self) -> None:
-        """Raises `SystemFailed` when a process is gone."""
+        """Raise `SystemFailed` if a process has exited."""
         for child in self.children:
             if not child.running:
-                raise SystemFailed(f"{self.name}: {child.name} ended with {child.code}:\n{child.last_words()}")
+                raise SystemFailed(f"{self.name}: {child.name} exited with {child.code}:\n{child.last_words()}")
 
     def taken(self) -> int:
-        """Steps that every rank has recorded."""
+        """Return the number of steps that every rank has recorded."""
         return min(pacing.taken(record) for record in self.records)
 
     def step(self, steps: int, timeout_s: float) -> tuple[int, int]:
-        """Let all ranks take so many steps; returns (first, count). Raises `SystemFailed`."""
+        """Run `steps` steps on all ranks, and return the first step's number and the count. May raise
+        `SystemFailed`.
+        """
         first = self.gate.granted
-        wanted = self.gate.grant(steps)
-        self.wait(lambda: self.taken() >= wanted, f"step {wanted}", timeout_s)
+        target = self.gate.grant(steps)
+        self.wait(lambda: self.taken() >= target, f"step {target}", timeout_s)
         return first, steps

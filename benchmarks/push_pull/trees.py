@@ -1,7 +1,7 @@
-"""Process trees, known by a mark in their environment, and what all of them are started with.
+"""Finds, pauses and measures all processes of a system, which it identifies by an environment variable.
 
-A system may start processes that nobody else knows of (Ray does); all of them inherit the mark. Owns the malloc
-environment, which is the same for every system (F3 equal-terms). Must not know: systems.
+Some systems, such as Ray, start their own processes, and those inherit the variable. The environment also holds the
+malloc settings that all systems share (F3 equal-terms).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MALLOC = {
     "MALLOC_ARENA_MAX": "1",
     "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
-"""What servers of ours set for themselves, and huge pages."""
+"""The malloc settings that paramserver's servers apply to themselves, plus huge pages."""
 
 
 class Tree:
@@ -35,14 +35,14 @@ class Tree:
         self.environment = {name: value, "PYTHONPATH": str(ROOT), **(MALLOC if malloc else {})}
 
     def pids(self) -> list[int]:
-        found = []
+        result = []
         for entry in os.scandir("/proc"):
             if entry.name.isdigit() and self._marked(entry.name):
-                found.append(int(entry.name))
-        return found
+                result.append(int(entry.name))
+        return result
 
     def freeze(self) -> None:
-        """Stop them all at once: whoever waits takes nothing from whoever works, not even heartbeats."""
+        """Pause all processes, so that they use no CPU time during another system's turn, even for heartbeats."""
         self._signal(signal.SIGSTOP)
 
     def thaw(self) -> None:
@@ -54,7 +54,7 @@ class Tree:
                 os.kill(pid, number)
 
     def cpu_s(self) -> float:
-        """So far, of those that run."""
+        """Return the CPU seconds that the running processes have used."""
         return cpu_s(self.pids())
 
     def _marked(self, pid: str) -> bool:
@@ -66,7 +66,7 @@ class Tree:
 
 def machine_busy_s() -> float:
     """CPU time that all processes of the machine have used."""
-    fields = [int(one) for one in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:]]
+    fields = [int(item) for item in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:]]
     user, nice, system, _idle, _wait, irq, softirq = fields[:7]
     return (user + nice + system + irq + softirq) / os.sysconf("SC_CLK_TCK")
 
@@ -79,7 +79,7 @@ def available_bytes() -> int:
 
 
 def peak_bytes(pid: int) -> int:
-    """The most that was ever resident, or since `forget_peak`."""
+    """Return the peak resident memory since the process started, or since the last `forget_peak`."""
     return _status(pid, "VmHWM:")
 
 

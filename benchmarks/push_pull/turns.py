@@ -1,9 +1,10 @@
-"""Systems that run side by side take turns, round by round; what a turn cost and how fast it was.
+"""Runs several systems in turns, and measures the throughput and CPU time of each turn.
 
-Owns when a step counts. Systems whose turn it is not are stopped (SIGSTOP, all processes at once), so that they take
-nothing from the one that works; what one of them left to do, it does in its own next turn. Of each turn the first step
-is left out (what was asleep wakes up in it); a rate is bytes of the steps after it over the time they took, summed over
-ranks. CPU time of a turn is that of the system's whole process tree. Must not know: what the systems are.
+In each round, every system gets one turn. The other systems are paused with SIGSTOP, so any background work that they
+have left runs in their own next turn.
+
+Throughput excludes the first step of a turn, in which the system wakes up. It is the sum of each rank's bytes per
+second. CPU time covers all of the system's processes.
 """
 
 from __future__ import annotations
@@ -22,21 +23,20 @@ from paramserver.lab.usage import cpu_s as cpu_s_of
 from paramserver.processes.patience import Patience
 
 WARM_UP_MB = 1280
-"""Pushed by each rank before anything counts: the first segments of our log are made and zeroed, later ones are
-recycled; and every allocator has seen its sizes."""
+"""The MB that each rank pushes before the measurement. By then, allocators are warm and log segments are recycled."""
 WARM_UP_STEPS_MIN = 5
 STEPS_MIN = 3
 STEPS_MAX = 2000
 QUIET_WINDOW_S = 0.2
 QUIET_SHARE = 0.1
-"""Of a core: a system that uses less has finished what it had to do, and need not be waited for."""
+"""A system counts as idle once it uses less than this share of a core."""
 SETTLE_S = 0.6
-"""The longest wait for that."""
+"""The longest wait for a system to become idle."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Effort:
-    """How long it may take: so many turns of about so many seconds each."""
+    """The length of a measurement. Each system gets `rounds` turns of about `seconds` each."""
 
     rounds: int = 5
     seconds: float = 3.0
@@ -46,15 +46,18 @@ class Effort:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Turn:
-    """What came of some steps. `lengths_ms` are of single steps, of every rank. `elsewhere` is the share of a core that
-    all other processes used meanwhile."""
+    """The measurements of one turn.
+
+    `lengths_ms` holds the duration of every step of every rank. `elsewhere` is the number of cores that all other
+    processes on the machine used during the turn.
+    """
 
     steps: int
     mb_per_s: float
     lengths_ms: list[float]
     cpu_s_per_gb: float
     server_cpu_s_per_gb: list[float]
-    """Of each server."""
+    """One value per server."""
     server_peak_bytes: int
     """The most memory that a server has held so far."""
     elsewhere: float
@@ -62,7 +65,7 @@ class Turn:
 
 @dataclass(slots=True)
 class Turns:
-    """Of one system over all rounds."""
+    """All turns of one system, and the error message if it failed."""
 
     system: System
     turns: list[Turn] = field(default_factory=list)
@@ -74,12 +77,12 @@ class Turns:
 
 
 def warm_up(system: System, megabytes: int = WARM_UP_MB, settle_s: float = SETTLE_S) -> float:
-    """Returns the seconds a step takes."""
+    """Warm up the system, and return its median step time in seconds."""
     system.step(1, FIRST_STEP_TIMEOUT_S)
     first, count = system.step(max(WARM_UP_STEPS_MIN, megabytes // system.case.model_mb), FIRST_STEP_TIMEOUT_S)
-    late = [pacing.read(record, first + count // 2, count - count // 2) for record in system.records]
+    second_half = [pacing.read(record, first + count // 2, count - count // 2) for record in system.records]
     settle(system, settle_s)
-    return statistics.median(step.end_s - step.begin_s for steps in late for step in steps)
+    return statistics.median(step.end_s - step.begin_s for steps in second_half for step in steps)
 
 
 def take_turn(system: System, seconds: float, step_s: float, settle_s: float = SETTLE_S) -> Turn:
@@ -97,7 +100,7 @@ def take_turn(system: System, seconds: float, step_s: float, settle_s: float = S
     for record in system.records:
         first_step, *rest = pacing.read(record, first, count)
         rate += share * len(rest) / (rest[-1].end_s - first_step.end_s)
-        lengths += [(one.end_s - one.begin_s) * 1000 for one in rest]
+        lengths += [(entry.end_s - entry.begin_s) * 1000 for entry in rest]
     return Turn(
         steps=count - 1,
         mb_per_s=rate / 1e6,
@@ -112,39 +115,41 @@ def take_turn(system: System, seconds: float, step_s: float, settle_s: float = S
 
 
 def settle(system: System, timeout_s: float) -> None:
-    """Until it uses next to no CPU."""
+    """Wait until the system is nearly idle, or until the timeout."""
     patience = Patience(timeout_s)
     while not patience.over:
         cpu_s, began_s = system.tree.cpu_s(), time.monotonic()
-        time.sleep(QUIET_WINDOW_S)  # the measured time itself
+        time.sleep(QUIET_WINDOW_S)  # This is the measurement interval.
         if system.tree.cpu_s() - cpu_s <= QUIET_SHARE * (time.monotonic() - began_s):
             return
 
 
 def interleaved(systems: Sequence[System], effort: Effort) -> list[Turns]:
-    """Each system of each round in turn; all have been started, and are stopped at the end. The order turns round, so
-    that nobody always follows the same. A system that fails takes no further turn, and has its `failure`."""
-    found = [Turns(system) for system in systems]
+    """Give each running system one turn per round, and leave all of them paused.
+
+    The order rotates between rounds. A system that fails gets no more turns, and its `failure` holds the error.
+    """
+    result = [Turns(system) for system in systems]
     step_s: dict[int, float] = {}
-    for one in found:
-        with working(one):
-            step_s[id(one)] = warm_up(one.system, effort.warm_up_mb, effort.settle_s)
+    for entry in result:
+        with resumed(entry):
+            step_s[id(entry)] = warm_up(entry.system, effort.warm_up_mb, effort.settle_s)
     for number in range(effort.rounds):
-        at = number % len(found)
-        for one in (*found[at:], *found[:at]):
-            if not one.failure:
-                with working(one):
-                    one.turns.append(take_turn(one.system, effort.seconds, step_s[id(one)], effort.settle_s))
-    return found
+        at = number % len(result)
+        for entry in (*result[at:], *result[:at]):
+            if not entry.failure:
+                with resumed(entry):
+                    entry.turns.append(take_turn(entry.system, effort.seconds, step_s[id(entry)], effort.settle_s))
+    return result
 
 
 @contextlib.contextmanager
-def working(one: Turns) -> Iterator[None]:
-    """Only then it runs."""
-    one.system.tree.thaw()
+def resumed(entry: Turns) -> Iterator[None]:
+    """Resume the system for the duration of the `with` block, and record any failure."""
+    entry.system.tree.thaw()
     try:
         yield
     except SystemFailed as error:
-        one.failure = str(error)
+        entry.failure = str(error)
     finally:
-        one.system.tree.freeze()
+        entry.system.tree.freeze()

@@ -1,1 +1,1 @@
-"""What we are compared with; in processes of an environment of their own (`make install-peers`)."""
+"""The systems that paramserver is compared with. They run in a separate environment (`make install-peers`)."""

@@ -1,4 +1,4 @@
-"""gloo's all-reduce, by torch.distributed: no server, a process a rank."""
+"""Runs gloo's all-reduce through torch.distributed, with one process per rank and no server."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from paramserver.processes.ports import ReservedPorts
 
 class Gloo(System):
     name = "gloo"
-    note = "no server, no weights but the ranks' own; all-reduce over TCP, then each rank steps for itself"
+    note = "no server; all-reduce over TCP, then each rank updates its own copy of the weights"
 
     def __init__(self, case: Case, *, malloc: bool = True) -> None:
         if case.workers == 1:

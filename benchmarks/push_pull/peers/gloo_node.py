@@ -1,5 +1,8 @@
-"""One rank of gloo's all-reduce: the gradient is copied into a bucket (as DistributedDataParallel does), summed over
-all ranks in place, and stepped into the rank's own weights."""
+"""One rank of gloo's all-reduce.
+
+Each step copies the gradient into a bucket, as DistributedDataParallel does. It then sums the bucket over all ranks in
+place, and updates the rank's own weights.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +29,8 @@ def main() -> None:
     distributed.init_process_group(
         "gloo", init_method=f"tcp://127.0.0.1:{options.port}", rank=options.rank, world_size=options.ranks
     )
-    draw = np.random.default_rng(SEED + options.rank)
-    gradient = torch.from_numpy(draw.standard_normal(options.elements, dtype=np.float32))
+    rng = np.random.default_rng(SEED + options.rank)
+    gradient = torch.from_numpy(rng.standard_normal(options.elements, dtype=np.float32))
     weights, bucket = torch.zeros(options.elements), torch.empty(options.elements)
     for _ in Pace(options.gate, options.record).steps():
         bucket.copy_(gradient)

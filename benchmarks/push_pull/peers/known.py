@@ -1,4 +1,4 @@
-"""The peers by name."""
+"""The systems that `--peers` accepts, by name."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ from benchmarks.push_pull.peers.torch_rpc import TorchRpc, TorchRpcFused, TorchR
 
 Peer: TypeAlias = type[TorchRpc] | type[TorchRpcPlain] | type[Gloo] | type[Redis] | type[Ray]
 PLAIN = {TorchRpc.name: TorchRpcPlain.name}
-"""What is measured beside a peer, unasked."""
+"""Variants with default malloc settings, which are measured automatically along with their peer."""
 PEERS: dict[str, Peer] = {peer.name: peer for peer in (TorchRpc, TorchRpcPlain, TorchRpcFused, Gloo, Redis, Ray)}

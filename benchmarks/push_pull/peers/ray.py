@@ -1,4 +1,4 @@
-"""Ray as a parameter server: an actor that holds the weights, a worker actor a rank, arrays through shared memory."""
+"""Runs Ray as a parameter server, with one actor for the weights and one per rank. Arrays use shared memory."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Ray(System):
 
     @property
     def recorders(self) -> int:
-        """The driver, which steps all workers."""
+        """Only the driver records steps, because it runs them for all workers."""
         return 1
 
     def start(self) -> None:

@@ -1,5 +1,8 @@
-"""The driver of Ray's parameter server, as in Ray's own example: workers compute, the server's actor adds what they
-made and steps, and its weights are what the workers are called with next."""
+"""The driver of a Ray parameter server, based on Ray's example.
+
+Worker actors return gradients. The server actor sums them and updates the weights, which the workers receive in their
+next call.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class Server:
         self.sum = np.empty(elements, np.float32)
 
     def apply(self, *gradients: Any) -> Any:
-        """Arguments are views of shared memory; what is returned is copied into it."""
+        """Apply the mean gradient. The arguments are views of shared memory, and Ray copies the result into it."""
         total = gradients[0]
         for gradient in gradients[1:]:
             total = np.add(total, gradient, out=self.sum)
@@ -34,12 +37,12 @@ class Server:
 @ray.remote
 class Worker:
     def __init__(self, rank: int, elements: int) -> None:
-        draw = np.random.default_rng(SEED + rank)
-        self.gradient = draw.standard_normal(elements, dtype=np.float32)
+        rng = np.random.default_rng(SEED + rank)
+        self.gradient = rng.standard_normal(elements, dtype=np.float32)
 
     def compute(self, weights: Any) -> Any:
         if weights is not None and weights.shape != self.gradient.shape:
-            raise RuntimeError(f"weights of shape {weights.shape}")
+            raise RuntimeError(f"the weights have the unexpected shape {weights.shape}")
         return self.gradient
 
 

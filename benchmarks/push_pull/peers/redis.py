@@ -1,4 +1,4 @@
-"""Redis as a store: a primary and a replica, each rank sets its blocks, waits for the replica, and gets them back."""
+"""Runs a Redis primary and a replica. Each rank writes its blocks, waits for the replica, and reads them back."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""One rank on Redis: sets its gradient in blocks of 1 MiB, waits until a replica has them, and reads them back.
+"""One rank on Redis. It writes its gradient in 1 MiB blocks, waits until a replica has them, and reads them back.
 
-With hiredis, as redis-py recommends; pipelines of a few blocks, so that neither side holds a whole model in buffers.
+It uses hiredis, as redis-py recommends. Each step has one pipeline for the writes and one for the reads.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ def main() -> None:
     parser.add_argument("--record", type=Path, required=True)
     options = parser.parse_args()
     client = redis.Redis(host="127.0.0.1", port=options.port, single_connection_client=True)
-    draw = np.random.default_rng(SEED + options.rank)
-    gradient = draw.standard_normal(options.elements, dtype=np.float32)
+    rng = np.random.default_rng(SEED + options.rank)
+    gradient = rng.standard_normal(options.elements, dtype=np.float32)
     weights = np.empty_like(gradient)
     out = memoryview(weights).cast("B")
     data = memoryview(gradient).cast("B")

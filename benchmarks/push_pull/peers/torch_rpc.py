@@ -1,4 +1,4 @@
-"""torch RPC as a parameter server: one server process, a trainer process a rank, tensors over TCP."""
+"""Runs torch RPC as a parameter server over TCP, with one server process and one trainer process per rank."""
 
 from __future__ import annotations
 
@@ -39,12 +39,14 @@ class TorchRpc(System):
 
 
 class TorchRpcPlain(TorchRpc):
-    """With glibc's malloc as it is. In the environment that all systems get by F3 equal-terms its server's heap grows
-    for minutes, and until it has settled every step meets fresh pages: a rate that wanders, and is mostly the lower
-    one. So that nobody is beaten by our own settings, it is measured both ways."""
+    """torch RPC with glibc's default malloc settings.
+
+    With the settings that all systems share (F3 equal-terms), its server's heap grows for minutes. The resulting page
+    faults make its throughput unstable and usually lower. For a fair comparison, it is measured both ways.
+    """
 
     name = "torch-rpc-plain"
-    note = "torch-rpc with glibc's malloc as it is"
+    note = "torch-rpc with glibc's default malloc settings"
 
     def __init__(self, case: Case) -> None:
         super().__init__(case, malloc=False)

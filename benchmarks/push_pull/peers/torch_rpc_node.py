@@ -1,9 +1,10 @@
-"""One process of torch RPC's parameter server: number 0 is the server, the others are trainers.
+"""One process of a torch RPC parameter server. Number 0 is the server, and the others are trainers.
 
-As PyTorch's own tutorial on batch updates has it: a trainer's call carries its gradient, the server adds it to the sum,
-the last one steps the weights, and the futures of all calls of the step are answered with them. Nothing is copied that
-torch does not copy: the first gradient of a step is the accumulator, numpy arrays and tensors share their memory. With
-bf16 both ways carry bf16; sums and weights are fp32.
+It follows PyTorch's tutorial on batch updates. The server adds each trainer's gradient to a sum. The last call of a
+step updates the weights, and all calls of the step return them.
+
+There are no extra copies: the first gradient of a step is the accumulator, and NumPy arrays share memory with tensors.
+With `--codec bf16`, both directions send bf16, but the server's sums and weights stay in fp32.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ TIMEOUT_S = 300.0
 
 
 class Server:
-    """Of this process, if it is the server."""
+    """The weights and the current step's sum. Only the server process has an instance."""
 
     def __init__(self, elements: int, workers: int, optimizer: str, fused: bool) -> None:
         self.weights = torch.zeros(elements)
@@ -34,11 +35,11 @@ class Server:
         self.lock = threading.Lock()
         self.sum: Any = None
         self.count = 0
-        self.answer: Any = torch.futures.Future()
+        self.response: Any = torch.futures.Future()
 
-    def take(self, gradient: Any) -> Any:
+    def add_gradient(self, gradient: Any) -> Any:
         with self.lock:
-            answer = self.answer
+            response = self.response
             if self.count == 0:
                 self.sum = gradient.to(torch.float32)
             else:
@@ -46,10 +47,10 @@ class Server:
             self.count += 1
             if self.count == self.workers:
                 self.step()
-                self.count, self.answer, self.sum = 0, torch.futures.Future(), None
-                # Nobody pushes the next step before the answer has arrived, so the weights may be sent as they lie.
-                answer.set_result(self.weights.to(gradient.dtype))
-        return answer
+                self.count, self.response, self.sum = 0, torch.futures.Future(), None
+                # The weights need no copy, because each trainer waits for this response before it pushes again.
+                response.set_result(self.weights.to(gradient.dtype))
+        return response
 
     def step(self) -> None:
         if self.adamw is None:
@@ -66,8 +67,8 @@ server: Server | None = None
 @rpc.functions.async_execution
 def push_pull(gradient: Any) -> Any:
     if server is None:
-        raise RuntimeError("the server is not there yet")
-    return server.take(gradient)
+        raise RuntimeError("the server is not ready yet")
+    return server.add_gradient(gradient)
 
 
 def ready() -> bool:
@@ -107,18 +108,18 @@ def main() -> None:
 
 
 def train(options: argparse.Namespace) -> None:
-    draw = np.random.default_rng(SEED + options.number - 1)
-    gradient = draw.standard_normal(options.elements, dtype=np.float32)
+    rng = np.random.default_rng(SEED + options.number - 1)
+    gradient = rng.standard_normal(options.elements, dtype=np.float32)
     while not rpc.rpc_sync("server", ready):
         pass
     for _ in Pace(options.gate, options.record).steps():
         tensor = torch.from_numpy(gradient)
         if options.codec == "bf16":
             tensor = tensor.to(torch.bfloat16)
-        answer = rpc.rpc_sync("server", push_pull, args=(tensor,))
-        weights = answer.to(torch.float32).numpy()
+        response = rpc.rpc_sync("server", push_pull, args=(tensor,))
+        weights = response.to(torch.float32).numpy()
         if weights.shape != gradient.shape:
-            raise RuntimeError(f"weights of shape {weights.shape}")
+            raise RuntimeError(f"the weights have the unexpected shape {weights.shape}")
 
 
 if __name__ == "__main__":

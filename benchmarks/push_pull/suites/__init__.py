@@ -1,1 +1,1 @@
-"""What is measured, a question a file; `benchmarks.push_pull --suite NAME` runs one."""
+"""The suites of the benchmark, one per module. `python -m benchmarks.push_pull --suite NAME` runs one."""

@@ -1,7 +1,7 @@
 """Measures event loop lag, the time that a server holds the GIL, and the stall after a leader is killed, at full load.
 
 All ranks push and pull without a pause. The first row has no faults. For the second, the leader of a data group is
-repeatedly killed with SIGKILL and restarted. The stall is defined in F1 stall.
+repeatedly killed with SIGKILL and restarted. The stall is defined in docs/invariants.md (F1 stall).
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ LAG_WORKERS = 8
 KILL_WORKERS = 2
 KILLS = 50
 STEPS_BETWEEN = 2
-"""Completed steps of every worker before a kill, while the server is down, and after it is back."""
+"""The number of steps that every worker completes before a kill, while the server is down, and after it restarts."""
 STEP_TIMEOUT_S = 120.0
 CATCH_UP_S = 60.0
 SAMPLE_S = 0.5
-WITHOUT_END = 1 << 30
-"""Steps: what is left of them is thrown away with the cluster."""
+UNLIMITED_STEPS = 1 << 30
+"""More steps than any run can take, so that the ranks never wait at the gate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Kill:
     node: int
     killed_s: float
     next_s: float
-    """When the next thing was done to the cluster."""
+    """The end of the interval in which the stall is measured, just before the server restarts."""
 
 
 def run(options: argparse.Namespace, effort: Effort) -> Found:
@@ -57,11 +57,11 @@ def run(options: argparse.Namespace, effort: Effort) -> Found:
 
 
 def loop_lag(case: Case, effort: Effort) -> dict[str, Any]:
-    """Of each server, while all ranks push for as long as the rounds of another suite take."""
+    """Measure each server's event loop lag while all ranks push for `effort.rounds * effort.seconds` seconds."""
     with Ours(case, OurOptions()) as system:
         assert isinstance(system, Ours)
         warm_up(system, effort.warm_up_mb, effort.settle_s)
-        system.gate.grant(WITHOUT_END)
+        system.gate.grant(UNLIMITED_STEPS)
         watch = Watch(system.cluster)
         begun = watch.sample()
         before = system.taken()
@@ -71,7 +71,7 @@ def loop_lag(case: Case, effort: Effort) -> dict[str, Any]:
             system.check()
         seconds, steps = watch.samples[-1].t - begun.t, system.taken() - before
         lag = watch.report(begun.t)["loop_lag_ms"]
-        held = interpreter_held(system, max(1, round(effort.rounds * effort.seconds)))
+        held = gil_seconds_per_gb(system, max(1, round(effort.rounds * effort.seconds)))
     return {
         "what": "loop lag",
         "model_mb": case.model_mb,
@@ -83,8 +83,8 @@ def loop_lag(case: Case, effort: Effort) -> dict[str, Any]:
     }
 
 
-def interpreter_held(system: Ours, seconds: int) -> float | None:
-    """Of the busiest server, for each GB that all ranks push and pull. None where py-spy saw nothing."""
+def gil_seconds_per_gb(system: Ours, seconds: int) -> float | None:
+    """Return the seconds per GB that the busiest server holds the GIL, or None if py-spy collected no samples."""
     before = system.taken()
     servers = {server.name: server.pid for server in system.cluster.servers.values()}
     held_s = max(profile.interpreter_held_s(servers, seconds, system.folder).values())
@@ -97,9 +97,9 @@ def killed_leaders(case: Case, effort: Effort, count: int) -> dict[str, Any]:
         assert isinstance(system, Ours)
         warm_up(system, effort.warm_up_mb, effort.settle_s)
         first = system.taken()
-        system.gate.grant(WITHOUT_END)
-        after(system, STEPS_BETWEEN)
-        kills = [killed(system, number) for number in range(count)]
+        system.gate.grant(UNLIMITED_STEPS)
+        await_steps(system, STEPS_BETWEEN)
+        kills = [kill_leader(system, number) for number in range(count)]
         ranks = [
             records.Record(
                 rank,
@@ -125,25 +125,25 @@ def killed_leaders(case: Case, effort: Effort, count: int) -> dict[str, Any]:
     }
 
 
-def killed(system: Ours, number: int) -> Kill:
-    """The groups that hold a part of the model lose their leaders in turn. Returns once all is as before."""
+def kill_leader(system: Ours, number: int) -> Kill:
+    """Kill a leader, cycling through the groups that store the model. Restart it, and wait until it has caught up."""
     cluster = system.cluster
     groups = sorted({shard.group for shard in find_model(cluster.statuses(), MODEL).shards if shard.blocks})
     group = groups[number % len(groups)]
     node = cluster.leader_of(group)
     server = cluster.servers[node]
-    system.children.remove(server)  # it is the only one that may be gone
+    system.children.remove(server)  # Exclude the server from the check for dead processes.
     killed_s = cluster.kill(node)
-    after(system, STEPS_BETWEEN)
+    await_steps(system, STEPS_BETWEEN)
     next_s = time.monotonic()
     cluster.start_server(node)
     system.children.append(server)
     cluster.wait_for(lambda: caught_up(cluster, node), f"node {node} to catch up", CATCH_UP_S, 0.05)
-    after(system, STEPS_BETWEEN)
+    await_steps(system, STEPS_BETWEEN)
     return Kill(group, node, killed_s, next_s)
 
 
-def after(system: Ours, steps: int) -> None:
-    """Wait until every rank has taken so many more."""
-    wanted = system.taken() + steps
-    system.wait(lambda: system.taken() >= wanted, f"step {wanted}", STEP_TIMEOUT_S)
+def await_steps(system: Ours, steps: int) -> None:
+    """Wait until every rank has taken `steps` more steps."""
+    target = system.taken() + steps
+    system.wait(lambda: system.taken() >= target, f"step {target}", STEP_TIMEOUT_S)

@@ -1,6 +1,6 @@
-"""What encryption costs: ours under TLS beside ours in plain text.
+"""Measures the cost of encryption by comparing paramserver with and without TLS.
 
-Every connection is under TLS then: gRPC, lanes, and those between servers.
+TLS covers every connection: gRPC, data connections (lanes), and connections between servers.
 """
 
 from __future__ import annotations
