@@ -1,1 +1,5 @@
-"""One thin file a claim; results in `results/`. `python -m benchmarks.push_pull --help`."""
+"""Benchmarks of paramserver. Run one with `python -m benchmarks.NAME`; docs/benchmarks.md lists them.
+
+Results are stored in benchmarks/results/ and docs/benchmarks/. A "peer" is another system that paramserver is compared
+with, and "ours" means paramserver. A label such as "F1 stall" names a rule in docs/invariants.md.
+"""

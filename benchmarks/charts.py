@@ -81,9 +81,9 @@ def break_even() -> Figure:
             axes.text(0.5, 0.5, "not measured yet", ha="center", transform=axes.transAxes)
             continue
         costs = row["costs"]
-        ours = [failures.ours(costs["paramserver"], one) for one in periods]
+        ours = [failures.ours(costs["paramserver"], period) for period in periods]
         axes.plot(periods, ours, "--", color=OURS, label="paramserver, calculated")
-        theirs = [failures.ddp(costs["DDP"], one)[0] for one in periods]
+        theirs = [failures.ddp(costs["DDP"], period)[0] for period in periods]
         axes.plot(periods, theirs, "--", color=OTHER, label="DDP at its best interval, calculated")
         for system, color in zip(row["recovery"], (OURS, OTHER), strict=True):
             rate = row["measurements"][f"useful steps per minute, with kills, {system}"]["mean"]
@@ -97,13 +97,13 @@ def break_even() -> Figure:
 
 def failover() -> Figure:
     figure, (axes,) = _figure(1, 1, 4.2, "How long training stalls when a leader is lost or changes")
-    found = faults.series()
-    for at, one in enumerate(found):
+    result = faults.series()
+    for at, one in enumerate(result):
         first = at == 0
         axes.scatter(one.stalls_ms, [at] * len(one.stalls_ms), color=OURS, alpha=0.4, label="one fault" * first)
         axes.scatter(median(one.stalls_ms), at, color="black", marker="|", s=300, label="median" * first)
         axes.annotate(f"{max(one.stalls_ms):,.0f}", (max(one.stalls_ms), at), (7, -3), textcoords="offset points")
-    axes.set_yticks(range(len(found)), [f"{one.fault} ({one.workload})" for one in found])
+    axes.set_yticks(range(len(result)), [f"{one.fault} ({one.workload})" for one in result])
     axes.invert_yaxis()
     axes.margins(0.07)
     axes.set_xlabel("stall, ms")
@@ -133,7 +133,7 @@ def network() -> Figure:
     first = links.find(result, links.OURS, 4)[0]
     blocks = (first["model_mb"] << 20) / first["block_bytes"]
     axes.plot(counts, [sizing.expected(4, one, blocks) for one in counts], ":", color=OURS, label="sizing formula")
-    axes.plot(counts, [sizing.limit(4, one) for one in counts], "--", color=OTHER, label="limit")
+    axes.plot(counts, [sizing.limit(4, count) for count in counts], "--", color=OTHER, label="limit")
     axes.set(xlabel="servers", ylabel="model transfers per step (lower is better)", xticks=counts)
     axes.set_ylim(0, 1.12 * max(ours.values()))
     axes.legend(loc="lower left")

@@ -28,8 +28,7 @@ FELL, NOTHING = 1, 2
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """`share`: what is left of the baseline's value, for better or worse: 0.7 is three tenths worse, however the
-    ratio counts."""
+    """One ratio's value in the baseline and in the new results."""
 
     name: str
     before: float
@@ -37,16 +36,17 @@ class Change:
 
     @property
     def share(self) -> float:
+        """The performance relative to the baseline. 0.7 means 30% worse, whether higher or lower is better."""
         better, worse = (self.before, self.now) if less_is_better(self.name) else (self.now, self.before)
         return better / worse if worse > 0 else float("inf")
 
     @property
     def fell(self) -> bool:
-        return not self.share >= 1 - FALL_MAX  # NaN fell
+        return not self.share >= 1 - FALL_MAX  # NaN counts as a regression.
 
     def __str__(self) -> str:
-        said = "FELL" if self.fell else "ok"
-        return f"{said:4}  {self.name}: {self.before:g} -> {self.now:g} ({self.share - 1:+.0%})"
+        verdict = "FELL" if self.fell else "ok"
+        return f"{verdict:4}  {self.name}: {self.before:g} -> {self.now:g} ({self.share - 1:+.0%})"
 
 
 def less_is_better(name: str) -> bool:
@@ -54,13 +54,13 @@ def less_is_better(name: str) -> bool:
 
 
 def changes(baseline: Mapping[str, float], measured: Mapping[str, float]) -> tuple[list[Change], list[str]]:
-    """(those that both have, names that only the baseline has)"""
+    """Return the changes of the measured ratios, and the names of the baseline ratios that were not measured."""
     both = [Change(name, before, measured[name]) for name, before in baseline.items() if name in measured]
     return both, [name for name in baseline if name not in measured]
 
 
 def read(paths: Sequence[Path]) -> dict[str, float]:
-    """The ratios of all results. Raises SystemExit that names the file."""
+    """Return the ratios in all result files. Exits with the file's name if a file is invalid."""
     found: dict[str, float] = {}
     for path in paths:
         try:
@@ -70,12 +70,12 @@ def read(paths: Sequence[Path]) -> dict[str, float]:
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise SystemExit(f"{path}: expected a benchmark's JSON with `ratios` ({error!r})") from None
         if result.get("quick"):
-            raise SystemExit(f"{path}: of a --quick run, which measures nothing worth comparing")
+            raise SystemExit(f"{path}: this is the result of a --quick run, which is too short to compare")
     return found
 
 
 def write(baseline: Path, paths: Sequence[Path], measured: Mapping[str, float]) -> None:
-    """What no result has stays as it was."""
+    """Update the baseline with the measured ratios, and keep its other ratios."""
     known: dict[str, Any] = json.loads(baseline.read_text()) if baseline.exists() else {}
     ratios = {**known.get("ratios", {}), **measured}
     first = json.loads(paths[0].read_text())

@@ -32,10 +32,10 @@ WORKERS = 4
 BATCH = 16
 RATE, MOMENTUM = np.float32(0.05), np.float32(0.9)
 ELEMENTS = 1 << 18
-"""Of a block of 1 MiB."""
+"""The number of float32 values in a 1 MiB block."""
 
 
-def least_ms(call: Callable[[], object], runs: int = 50) -> float:
+def fastest_ms(call: Callable[[], object], runs: int = 50) -> float:
     times = []
     for _ in range(runs):
         began = time.perf_counter()
@@ -50,32 +50,32 @@ def cost(codec: PushCodec) -> dict[str, Any]:
     return {
         "codec": codec.name.lower(),
         "bytes": payload_bytes(codec, ELEMENTS),
-        "encode_ms": least_ms(lambda: bytes(encode(codec, values))),
-        "decode_ms": least_ms(lambda: floats(received(codec, payload, ELEMENTS), out)),
+        "encode_ms": fastest_ms(lambda: bytes(encode(codec, values))),
+        "decode_ms": fastest_ms(lambda: floats(received(codec, payload, ELEMENTS), out)),
     }
 
 
-def learned(codec: PushCodec, seed: int, steps: int, log_codec: Codec = Codec.FP32) -> float:
-    """Loss on images that were not trained on."""
+def train_and_evaluate(codec: PushCodec, seed: int, steps: int, log_codec: Codec = Codec.FP32) -> float:
+    """Train with the given codecs, and return the loss on the held-out images."""
     data = digits.load()
     images = data.training.pixels.astype(np.float32) / data.pixel_max
     held_out = data.held_out.pixels.astype(np.float32) / data.pixel_max
     network = Mlp((digits.SIDE**2, 64, digits.CLASSES))
     weights = network.initial(seed)
     momentum = {name: np.zeros_like(array) for name, array in weights.items()}
-    left_out = [{name: np.zeros_like(array) for name, array in weights.items()} for _ in range(WORKERS)]
+    residuals = [{name: np.zeros_like(array) for name, array in weights.items()} for _ in range(WORKERS)]
     batches = np.random.default_rng(seed)
     for _ in range(steps):
         total = {name: np.zeros_like(array) for name, array in weights.items()}
-        for missing in left_out:
+        for residual in residuals:
             chosen = batches.integers(len(images), size=BATCH)
             _, gradient = network.loss_and_gradient(weights, images[chosen], data.training.labels[chosen])
             for name, array in gradient.items():
-                wanted = array.astype(np.float32) + missing[name]
-                flat = np.ascontiguousarray(wanted).reshape(-1)
-                sent = floats(received(codec, bytes(encode(codec, flat)), flat.size)).reshape(wanted.shape)
+                corrected = array.astype(np.float32) + residual[name]
+                flat = np.ascontiguousarray(corrected).reshape(-1)
+                sent = floats(received(codec, bytes(encode(codec, flat)), flat.size)).reshape(corrected.shape)
                 if isinstance(codec, GradientCodec):
-                    missing[name] = wanted - sent
+                    residual[name] = corrected - sent
                 total[name] += sent
         for name in weights:
             flat = total[name].reshape(-1)
@@ -94,10 +94,10 @@ def main() -> None:
     options = parser.parse_args()
     rows = []
     for codec in (*Codec, *GradientCodec):
-        losses = [round(learned(codec, seed, options.steps), 4) for seed in range(options.seeds)]
+        losses = [round(train_and_evaluate(codec, seed, options.steps), 4) for seed in range(options.seeds)]
         rows.append({**cost(codec), "losses": losses, "mean_loss": round(float(np.mean(losses)), 4)})
         if isinstance(codec, Codec):
-            logged = [learned(Codec.FP32, seed, options.steps, codec) for seed in range(options.seeds)]
+            logged = [train_and_evaluate(Codec.FP32, seed, options.steps, codec) for seed in range(options.seeds)]
             rows[-1]["mean_loss_as_log_codec"] = round(float(np.mean(logged)), 4)
         print(f"{rows[-1]}", file=sys.stderr, flush=True)
     results.write(

@@ -36,19 +36,24 @@ KINDS = {
 }
 
 
-def trained(name: str, seed: int) -> tuple[Mapping[str, Any], Callable[[Mapping[str, Any]], float]]:
+def train(name: str, seed: int) -> tuple[Mapping[str, Any], Callable[[Mapping[str, Any]], float]]:
     """Train a bundled network without servers. Return its weights and a function that measures held-out accuracy."""
     ranks = 2
-    given: dict[str, Any] = {"seed": seed, "ranks": ranks, "network": name, "optimizer": parse_optimizer("adam", name)}
-    config = TrainConfig(servers="127.0.0.1:1", **given)
+    settings: dict[str, Any] = {
+        "seed": seed,
+        "ranks": ranks,
+        "network": name,
+        "optimizer": parse_optimizer("adam", name),
+    }
+    config = TrainConfig(servers="127.0.0.1:1", **settings)
     network, data, layout = config.build(), config.load(), Layout(config.spec())
-    sources = [TrainConfig(servers="127.0.0.1:1", rank=rank, **given).batches(data) for rank in range(ranks)]
+    sources = [TrainConfig(servers="127.0.0.1:1", rank=rank, **settings).batches(data) for rank in range(ranks)]
     images, labels = data.held_out_images(), data.held_out.labels
     weights = layout.flatten(network.initial(seed))
     block = Block(config.optimizer, weights)
 
-    def accuracy(of: Mapping[str, Any]) -> float:
-        return round(float((network.logits(of, images).argmax(axis=1) == labels).mean()), 4)
+    def accuracy(parameters: Mapping[str, Any]) -> float:
+        return round(float((network.logits(parameters, images).argmax(axis=1) == labels).mean()), 4)
 
     for step in range(STEPS):
         total = np.zeros_like(weights)
@@ -61,11 +66,11 @@ def trained(name: str, seed: int) -> tuple[Mapping[str, Any], Callable[[Mapping[
 
 
 def measure(seed: int, path: Path) -> list[dict[str, Any]]:
-    arrays, accuracy = trained("cnn", seed)
+    arrays, accuracy = train("cnn", seed)
     weights = paramserver.Weights(NamedTensors(packed(arrays, None, NonFinite.ALLOW).raw), STEPS, 1, "")
     rows = []
-    for flags, how in KINDS.items():
-        export(weights, path, how)
+    for flags, compression in KINDS.items():
+        export(weights, path, compression)
         after = accuracy(paramserver.load_weights(path))
         size = path.stat().st_size / len(weights.safetensors)
         lost = 100 * (accuracy(arrays) - after)
@@ -76,9 +81,9 @@ def measure(seed: int, path: Path) -> list[dict[str, Any]]:
 def table(result: dict[str, Any]) -> str:
     rows = []
     for flags in KINDS:
-        runs = [one for one in result["runs"] if one["flags"] == flags]
-        lost = [one["lost"] for one in runs]
-        accuracy = 100 * statistics.mean(one["accuracy"] for one in runs)
+        runs = [run for run in result["runs"] if run["flags"] == flags]
+        lost = [run["lost"] for run in runs]
+        accuracy = 100 * statistics.mean(run["accuracy"] for run in runs)
         figures = [f"{max(one['size'] for one in runs):.3f}", f"{accuracy:.2f} %", f"{statistics.mean(lost):.2f}"]
         rows.append([flags if flags == "none" else f"`{flags}`", *figures, f"{max(lost):.2f}"])
     return "\n".join(markdown.grid(["Flags", "Relative size", "Mean accuracy", "Points lost, mean", "Worst"], rows))
@@ -90,8 +95,8 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         runs = [row for seed in SEEDS for row in measure(seed, Path(directory, "cnn.safetensors"))]
-    about = {"benchmark": "export", "command": machine.command("export"), "versions": machine.versions()}
-    results.write(about | {"runs": runs}, options.out)
+    header = {"benchmark": "export", "command": machine.command("export"), "versions": machine.versions()}
+    results.write(header | {"runs": runs}, options.out)
 
 
 if __name__ == "__main__":

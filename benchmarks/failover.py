@@ -33,7 +33,7 @@ from paramserver.processes.errors import ProcessError
 
 MODEL = "digits"
 STEPS_BETWEEN = 10
-"""Completed steps of every worker before a kill, while the server is down, and after it is back."""
+"""The number of steps that every worker completes before a kill, while the server is down, and after it restarts."""
 TIMEOUT_S = 60.0
 
 
@@ -74,6 +74,7 @@ def main() -> None:
 def measure(
     kills: int, workers: int, *, links: bool = False, protocol: str = "raft"
 ) -> tuple[list[dict[str, Any]], float, float]:
+    """Return one row per kill, the median step time in milliseconds, and the steps per second."""
     faults: list[tuple[int, int, float, float, float]] = []
     with Cluster(links=links, options=ServerOptions(flags=("--protocol", protocol))) as cluster:
         cluster.start_workers(
@@ -91,22 +92,22 @@ def measure(
             cluster.start_server(node)
             cluster.wait_for(lambda node=node: caught_up(cluster, node), f"node {node} to catch up", TIMEOUT_S, 0.05)
             progress.advance(STEPS_BETWEEN)
-        some = [records.read(worker.record, rank) for rank, worker in cluster.workers.items()]
-    found = [
+        worker_records = [records.read(worker.record, rank) for rank, worker in cluster.workers.items()]
+    result = [
         {
             "group": group,
             "node": node,
-            "stall_ms": round(records.stall_ms(some, killed_s, back_s), 1),
-            # Its connections stay open until its last thread has left the kernel, for example from a sync.
+            "stall_ms": round(records.stall_ms(worker_records, killed_s, back_s), 1),
+            # A killed server's connections stay open until its last thread returns from the kernel, as from an fsync.
             "exit_ms": round((exited_s - killed_s) * 1000, 1),
         }
         for group, node, killed_s, exited_s, back_s in faults
     ]
-    return found, records.median_step_s(some) * 1000, records.steps_per_s(some)
+    return result, records.median_step_s(worker_records) * 1000, records.steps_per_s(worker_records)
 
 
 def victim(cluster: Cluster, number: int) -> tuple[int, int]:
-    """The groups that hold a part of the model, in turn, and who leads them."""
+    """Return the group and its leader for kill `number`, cycling through the groups that store the model."""
     model = find_model(cluster.statuses(), MODEL)
     groups = sorted({shard.group for shard in model.shards if shard.blocks})
     group = groups[number % len(groups)]
@@ -114,15 +115,15 @@ def victim(cluster: Cluster, number: int) -> tuple[int, int]:
 
 
 def caught_up(cluster: Cluster, node: int) -> bool:
-    """Every group of the node is within a few entries of what its leader committed."""
-    answers = cluster.statuses()
-    own = next((one for one in status.reached(answers) if one.node == node), None)
-    if own is None or len(status.leaders(answers)) < len({state.group for state in own.groups}):
+    """Return whether the node has applied nearly all committed entries in each of its groups."""
+    statuses = cluster.statuses()
+    node_status = next((one for one in status.reached(statuses) if one.node == node), None)
+    if node_status is None or len(status.leaders(statuses)) < len({state.group for state in node_status.groups}):
         return False
-    for state in own.groups:
-        leader = status.leader_of(answers, state.group)
-        there = leader.group(state.group) if leader is not None else None
-        if there is None or state.applied_index + 20 < there.commit_index:
+    for state in node_status.groups:
+        leader = status.leader_of(statuses, state.group)
+        leader_state = leader.group(state.group) if leader is not None else None
+        if leader_state is None or state.applied_index + 20 < leader_state.commit_index:
             return False
     return True
 
@@ -143,7 +144,7 @@ class Progress:
     def _completed(self) -> int:
         for rank, worker in self._cluster.workers.items():
             if not worker.running:
-                raise ProcessError(f"{worker.name} ended with {worker.code}", worker.last_words())
+                raise ProcessError(f"{worker.name} exited with {worker.code}", worker.last_words())
             self._steps[rank] += sum(isinstance(event, records.Step) for event in self._tails[rank].read())
         return min(self._steps.values())
 

@@ -1,7 +1,8 @@
-"""Bytes per step when LoRA fine-tunes DistilGPT2, counted on the worker's TCP connections. Needs PyTorch, Transformers,
-PEFT and Linux, and downloads the model. Measures no times.
+"""Measure the bytes per step on a worker's TCP connections while LoRA fine-tunes DistilGPT2.
 
-python -m benchmarks.lora --out benchmarks/results/lora.json
+    python -m benchmarks.lora --out benchmarks/results/lora.json
+
+Needs PyTorch, Transformers, PEFT and Linux, and downloads the model. It measures no times.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ MODEL = "distilbert/distilgpt2"
 RANK = 8
 WARM_UP, STEPS = 2, 10
 CASES = (("adapters", True), ("adapters", False), ("all parameters", True), ("all parameters", False))
-"""What the optimizer is given, and `store_frozen`."""
+"""Pairs of the parameters that the optimizer receives and the value of `store_frozen`."""
 _BYTES_ACKED_AT, _TCP_INFO_BYTES = 120, 136
 
 
@@ -29,17 +30,17 @@ def traffic() -> tuple[int, int]:
     """The bytes that the open TCP connections of this process have sent and received."""
     sent = received = 0
     for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with contextlib.suppress(OSError):  # it was closed meanwhile, or is not TCP
+        with contextlib.suppress(OSError):  # The descriptor was just closed, or is not a TCP socket.
             if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
                 continue
             with socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as connection:
                 info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
-            out, back = struct.unpack_from("QQ", info, _BYTES_ACKED_AT)
-            sent, received = sent + out, received + back
+            bytes_sent, bytes_received = struct.unpack_from("QQ", info, _BYTES_ACKED_AT)
+            sent, received = sent + bytes_sent, received + bytes_received
     return sent, received
 
 
-def measure(given: str, store_frozen: bool) -> dict[str, Any]:
+def measure(optimized: str, store_frozen: bool) -> dict[str, Any]:
     import torch
     from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM
@@ -50,7 +51,7 @@ def measure(given: str, store_frozen: bool) -> dict[str, Any]:
     config = LoraConfig(task_type="CAUSAL_LM", r=RANK, fan_in_fan_out=True)
     net = get_peft_model(AutoModelForCausalLM.from_pretrained(MODEL), config)
     trained = [parameter for parameter in net.parameters() if parameter.requires_grad]
-    adamw = torch.optim.AdamW(trained if given == "adapters" else net.parameters())
+    adamw = torch.optim.AdamW(trained if optimized == "adapters" else net.parameters())
     options = {"name": "lora", "max_grad_norm": 1.0, "store_frozen": store_frozen}
     counts = []
     with Cluster() as cluster, DistributedOptimizer(adamw, net, servers=cluster.endpoints, **options) as optimizer:
@@ -63,7 +64,7 @@ def measure(given: str, store_frozen: bool) -> dict[str, Any]:
         stored = 4 * optimizer.model.spec.parameters
     sent, received = map(max, zip(*counts[WARM_UP:], strict=True))
     sizes = {"trained": sum(one.nbytes for one in trained), "stored": stored, "sent": sent, "received": received}
-    return {"optimizer": given, "store_frozen": store_frozen} | sizes
+    return {"optimizer": optimized, "store_frozen": store_frozen} | sizes
 
 
 def table(result: dict[str, Any]) -> str:
@@ -83,8 +84,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args()
-    about = {"benchmark": "lora", "command": machine.command("lora"), "versions": machine.versions()}
-    results.write(about | {"runs": [measure(*case) for case in CASES]}, options.out)
+    header = {"benchmark": "lora", "command": machine.command("lora"), "versions": machine.versions()}
+    results.write(header | {"runs": [measure(*case) for case in CASES]}, options.out)
 
 
 if __name__ == "__main__":

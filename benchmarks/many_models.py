@@ -34,8 +34,8 @@ from paramserver.v1 import paramserver_pb2, paramserver_pb2_grpc
 ELEMENTS = 100
 THREADS = 24
 TIMEOUT_S = 120.0
-FIRST = 8
-"""Models made before memory is first looked at: what a server loads and makes once is none of them."""
+WARM_UP_MODELS = 8
+"""The number of models created before the memory baseline is taken, so that one-time allocations are excluded."""
 
 
 def main() -> None:
@@ -69,14 +69,14 @@ def measure(models: int, failovers: int, idle_s: float, *, delete: bool) -> dict
     with Cluster() as cluster:
         cluster.await_leaders(range(4))
         with paramserver.connect(cluster.endpoints, timeout=TIMEOUT_S) as client:
-            make(client, range(FIRST))
+            create_models(client, range(WARM_UP_MODELS))
             before = resident_mb(cluster)
-            created_s = timed(lambda: make(client, range(FIRST, models)))
+            created_s = timed(lambda: create_models(client, range(WARM_UP_MODELS, models)))
             grown = [now - then for now, then in zip(resident_mb(cluster), before, strict=True)]
             listed_s = timed(client.models)
-            opened_s = statistics.median(timed(lambda n=n: open_again(client, n)) for n in range(5))
+            opened_s = statistics.median(timed(lambda n=n: reopen(client, n)) for n in range(5))
         idle = idle_cpu(cluster, idle_s)
-        status_bytes, status_s = asked(cluster)
+        status_bytes, status_s = measure_status(cluster)
         opened_after_s, restarted_s = [], []
         for number in range(failovers):
             after, restarted = failover(cluster, number)
@@ -85,7 +85,9 @@ def measure(models: int, failovers: int, idle_s: float, *, delete: bool) -> dict
         deleted_s = None
         if delete:
             with paramserver.connect(cluster.endpoints, timeout=TIMEOUT_S) as client:
-                deleted_s = round(timed(lambda: each(range(models), lambda n: client.delete(name(n), force=True))), 2)
+                deleted_s = round(
+                    timed(lambda: run_in_threads(range(models), lambda n: client.delete(name(n), force=True))), 2
+                )
     return {
         "memory_mb_a_server": round(max(grown), 1),
         "create_s": round(created_s, 2),
@@ -105,8 +107,8 @@ def name(number: int) -> str:
     return f"small-{number}"
 
 
-def make(client: paramserver.Client, numbers: range) -> None:
-    def one(number: int) -> None:
+def create_models(client: paramserver.Client, numbers: range) -> None:
+    def create(number: int) -> None:
         client.model(
             name(number),
             {"w": (ELEMENTS,)},
@@ -116,28 +118,28 @@ def make(client: paramserver.Client, numbers: range) -> None:
             initial={"w": np.zeros(ELEMENTS, np.float32)},
         ).close()
 
-    each(numbers, one)
+    run_in_threads(numbers, create)
 
 
-def open_again(client: paramserver.Client, number: int) -> None:
+def reopen(client: paramserver.Client, number: int) -> None:
     client.model(name(number), rank=0).close()
 
 
 def failover(cluster: Cluster, number: int) -> tuple[float, float]:
-    """Seconds from the leader's death until an existing model is open, and of its restart until it serves."""
+    """Kill the leader. Return the seconds until an existing model opens, and the seconds that the restart takes."""
     with paramserver.connect(cluster.endpoints, timeout=TIMEOUT_S) as client:
-        open_again(client, 0)
+        reopen(client, 0)
         leader = cluster.leader_of(0)
         killed_s = cluster.kill(leader)
-        open_again(client, number + 1)
+        reopen(client, number + 1)
         opened_s = time.monotonic() - killed_s
     restarted_s = timed(lambda: cluster.start_server(leader))
-    # Until then the next failover would wait for a node that reads its log.
+    # Otherwise, the next failover would wait for this node to replay its log.
     cluster.wait_for(lambda: caught_up(cluster, leader), f"node {leader} to catch up", TIMEOUT_S)
     return opened_s, restarted_s
 
 
-def each(numbers: range, work: Any) -> None:
+def run_in_threads(numbers: range, work: Any) -> None:
     with ThreadPoolExecutor(THREADS) as threads:
         for _ in threads.map(work, numbers):
             pass
@@ -158,18 +160,18 @@ def resident_mb(cluster: Cluster) -> list[float]:
 
 
 def idle_cpu(cluster: Cluster, seconds: float) -> float:
-    """Cores used by all servers together."""
+    """Return the number of cores that all idle servers use together."""
     before, began_s = usage.cpu_s(pids(cluster)), time.monotonic()
     time.sleep(seconds)
     return (usage.cpu_s(pids(cluster)) - before) / (time.monotonic() - began_s)
 
 
-def asked(cluster: Cluster) -> tuple[int, float]:
-    """The largest answer to a question for a node's status, and how long the slowest took."""
-    sizes, took = [], []
+def measure_status(cluster: Cluster) -> tuple[int, float]:
+    """Request each node's status. Return the size of the largest response and the time of the slowest."""
+    sizes, durations = [], []
     for address in cluster.addresses.values():
-        took.append(timed(lambda address=address: sizes.append(status_size(address))))
-    return max(sizes), max(took)
+        durations.append(timed(lambda address=address: sizes.append(status_size(address))))
+    return max(sizes), max(durations)
 
 
 def status_size(address: str) -> int:

@@ -31,15 +31,15 @@ from paramserver.cli.protocol import PROTOCOLS
 from paramserver.lab.cluster import Cluster, ServerOptions
 
 LOADS = ((100, 1), (100, 32), (65_536, 32))
-"""(bytes per command, commands in flight)"""
+"""Pairs of bytes per command and commands in flight."""
 WAIT_S = 5.0
 """How long a partitioned group gets to elect a leader."""
 Samples = dict[str, dict[str, list[float | None]]]
-"""Row -> protocol -> samples. None: no leader within WAIT_S."""
+"""Samples by row and protocol. A sample is None if no leader was elected within WAIT_S."""
 
 
 def turns(count: int) -> Iterator[str]:
-    """The order alternates, so that a drift of the machine affects both protocols equally."""
+    """Yield the protocols in alternating order, so that changes in machine load affect both equally."""
     for turn in range(count):
         yield from reversed(PROTOCOLS) if turn % 2 else PROTOCOLS
 
@@ -48,29 +48,29 @@ def add(samples: Samples, row: str, protocol: str, *values: float | None) -> Non
     samples.setdefault(row, {}).setdefault(protocol, []).extend(values)
 
 
-def throughput(folder: Path, options: argparse.Namespace) -> Samples:
+def throughput(directory: Path, options: argparse.Namespace) -> Samples:
     samples: Samples = {}
     for number, protocol in enumerate(turns(options.turns)):
-        with Servers(folder / str(number), protocol=protocol) as servers:
+        with Servers(directory / str(number), protocol=protocol) as servers:
             for size, inflight in LOADS:
-                found = commit.measured(servers, "stream", size, inflight, options.seconds)
-                add(samples, f"{size:,} bytes, {inflight} in flight", protocol, found["ops_per_s"])
+                result = commit.measured(servers, "stream", size, inflight, options.seconds)
+                add(samples, f"{size:,} bytes, {inflight} in flight", protocol, result["ops_per_s"])
     return samples
 
 
-def commit_gaps(folder: Path, options: argparse.Namespace) -> Samples:
+def commit_gaps(directory: Path, options: argparse.Namespace) -> Samples:
     samples: Samples = {}
     for number, protocol in enumerate(turns(2)):
-        found = changes.kills(folder / str(number), options.kills // 2, protocol)
-        add(samples, "Leader killed: gap in commits", protocol, *found["gaps_ms"])
+        result = changes.kills(directory / str(number), options.kills // 2, protocol)
+        add(samples, "Leader killed: gap in commits", protocol, *result["gaps_ms"])
     return samples
 
 
-def partitions(folder: Path, options: argparse.Namespace) -> Samples:
+def partitions(directory: Path, options: argparse.Namespace) -> Samples:
     samples: Samples = {}
     for protocol in PROTOCOLS:
         flags = ("--protocol", protocol, "--groups", "1", "--prefer-after-ms", "0", "--segment-bytes", str(8 << 20))
-        with Cluster(5, folder=folder / protocol, options=ServerOptions(flags=flags), links=True) as cluster:
+        with Cluster(5, folder=directory / protocol, options=ServerOptions(flags=flags), links=True) as cluster:
             for number in range(options.partitions if protocol == "paxos" else 1):
                 for killed in (True, False):
                     row = f"Lagging hub, leader {'killed' if killed else 'cut off'}"
@@ -79,14 +79,17 @@ def partitions(folder: Path, options: argparse.Namespace) -> Samples:
 
 
 def lagging_hub(cluster: Cluster, number: int, *, killed: bool) -> float | None:
-    """Milliseconds from the loss of group 0's leader until the hub commits as the leader."""
+    """Return the milliseconds from the loss of the metadata group's leader until the hub commits as the new leader.
+
+    The hub is the only node that can still reach a majority, but its log is behind. Raft cannot elect such a node.
+    """
 
     def state(node: int) -> GroupSnapshot | None:
-        answer = cluster.status(node)
-        return answer.group(0) if isinstance(answer, NodeSnapshot) else None
+        response = cluster.status(node)
+        return response.group(0) if isinstance(response, NodeSnapshot) else None
 
     def last_indexes(*nodes: int) -> set[int]:
-        return {found.last_index if (found := state(node)) else -node for node in nodes}
+        return {result.last_index if (result := state(node)) else -node for node in nodes}
 
     cluster.wait_for(lambda: len(last_indexes(*cluster.servers)) == 1, "equal logs")
     leader = cluster.leader_of(0)
@@ -113,7 +116,7 @@ def lagging_hub(cluster: Cluster, number: int, *, killed: bool) -> float | None:
     resumed_ms = None
     while resumed_ms is None and time.monotonic() < lost_s + WAIT_S:
         time.sleep(0.01)
-        if (found := state(hub)) is not None and found.leads and found.commit_index > ahead:
+        if (result := state(hub)) is not None and result.leads and result.commit_index > ahead:
             resumed_ms = round((time.monotonic() - lost_s) * 1000, 1)
     cluster.links.heal()
     cluster.start()
@@ -152,16 +155,16 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", default=list(PARTS), choices=PARTS)
     parser.add_argument("--turns", default=5, type=int, help="throughput runs per protocol")
     parser.add_argument("--seconds", default=1.5, type=float, help="duration of each throughput measurement")
-    parser.add_argument("--kills", default=20, type=int, help="per protocol and kind of failover")
-    parser.add_argument("--partitions", default=4, type=int, help="of each kind under Paxos; Raft gets one")
+    parser.add_argument("--kills", default=20, type=int, help="leader kills per protocol")
+    parser.add_argument("--partitions", default=4, type=int, help="partitions per kind for Paxos (Raft runs one)")
     parser.add_argument("--out", default=str(results.ROOT / "benchmarks/results/protocols.json"), metavar="FILE")
     options = parser.parse_args()
     result = json.loads(Path(options.out).read_text()) if Path(options.out).exists() else {}
     result |= {"benchmark": "protocols", "command": "python -m benchmarks.protocols"}
     result |= {"machine": machine.machine(), "versions": machine.versions()}
     for part in options.parts:
-        with tempfile.TemporaryDirectory(prefix="paramserver-protocols-") as folder:
-            result[part] = PARTS[part](Path(folder), options)
+        with tempfile.TemporaryDirectory(prefix="paramserver-protocols-") as directory:
+            result[part] = PARTS[part](Path(directory), options)
         results.save(result, options.out)
         print(part, json.dumps(result[part]), flush=True)
     print(table(result))

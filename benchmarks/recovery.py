@@ -37,7 +37,7 @@ def main() -> None:
     options = parser.parse_args()
     began_s = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="paramserver-backup-") as directory:
-        found = measure(options.model_mb, options.kills, options.steps, Path(directory))
+        result = measure(options.model_mb, options.kills, options.steps, Path(directory))
     results.write(
         {
             "benchmark": "recovery",
@@ -48,10 +48,10 @@ def main() -> None:
             "durability": "fsync",
             "model_mb": options.model_mb,
             "ratios": {
-                "recovery_to_read": round(statistics.median(k["recovery_s"] / k["read_s"] for k in found["kills"]), 2),
-                "longest_step_during_backup_to_median": round(found["backup_step_s_max"] / found["step_s"], 2),
+                "recovery_to_read": round(statistics.median(k["recovery_s"] / k["read_s"] for k in result["kills"]), 2),
+                "longest_step_during_backup_to_median": round(result["backup_step_s_max"] / result["step_s"], 2),
             },
-            **found,
+            **result,
             "wall_s": round(time.monotonic() - began_s),
         },
         options.out,
@@ -69,43 +69,43 @@ def measure(model_mb: int, kills: int, steps: int, backup: Path) -> dict[str, An
             model.push_pull(gradient, out=weights).result()
             return time.monotonic() - began_s
 
-        usual, recoveries = [], []
+        normal_steps, recoveries = [], []
         for _ in range(kills):
-            usual += [step() for _ in range(steps)]
+            normal_steps += [step() for _ in range(steps)]
             recovery = recover(cluster, model, weights)
             recovery["first_step_s"] = step()
             recoveries.append({name: round(value, 3) for name, value in recovery.items()})
         with ThreadPoolExecutor(1) as thread:
             creating = thread.submit(timed_command, cluster, "backup", "create", str(backup))
-            during = [step()]
+            backup_steps = [step()]
             while not creating.done():
-                during.append(step())
+                backup_steps.append(step())
         model.close()
     with Cluster() as cluster:
         restore_s = timed_command(cluster, "backup", "restore", str(backup))
     return {
-        "step_s": round(statistics.median(usual), 3),
-        "step_s_max": round(max(usual), 3),
-        "steps": len(usual),
+        "step_s": round(statistics.median(normal_steps), 3),
+        "step_s_max": round(max(normal_steps), 3),
+        "steps": len(normal_steps),
         "kills": recoveries,
         "backup_s": round(creating.result(), 2),
         "backup_mb": round(sum(file.stat().st_size for file in backup.iterdir()) / 1e6),
-        "backup_step_s_max": round(max(during), 3),
-        "backup_steps": len(during),
+        "backup_step_s_max": round(max(backup_steps), 3),
+        "backup_steps": len(backup_steps),
         "restore_s": round(restore_s, 2),
     }
 
 
 def recover(cluster: Cluster, model: paramserver.Model, weights: paramserver.Tensors) -> dict[str, float]:
     """Kill and restart the servers, and time how long it takes until the worker has pulled the model."""
-    found = kill_all(cluster)
+    result = kill_all(cluster)
     began_s = time.monotonic()
     for node in cluster.servers:
         cluster.start_server(node, wait=False)
     model.pull(out=weights)
-    found["recovery_s"] = time.monotonic() - began_s
-    found["recovery_cpu_s"] = usage.cpu_s(server.pid for server in cluster.servers.values())
-    return found
+    result["recovery_s"] = time.monotonic() - began_s
+    result["recovery_cpu_s"] = usage.cpu_s(server.pid for server in cluster.servers.values())
+    return result
 
 
 def kill_all(cluster: Cluster) -> dict[str, float]:
@@ -139,11 +139,11 @@ def evict(files: Iterable[Path]) -> None:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def timed_command(cluster: Cluster, *words: str) -> float:
+def timed_command(cluster: Cluster, *arguments: str) -> float:
     began_s = time.monotonic()
-    done = cluster.command(*words, timeout_s=TIMEOUT_S)
+    done = cluster.command(*arguments, timeout_s=TIMEOUT_S)
     if done.returncode:
-        raise SystemExit(f"paramserver {' '.join(words)} exited with {done.returncode}: {done.stderr}")
+        raise SystemExit(f"paramserver {' '.join(arguments)} exited with {done.returncode}: {done.stderr}")
     return time.monotonic() - began_s
 
 

@@ -56,7 +56,7 @@ def many_models(result: Result) -> str:
 
 
 def codecs(result: Result) -> str:
-    """`benchmarks.kernels` reports the time that encoding takes."""
+    """Return the table of codec sizes and losses. `benchmarks.kernels` reports the encoding times."""
     head = ("Codec", "Bytes of a 1 MiB block", "Mean held-out loss", "Range")
     rows = [
         (

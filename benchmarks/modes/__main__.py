@@ -40,7 +40,7 @@ def main() -> int:
         rows[name] = measure(arguments.quick) | context | {"wall_s": round(time.monotonic() - start)}
         if out:  # after every row, so that a later failure loses nothing
             stored = (json.loads(out.read_text())["rows"] if out.exists() else {}) | {name: rows[name]}
-            results.save({"rows": {one: stored[one] for one in ROWS if one in stored}}, str(out))
+            results.save({"rows": {key: stored[key] for key in ROWS if key in stored}}, str(out))
 
     if names := [name for name in DENSE if name in arguments.only]:
         with team() as workers:

@@ -14,9 +14,9 @@ def _throughput(team: Team, job: Job, quick: bool) -> dict[str, Any]:
     seconds, runs = (0.5, 1) if quick else (3.0, 3)
     samples: dict[str, list[float]] = {mode: [] for mode in MODES}
     for seed in range(runs):
-        for mode, found in samples.items():
+        for mode, values in samples.items():
             steps = team.run(replace(job, mode=mode, seed=seed, seconds=seconds)).timed_steps
-            found.append(round(steps * BATCH / seconds))
+            values.append(round(steps * BATCH / seconds))
     return {"compute_ms": job.compute_ms, "seconds": seconds, "samples": samples}
 
 
@@ -36,6 +36,6 @@ def accuracy(team: Team, quick: bool) -> dict[str, Any]:
     steps, seeds = (20, 1) if quick else (200, 5)
     samples: dict[str, list[float]] = {mode: [] for mode in MODES}
     for seed in range(1, seeds + 1):
-        for mode, found in samples.items():
-            found.append(round(100 * team.run(Job(mode, seed, steps)).accuracy, 2))
+        for mode, values in samples.items():
+            values.append(round(100 * team.run(Job(mode, seed, steps)).accuracy, 2))
     return {"steps": steps, "samples": samples}

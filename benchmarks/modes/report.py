@@ -19,9 +19,9 @@ def throughput(result: dict[str, Any]) -> str:
     rows = {workload: result["rows"][name] for name, workload in WORKLOADS.items() if name in result["rows"]}
     for workload, row in rows.items():
         samples = row["samples"]
-        for index, (mode, found) in enumerate(samples.items()):
-            ratio = f"{median(found) / median(samples['BSP']):.2f}"
-            lines.append((workload * (not index), mode, len(found), median(found), min(found), ratio))
+        for index, (mode, values) in enumerate(samples.items()):
+            ratio = f"{median(values) / median(samples['BSP']):.2f}"
+            lines.append((workload * (not index), mode, len(values), median(values), min(values), ratio))
     head = ("Workload", "Mode", "Runs", "Median samples/s", "Worst", "Ratio to BSP")
     return sourced(grid(head, lines), next(iter(rows.values())))
 
@@ -31,8 +31,8 @@ def accuracy(result: dict[str, Any]) -> str:
         return "Not measured."
     baseline = mean(row["samples"]["BSP"])
     lines = [
-        (mode, len(found), f"{mean(found):.2f}%", f"{min(found):.2f}%", f"{mean(found) - baseline:+.2f}")
-        for mode, found in row["samples"].items()
+        (mode, len(values), f"{mean(values):.2f}%", f"{min(values):.2f}%", f"{mean(values) - baseline:+.2f}")
+        for mode, values in row["samples"].items()
     ]
     return sourced(grid(("Mode", "Seeds", "Mean accuracy", "Worst", "Points from BSP"), lines), row)
 
@@ -42,8 +42,8 @@ def tables(result: dict[str, Any]) -> str:
         return "Not measured."
     samples = row["samples"]
     ratios = [one / other for one, other in zip(samples["paramserver, ASP"], samples["paramserver, BSP"], strict=True)]
-    found = (
+    summary = (
         f"In {len(ratios)} turns, ASP updates a median of {median(ratios):.2f} times as many rows per second as BSP "
         f"({min(ratios):.2f} to {max(ratios):.2f})."
     )
-    return sourced([found], row | {"peers": {}})
+    return sourced([summary], row | {"peers": {}})

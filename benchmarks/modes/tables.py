@@ -12,6 +12,6 @@ WORKERS = 2
 
 def throughput(quick: bool) -> dict[str, Any]:
     turns, steps = (1, 2) if quick else (5, 15)
-    found = speed.measure(list(SYSTEMS), WORKERS, turns, steps)
-    samples = {name: found[system]["million_rows_per_s"] for system, name in SYSTEMS.items()}
+    result = speed.measure(list(SYSTEMS), WORKERS, turns, steps)
+    samples = {name: result[system]["million_rows_per_s"] for system, name in SYSTEMS.items()}
     return {"steps_per_turn": steps, "samples": samples}

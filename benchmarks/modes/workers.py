@@ -26,8 +26,11 @@ TIMEOUT_S = 120.0
 
 @dataclass(frozen=True)
 class Job:
-    """A run ends after `steps` per worker, or `seconds` after the warm-up. A worker sleeps until its step has taken
-    `compute_ms`. `straggler`: "fixed" for the last worker, "random" for one worker per step, or "none"."""
+    """One training run, which ends after `steps` per worker or `seconds` after the warm-up.
+
+    Each worker sleeps until its step has taken `compute_ms`. `straggler` selects the slow worker: "fixed" for the last
+    one, "random" for a new choice in each step, or "none".
+    """
 
     mode: str
     seed: int = 1
@@ -43,7 +46,7 @@ class Job:
 
 @dataclass(frozen=True)
 class Outcome:
-    """`timed_steps`: of all workers, completed after the warm-up. `accuracy`: of the servers' final weights."""
+    """The steps that all workers completed after the warm-up, and the accuracy of the final weights."""
 
     timed_steps: int
     accuracy: float
@@ -65,29 +68,29 @@ class Team:
             weights = client.model(name).pull(consistency=paramserver.LINEARIZABLE)
             client.delete(name, force=True)
         held_out = data.held_out
-        found = evaluate(
+        result = evaluate(
             config.build(), weights, held_out.pixels, held_out.labels, classes=data.classes, prepare=data.prepared
         )
-        return Outcome(timed_steps, found.accuracy)
+        return Outcome(timed_steps, result.accuracy)
 
 
 @contextlib.contextmanager
 def team() -> Iterator[Team]:
     context = multiprocessing.get_context("spawn")
     barrier = context.Barrier(WORKERS)
-    with Cluster() as cluster, ProcessPoolExecutor(WORKERS, context, _keep, (barrier,)) as pool:
+    with Cluster() as cluster, ProcessPoolExecutor(WORKERS, context, _store_barrier, (barrier,)) as pool:
         yield Team(cluster.endpoints, pool)
 
 
 _barriers: list[Barrier] = []
 
 
-def _keep(barrier: Barrier) -> None:
+def _store_barrier(barrier: Barrier) -> None:
     _barriers.append(barrier)
 
 
 def _work(servers: str, name: str, rank: int, job: Job) -> int:
-    """Returns the steps that were completed after the warm-up."""
+    """Train as one worker, and return the number of steps that it completed after the warm-up."""
     config = TrainConfig(servers=servers, rank=rank, ranks=WORKERS, seed=job.seed, batch=BATCH)
     network, batches = config.build(), config.batches(config.load())
     initial, timed_steps = network.initial(job.seed), 0

@@ -54,7 +54,7 @@ def main() -> int:
         rows[name] = ROWS[name](arguments.quick) | context | {"wall_s": round(time.monotonic() - start)}
         if out:  # after every row, so that a later failure loses nothing
             stored[name] = rows[name]
-            results.save({"rows": {one: stored[one] for one in ROWS if one in stored}}, str(out))
+            results.save({"rows": {key: stored[key] for key in ROWS if key in stored}}, str(out))
     results.write({"rows": rows}, None)
     return 0 if arguments.quick or all(row.get("met", True) for row in rows.values()) else 1
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from benchmarks.recipe.jobs import Job, started
-from benchmarks.recipe.losses import TOLERANCE, calm_run, inject_faults, mean_losses
+from benchmarks.recipe.losses import TOLERANCE, inject_faults, mean_losses, run_without_faults
 from benchmarks.recipe.optimizers import ON_WORKERS
 from benchmarks.recipe.settings import DDP, LAUNCH, Settings
 from benchmarks.recipe.summary import summary
@@ -20,11 +20,14 @@ def agreement(quick: bool) -> dict[str, Any]:
     measurements, met, identical = {}, True, 0
     for name in _names(quick):
         settings = Settings("paramserver", 8 if quick else 200, optimizer=name)
-        (ours, digests), (ddp, expected) = calm_run(settings), calm_run(replace(settings, system="ddp"))
+        (ours, digests), (ddp, expected) = (
+            run_without_faults(settings),
+            run_without_faults(replace(settings, system="ddp")),
+        )
         pairs = zip(ours, ddp, strict=True)
         differences = [abs(a["loss"] - b["loss"]) for pair in pairs for a, b in zip(*pair, strict=True)]
         if max(differences) > TOLERANCE:
-            single = calm_run(replace(settings, system="single"))[0]
+            single = run_without_faults(replace(settings, system="single"))[0]
             own, other = (
                 max(abs(a - b) for a, b in zip(mean_losses(one), mean_losses(ddp), strict=True))
                 for one in (ours, single)
@@ -43,7 +46,7 @@ def agreement(quick: bool) -> dict[str, Any]:
 
 
 def _kill_all(job: Job) -> None:
-    """The launcher survives, and restarts the workers."""
+    """Kill all servers and workers, and restart the servers. The launcher survives and restarts the workers."""
     assert job.cluster is not None
     for node in job.cluster.servers:
         job.cluster.kill(node)
@@ -57,17 +60,17 @@ def recovery(quick: bool) -> dict[str, Any]:
     measurements, met, same_weights = {}, True, True
     for name in _names(quick):
         settings = Settings("paramserver", 30 if quick else 200, 0.1, shuffle=True, optimizer=name, average=True)
-        expected, digests = calm_run(settings)
+        expected, digests = run_without_faults(settings)
         with started(settings) as job:
             killed = inject_faults(job, settings.steps)
             job.await_step(max(settings.steps * 4 // 5, max(killed.values()) + 3))
             _kill_all(job)
             job.finish()
-            found = [job.records(rank) for rank in job.ranks]
+            result = [job.records(rank) for rank in job.ranks]
             same_weights &= job.digests() == digests
-        changes = [abs(one["loss"] - expected[rank][one["step"]]["loss"]) for rank in job.ranks for one in found[rank]]
-        complete = all({record["step"] for record in own} == set(range(settings.steps)) for own in found)
-        met &= complete and not any(changes) and all(len({record["pid"] for record in own}) > 2 for own in found)
+        changes = [abs(one["loss"] - expected[rank][one["step"]]["loss"]) for rank in job.ranks for one in result[rank]]
+        complete = all({record["step"] for record in own} == set(range(settings.steps)) for own in result)
+        met &= complete and not any(changes) and all(len({record["pid"] for record in own}) > 2 for own in result)
         measurements[f"difference in each rank's loss, including repeated steps, {name}"] = summary(changes)
     return {
         "requirement": "every loss, the final weights and their EMA bit-identical to the run without faults",

@@ -6,20 +6,25 @@ import math
 from collections.abc import Mapping
 
 Costs = Mapping[str, float]
-"""`step_s`: a step without a checkpoint. `save_s`: a checkpoint. `restart_s`: what a kill costs, apart from repeated
-steps."""
+"""Seconds for a step without a checkpoint (`step_s`), for a checkpoint (`save_s`), and for a kill (`restart_s`).
+
+The cost of a kill excludes the steps that are repeated.
+"""
 
 PERIODS_S = tuple(5 * 1.02**number for number in range(380))
 """Times between failures, from 5 s to about 2.5 hours."""
 
 
 def ours(costs: Costs, period_s: float) -> float:
+    """Return paramserver's useful steps per minute with one failure every `period_s`."""
     return 60 * max(0.0, 1 - costs["restart_s"] / period_s) / costs["step_s"]
 
 
 def ddp(costs: Costs, period_s: float) -> tuple[float, int]:
-    """DDP's rate at its best checkpoint interval, and that interval. A kill loses the steps since the last checkpoint:
-    on average (interval - 1) / 2 complete steps."""
+    """Return DDP's useful steps per minute at its best checkpoint interval, and that interval.
+
+    A kill loses the steps since the last checkpoint, which are (interval - 1) / 2 on average.
+    """
 
     def rate(interval: int) -> float:
         steps = (period_s - costs["restart_s"]) / (costs["step_s"] + costs["save_s"] / interval)
@@ -31,9 +36,11 @@ def ddp(costs: Costs, period_s: float) -> tuple[float, int]:
 
 
 def break_even_s(costs: Mapping[str, Costs]) -> float | None:
-    """The longest time between failures at which paramserver is ahead: None if it never is, and infinity if it is
-    even at the longest."""
-    ahead = [one for one in PERIODS_S if ours(costs["paramserver"], one) > ddp(costs["DDP"], one)[0]]
+    """Return the longest time between failures at which paramserver is faster than DDP.
+
+    Return None if it is never faster, and infinity if it is still faster at the end of PERIODS_S.
+    """
+    ahead = [period for period in PERIODS_S if ours(costs["paramserver"], period) > ddp(costs["DDP"], period)[0]]
     return None if not ahead else math.inf if ahead[-1] == PERIODS_S[-1] else ahead[-1]
 
 

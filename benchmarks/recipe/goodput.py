@@ -23,13 +23,16 @@ CHECKPOINTS = (
 )
 
 Records = list[list[dict[str, Any]]]
-"""By rank."""
+"""The step records of each rank."""
 
 
 @dataclass(frozen=True)
 class Size:
-    """A run has `kills` windows of `period_s`. A random worker is killed at a random time in the first third of each,
-    so that both systems recover within the window."""
+    """A run has `kills` windows of `period_s` seconds.
+
+    A random worker is killed at a random time in the first third of each window, so that both systems recover within
+    it.
+    """
 
     period_s: float
     kills: int
@@ -39,29 +42,31 @@ FULL, QUICK = Size(period_s=30, kills=10), Size(period_s=9, kills=2)
 
 
 def run_with_kills(job: Job, size: Size, seed: int = 0) -> tuple[Records, list[float], list[float]]:
-    """Returns the records, the times of the kills, and the boundaries of the windows."""
-    draw, kills, marks = random.Random(seed), [], [time.monotonic()]
+    """Kill one worker per window. Return the records, the times of the kills, and the boundaries of the windows."""
+    rng, kills, marks = random.Random(seed), [], [time.monotonic()]
     for _ in range(size.kills):
-        rank = draw.choice(job.ranks)
-        time.sleep(draw.uniform(0, size.period_s / 3))
+        rank = rng.choice(job.ranks)
+        time.sleep(rng.uniform(0, size.period_s / 3))
         pid = job.records(rank)[-1]["pid"]
         job.kill_worker(rank)
         kills.append(time.monotonic())
         time.sleep(max(0.0, marks[-1] + size.period_s - time.monotonic()))
-        step = max(one["step"] for one in job.records(rank) if one["pid"] == pid)
-        job.await_step(step + 3)  # this lengthens the window only if the recovery is slower than two thirds of it
+        step = max(record["step"] for record in job.records(rank) if record["pid"] == pid)
+        job.await_step(step + 3)  # This extends the window only if the job has not recovered yet.
         marks.append(time.monotonic())
     return [job.records(rank) for rank in job.ranks], kills, marks
 
 
 def analyze(records: Records, kills: list[float], marks: list[float]) -> dict[str, Any]:
-    """A step is useful if its number is higher than that of every earlier step."""
-    every = sorted((one for own in records for one in own), key=lambda one: one["time"])
+    """Compute useful steps per minute and recovery times. A step is useful unless it repeats an earlier step."""
+    all_records = sorted((one for own in records for one in own), key=lambda one: one["time"])
     restarts, recoveries = [], []
     for kill_s in kills:
-        old = {one["pid"] for one in every if one["time"] <= kill_s}
-        new = [one for one in every if one["pid"] not in old]
-        highest = max(one["step"] for one in every if one["pid"] in old and one["time"] <= kill_s + 0.1)
+        old = {record["pid"] for record in all_records if record["time"] <= kill_s}
+        new = [record for record in all_records if record["pid"] not in old]
+        highest = max(
+            record["step"] for record in all_records if record["pid"] in old and record["time"] <= kill_s + 0.1
+        )
         restarts.append(new[0]["time"] - kill_s)
         recoveries.append(next(one["time"] for one in new if one["step"] > highest) - kill_s)
     disturbed = [(kill_s, kill_s + seconds) for kill_s, seconds in zip(kills, restarts, strict=True)]
@@ -70,7 +75,7 @@ def analyze(records: Records, kills: list[float], marks: list[float]) -> dict[st
         for a, b in pairwise(records[0])
         if a["time"] >= marks[0] and not any(a["time"] <= end and start <= b["time"] for start, end in disturbed)
     ]
-    reached = [max(one["step"] for one in every if one["time"] <= mark) for mark in marks]
+    reached = [max(record["step"] for record in all_records if record["time"] <= mark) for mark in marks]
     rates = [60 * (b - a) / (end - start) for (a, start), (b, end) in pairwise(zip(reached, marks, strict=True))]
     total_s, useful = marks[-1] - marks[0], reached[-1] - reached[0]
     repeated = len(records[0]) - len({one["step"] for one in records[0]})

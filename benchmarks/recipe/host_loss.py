@@ -17,12 +17,12 @@ ABSENT_S = 3.0
 
 
 def _train(settings: Settings, hosts: Hosts, *, lose: bool) -> tuple[list[dict[int, float]], list[str]]:
-    """Each rank's loss by step, and the digests of the final weights."""
+    """Run the job, losing a host if `lose` is set. Return each rank's losses and the digests of the final weights."""
     with started(settings, hosts, tls=True) as job:
         if lose:
             job.await_step(settings.steps // 3)
             launcher = job.launchers[LOST]
-            hosts.isolate(LOST)  # so that the others see silence, as after a power cut, and not closed connections
+            hosts.isolate(LOST)  # As in a power cut, the other hosts must not see connections close.
             launcher.kill()
             wait_for(lambda: "was killed, so its workers" in launcher.output(), "the host to be down", TIMEOUT_S)
             time.sleep(ABSENT_S)
@@ -32,7 +32,7 @@ def _train(settings: Settings, hosts: Hosts, *, lose: bool) -> tuple[list[dict[i
         job.finish()
         if lose and "rebuilding it" not in launcher.output():
             raise RuntimeError(f"the server was not rebuilt:\n{job.output()}")
-        return [{one["step"]: one["loss"] for one in job.records(rank)} for rank in job.ranks], job.digests()
+        return [{record["step"]: record["loss"] for record in job.records(rank)} for rank in job.ranks], job.digests()
 
 
 def host_loss(quick: bool) -> dict[str, Any]:
@@ -44,9 +44,11 @@ def host_loss(quick: bool) -> dict[str, Any]:
         snapshot_download(PRETRAINED, allow_patterns=["*.json", "merges.txt", "model.safetensors"])  # hosts are offline
         settings = Settings("paramserver", 5, shuffle=True, workers=HOSTS, network="pretrained")
     with Hosts(HOSTS) as hosts:
-        (calm, calm_weights), (lost, weights) = (_train(settings, hosts, lose=lose) for lose in (False, True))
-    differences = [abs(own[step] - loss) for own, other in zip(calm, lost, strict=True) for step, loss in other.items()]
-    identical = len({*calm_weights, *weights}) == 1
+        (expected, expected_weights), (lost, weights) = (_train(settings, hosts, lose=lose) for lose in (False, True))
+    differences = [
+        abs(own[step] - loss) for own, other in zip(expected, lost, strict=True) for step, loss in other.items()
+    ]
+    identical = len({*expected_weights, *weights}) == 1
     return {
         "requirement": "every loss and the final weights bit-identical to the run without faults",
         "met": identical and max(differences) == 0,

@@ -14,7 +14,7 @@ from paramserver.lab.final import find_model
 TOLERANCE = 1e-4
 
 
-def calm_run(settings: Settings) -> tuple[list[list[dict[str, Any]]], list[str]]:
+def run_without_faults(settings: Settings) -> tuple[list[list[dict[str, Any]]], list[str]]:
     """Each rank's records and the digests of the final weights, for a run without faults."""
     with started(settings) as job:
         job.finish()
@@ -30,7 +30,9 @@ def mean_losses(records: list[list[dict[str, Any]]]) -> list[float]:
 
 def agreement(quick: bool) -> dict[str, Any]:
     settings = Settings("paramserver", 8 if quick else 200)
-    ours, ddp, single = (calm_run(replace(settings, system=system))[0] for system in ("paramserver", "ddp", "single"))
+    ours, ddp, single = (
+        run_without_faults(replace(settings, system=system))[0] for system in ("paramserver", "ddp", "single")
+    )
     per_rank = [abs(a["loss"] - b["loss"]) for pair in zip(ours, ddp, strict=True) for a, b in zip(*pair, strict=True)]
     our_mean, single_mean = (
         [abs(a - b) for a, b in zip(mean_losses(records), mean_losses(ddp), strict=True)] for records in (ours, single)
@@ -71,14 +73,14 @@ def inject_faults(job: Job, steps: int) -> dict[str, int]:
 
 def recovery(quick: bool) -> dict[str, Any]:
     settings = Settings("paramserver", 20 if quick else 200, dropout=0.1, shuffle=True)
-    expected, digests = calm_run(settings)
+    expected, digests = run_without_faults(settings)
     with started(settings) as job:
         killed = inject_faults(job, settings.steps)
         job.finish()
-        found, same_weights = [job.records(rank) for rank in job.ranks], job.digests() == digests
-    differences = [abs(one["loss"] - expected[rank][one["step"]]["loss"]) for rank in job.ranks for one in found[rank]]
-    complete = all({record["step"] for record in own} == set(range(settings.steps)) for own in found)
-    restarts = [len({record["pid"] for record in own}) - 1 for own in found]
+        result, same_weights = [job.records(rank) for rank in job.ranks], job.digests() == digests
+    differences = [abs(one["loss"] - expected[rank][one["step"]]["loss"]) for rank in job.ranks for one in result[rank]]
+    complete = all({record["step"] for record in own} == set(range(settings.steps)) for own in result)
+    restarts = [len({record["pid"] for record in own}) - 1 for own in result]
     return {
         "requirement": "every loss and the final weights bit-identical to the run without faults",
         "met": complete and not any(differences) and same_weights and all(restarts),

@@ -17,12 +17,12 @@ class Lion(torch.optim.Optimizer):
     def step(self, closure: Any = None) -> Any:
         loss = None if closure is None else torch.enable_grad()(closure)()
         for group in self.param_groups:
-            first, second = group["betas"]
+            beta1, beta2 = group["betas"]
             for parameter in (one for one in group["params"] if one.grad is not None):
                 average = self.state[parameter].setdefault("exp_avg", torch.zeros_like(parameter))
                 parameter.mul_(1 - group["lr"] * group["weight_decay"])
-                parameter.sub_(average.lerp(parameter.grad, 1 - first).sign_(), alpha=group["lr"])
-                average.lerp_(parameter.grad, 1 - second)
+                parameter.sub_(average.lerp(parameter.grad, 1 - beta1).sign_(), alpha=group["lr"])
+                average.lerp_(parameter.grad, 1 - beta2)
         return loss
 
 
@@ -34,14 +34,14 @@ class Lamb(torch.optim.Optimizer):
     def step(self, closure: Any = None) -> Any:
         loss = None if closure is None else torch.enable_grad()(closure)()
         for group in self.param_groups:
-            first, second = group["betas"]
+            beta1, beta2 = group["betas"]
             step = group["step"] = group.get("step", 0) + 1
             for parameter in (one for one in group["params"] if one.grad is not None):
                 state = self.state[parameter]
                 if not state:
                     state.update(exp_avg=torch.zeros_like(parameter), exp_avg_sq=torch.zeros_like(parameter))
-                mean = state["exp_avg"].lerp_(parameter.grad, 1 - first) / (1 - first**step)
-                square = state["exp_avg_sq"].lerp_(parameter.grad.square(), 1 - second) / (1 - second**step)
+                mean = state["exp_avg"].lerp_(parameter.grad, 1 - beta1) / (1 - beta1**step)
+                square = state["exp_avg_sq"].lerp_(parameter.grad.square(), 1 - beta2) / (1 - beta2**step)
                 update = mean / (square.sqrt() + group["eps"]) + group["weight_decay"] * parameter
                 norms = parameter.norm(), update.norm()
                 parameter.sub_(update, alpha=group["lr"] * (float(norms[0] / norms[1]) if all(norms) else 1.0))
@@ -49,19 +49,19 @@ class Lamb(torch.optim.Optimizer):
 
 
 def muon_with_adamw(groups: list[dict[str, Any]], lr: float) -> list[torch.optim.Optimizer]:
-    """The first group must hold the matrices, which are all that Muon takes."""
+    """Use Muon for the first group, which must hold only matrices, and AdamW for the other groups."""
     return [torch.optim.Muon(groups[:1], lr=lr, adjust_lr_fn="match_rms_adamw"), torch.optim.AdamW(groups[1:], lr=lr)]
 
 
-def _one(make: Callable[..., torch.optim.Optimizer]) -> Callable[..., list[torch.optim.Optimizer]]:
+def _as_list(make: Callable[..., torch.optim.Optimizer]) -> Callable[..., list[torch.optim.Optimizer]]:
     return lambda groups, lr: [make(groups, lr=lr)]
 
 
 ON_WORKERS: dict[str, Callable[..., list[torch.optim.Optimizer]]] = {
     "Muon with AdamW": muon_with_adamw,
-    "Lion": _one(Lion),
-    "LAMB": _one(Lamb),
-    "Adafactor": _one(torch.optim.Adafactor),
-    "amsgrad": _one(partial(torch.optim.AdamW, amsgrad=True)),
+    "Lion": _as_list(Lion),
+    "LAMB": _as_list(Lamb),
+    "Adafactor": _as_list(torch.optim.Adafactor),
+    "amsgrad": _as_list(partial(torch.optim.AdamW, amsgrad=True)),
 }
-"""Each takes the parameter groups and the learning rate."""
+"""Optimizer factories by name. Each takes the parameter groups and the learning rate."""

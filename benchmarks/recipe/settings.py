@@ -13,7 +13,7 @@ RATE, BETAS, WEIGHT_DECAY, MAX_GRAD_NORM = 3e-4, (0.9, 0.95), 0.1, 1.0
 PRETRAINED = "distilbert/distilgpt2"
 HOSTS, MBIT = 4, 300
 EMULATED_MB, EMULATED_COMPUTE_S = 9, 1.0
-"""One transfer of the emulated model takes a quarter of its computation. Below 8 MiB, it would have few blocks."""
+"""Sending the emulated model takes a quarter of its compute time. A model below 8 MiB would have too few blocks."""
 
 SERVERS = "3 servers with default flags (fsync)"
 LAUNCH = f"paramserver launch, DistributedOptimizer with max_grad_norm and track(), {SERVERS}"

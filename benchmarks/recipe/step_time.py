@@ -41,7 +41,7 @@ def _compare(sides: dict[str, Callable[[], None]], rounds: int, block: int) -> d
 
 
 def rate(quick: bool) -> dict[str, Any]:
-    import torch  # here, because it takes seconds and no other row needs it in this process
+    import torch  # Imported here because it is slow, and no other row needs it in this process.
 
     from paramserver.torch import DistributedOptimizer
 
@@ -74,14 +74,14 @@ def rate(quick: bool) -> dict[str, Any]:
 
 def _stepper(stack: contextlib.ExitStack, cluster: Cluster, size: int, limit: float | None) -> Callable[[], None]:
     """Open all ranks of a new model, and return a function that runs one step."""
-    random, ranks = np.random.default_rng(0), []
+    rng, ranks = np.random.default_rng(0), []
     initial = {f"w{index}": np.zeros(size // 4 // TENSORS, np.float32) for index in range(TENSORS)}
     options = {"optimizer": paramserver.adamw(1e-3), "param_groups": [], "max_grad_norm": limit, "initial": initial}
     for rank in range(WORKERS):
         client = stack.enter_context(paramserver.connect(cluster.endpoints, timeout=120))
         model = client.model("large", initial, ranks=WORKERS, rank=rank, **options)
         gradients = model.buffer()
-        random.standard_normal(dtype=np.float32, out=gradients.flat)
+        rng.standard_normal(dtype=np.float32, out=gradients.flat)
         ranks.append((model, gradients, model.pull()))
 
     def step() -> None:

@@ -41,19 +41,19 @@ def accumulate(
 
 
 def with_schedules(net: torch.nn.Module, settings: Settings) -> list[Any]:
-    """The optimizers and then their schedulers."""
+    """Return the optimizers followed by their schedulers, in the order in which they step."""
     optimizers = workload.optimizers(net, settings)
-    return [*optimizers, *(workload.schedule(one, settings) for one in optimizers)]
+    return [*optimizers, *(workload.schedule(optimizer, settings) for optimizer in optimizers)]
 
 
 def on_paramserver(net: torch.nn.Module, settings: Settings, rank: int, results: list[torch.nn.Module]) -> Steps:
-    """Appends the average of the weights to `results`, if there is one."""
-    from paramserver.torch import DistributedOptimizer  # here, so that DDP's restarts do not pay for the import
+    """Train with `DistributedOptimizer`. With `settings.average`, append the averaged model to `results`."""
+    from paramserver.torch import DistributedOptimizer  # Imported here so that it does not slow DDP's restarts.
 
     loader = workload.loader(rank, settings)
-    own, store = workload.optimizers(net, settings), settings.network != "pretrained"
-    given = own if len(own) > 1 else own[0]
-    with DistributedOptimizer(given, net, name=MODEL, max_grad_norm=MAX_GRAD_NORM, store_frozen=store) as optimizer:
+    optimizers, store = workload.optimizers(net, settings), settings.network != "pretrained"
+    inner = optimizers if len(optimizers) > 1 else optimizers[0]
+    with DistributedOptimizer(inner, net, name=MODEL, max_grad_norm=MAX_GRAD_NORM, store_frozen=store) as optimizer:
         scheduler = workload.schedule(optimizer, settings)
         average = AveragedModel(net, multi_avg_fn=get_ema_multi_avg_fn(0.99)) if settings.average else None
         results += [] if average is None else [average]

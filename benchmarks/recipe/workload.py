@@ -17,7 +17,7 @@ SEQUENCES = 1024
 
 
 def network(settings: s.Settings) -> torch.nn.Module:
-    """Transformers is imported only if the network needs it, because the import takes most of a cold restart."""
+    """Build the network. Transformers is imported only if needed, because that import dominates a cold restart."""
     if settings.network == "emulated":
         from benchmarks.network.emulated import emulated_net
 
@@ -42,7 +42,9 @@ def loss(net: torch.nn.Module, batch: torch.Tensor, settings: s.Settings) -> tor
 
 def optimizers(net: torch.nn.Module, settings: s.Settings) -> list[torch.optim.Optimizer]:
     trained = [parameter for parameter in net.parameters() if parameter.requires_grad]
-    decay, no_decay = ([one for one in trained if (one.dim() >= 2) == matrices] for matrices in (True, False))
+    decay, no_decay = (
+        [parameter for parameter in trained if (parameter.dim() >= 2) == matrices] for matrices in (True, False)
+    )
     groups = [{"params": decay, "weight_decay": s.WEIGHT_DECAY}, {"params": no_decay, "weight_decay": 0.0}]
     if settings.optimizer != "AdamW":
         return ON_WORKERS[settings.optimizer](groups, s.RATE)
@@ -50,7 +52,7 @@ def optimizers(net: torch.nn.Module, settings: s.Settings) -> list[torch.optim.O
 
 
 def schedule(optimizer: torch.optim.Optimizer, settings: s.Settings) -> torch.optim.lr_scheduler.OneCycleLR:
-    momentum = settings.optimizer == "AdamW"  # some of the others have none
+    momentum = settings.optimizer == "AdamW"  # Some of the other optimizers have no momentum to cycle.
     return torch.optim.lr_scheduler.OneCycleLR(optimizer, s.RATE, total_steps=settings.steps, cycle_momentum=momentum)
 
 
@@ -68,7 +70,7 @@ def loader(rank: int, settings: s.Settings) -> StatefulDataLoader:
 
 
 def batches(source: StatefulDataLoader, step: int) -> Iterator[torch.Tensor]:
-    """Yield batches without end, starting before `step` at the position that the loader was restored to."""
+    """Yield batches forever, starting with those of `step`. The loader must already be restored to that position."""
     epoch = first_epoch(source, step)
     while True:
         source.sampler.set_epoch(epoch)

@@ -13,20 +13,20 @@ SYSTEMS = {"ddp": "torchrun, `torch.save`", "run": "Our launcher, `Run`", "dcp":
 
 
 def _ratio(rounds: dict[str, Any], system: str, phase: str) -> float:
-    ours, ddp = (fmean(one[name][phase] for one in rounds.values()) for name in (system, "ddp"))
+    ours, ddp = (fmean(round_[name][phase] for round_ in rounds.values()) for name in (system, "ddp"))
     return ours / ddp
 
 
 def _speed(rounds: dict[str, Any], system: str, phase: str) -> str:
-    ratios = [one[system][phase] / one["ddp"][phase] for one in rounds.values()]
+    ratios = [round_[system][phase] / round_["ddp"][phase] for round_ in rounds.values()]
     if system == "ddp":
-        return f"{fmean(one[system][phase] for one in rounds.values()):.0f} steps/min"
+        return f"{fmean(round_[system][phase] for round_ in rounds.values()):.0f} steps/min"
     return f"{_ratio(rounds, system, phase):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
 def _seconds(rounds: dict[str, Any], system: str, key: str) -> str:
-    found = [one[system][key] for one in rounds.values()]
-    return f"{median(one['median'] for one in found):.3g} s ({max(one['worst'] for one in found):.3g} s)"
+    result = [round_[system][key] for round_ in rounds.values()]
+    return f"{median(one['median'] for one in result):.3g} s ({max(one['worst'] for one in result):.3g} s)"
 
 
 def speed(result: dict[str, Any]) -> str:
@@ -46,12 +46,12 @@ def versions(result: dict[str, Any]) -> str:
     ranks = [rank for one in rows["size"].values() for rank in one["ranks"]]
 
     def worst(key: str) -> float:
-        return max(one[key] for one in ranks)
+        return max(rank[key] for rank in ranks)
 
-    first, later = (max(one["pause_s"][index] for one in ranks) for index in (0, -1))
+    first, later = (max(rank["pause_s"][index] for rank in ranks) for index in (0, -1))
     large = (
         f"With 1 GB of state on two ranks, the first copy pauses a rank for {first:.2f} s, and a later one for "
-        f"{later:.2f} s. An upload takes {max(max(one['upload_s']) for one in ranks):.0f} s, and a restore "
+        f"{later:.2f} s. An upload takes {max(max(rank['upload_s']) for rank in ranks):.0f} s, and a restore "
         f"{worst('restore_s'):.0f} s. For its share of 500 MB, a rank's peak memory grows by "
         f"{worst('extra_bytes') / 1e6:.0f} MB during training, and by {worst('restore_extra_bytes') / 1e6:.0f} MB "
         f"during a restore. Each figure is the worst of {len(ranks)} samples, one per rank and run."

@@ -23,11 +23,11 @@ def _without_faults(job: Job) -> dict[str, Any]:
     """Observe a job before its first kill, because Run stores more often after a restart."""
     first = len(job.records(0))
     time.sleep(WITHOUT_FAULTS_S)
-    every = job.records(0)
-    records = every[first:]
+    all_records = job.records(0)
+    records = all_records[first:]
     return {
         "no faults": rounded(60 * (len(records) - 1) / (records[-1]["time"] - records[0]["time"])),
-        "lag_s": summary([one["time"] - every[max(0, one["durable"] - 1)]["time"] for one in records]),
+        "lag_s": summary([record["time"] - all_records[max(0, record["durable"] - 1)]["time"] for record in records]),
         "pause_s": summary([b["pause_s"] for a, b in pairwise(records) if a["pause_s"] != b["pause_s"]]),
     }
 
@@ -37,18 +37,18 @@ def _measure(settings: Settings, seed: int, hosts: Hosts | None) -> dict[str, An
         job.await_step(WARM_UP_STEPS)
         if settings.system != "ddp":
             wait_for(lambda: job.output().count("has a standby") >= settings.workers, "the standbys", TIMEOUT_S)
-        own = _without_faults(job) if settings.system == "run" else {}
-        if own:  # The windows measure a series of failures, so they begin after its first kill.
+        overrides = _without_faults(job) if settings.system == "run" else {}
+        if overrides:  # The windows measure a series of failures, so they begin after its first kill.
             job.kill_worker(0)
             job.await_step(job.records(0)[-1]["step"] + 3)
-        found = analyze(*run_with_kills(job, SIZE, seed))
-    rates = {phase: found[phase]["mean"] for phase in ("no faults", "with kills")}
+        result = analyze(*run_with_kills(job, SIZE, seed))
+    rates = {phase: result[phase]["mean"] for phase in ("no faults", "with kills")}
     if settings.system == "ddp":
         # Without faults, DDP's checkpoints are not counted. With kills, it gets the better of its measured rate and
         # the rate that is calculated for its best interval.
-        best = max(rates["with kills"], failures.ddp(found["costs"], SIZE.period_s)[0])
-        own = {"no faults": rounded(60 / found["costs"]["step_s"]), "with kills": rounded(best)}
-    return found | rates | own | {"interval": settings.interval}
+        best = max(rates["with kills"], failures.ddp(result["costs"], SIZE.period_s)[0])
+        overrides = {"no faults": rounded(60 / result["costs"]["step_s"]), "with kills": rounded(best)}
+    return result | rates | overrides | {"interval": settings.interval}
 
 
 def _round(settings: Settings, intervals: dict[Any, int], number: int, hosts: Hosts | None = None) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Measures the pause, the upload and the memory of a version with 1 GB of state. This module is also the worker."""
+"""Measures the pause, upload time and memory when `Run` stores 1 GB of state. This module is also the worker script."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _worker(directory: str) -> None:
     from paramserver.torch import Run
 
     dist.init_process_group("gloo")
-    torch.manual_seed(0)  # Equal weights and gradients take the place of DDP, whose buckets would hide our memory.
+    torch.manual_seed(0)  # Identical ranks replace DDP, whose buckets would hide the memory that Run uses.
     net = torch.nn.ParameterList(torch.rand(STATE_BYTES // 12 // TENSORS) for _ in range(TENSORS))
     optimizer = torch.optim.AdamW(net.parameters(), fused=True)
     for parameter in net.parameters():

@@ -28,16 +28,16 @@ def main() -> None:
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args()
     kept = options.only and options.out and Path(options.out).exists()
-    found: dict[str, Any] = json.loads(Path(options.out).read_text()) if kept else {}
-    found |= {"benchmark": "scale", "command": "python -m benchmarks.scale"}
-    found |= {"machine": machine.machine(), "versions": machine.versions()}
+    result: dict[str, Any] = json.loads(Path(options.out).read_text()) if kept else {}
+    result |= {"benchmark": "scale", "command": "python -m benchmarks.scale"}
+    result |= {"machine": machine.machine(), "versions": machine.versions()}
     for part in options.only or PARTS:
         began_s = time.monotonic()
         figures = importlib.import_module(f"benchmarks.scale.{part}").measure(options.quick)
-        found[part] = {**figures, "quick": options.quick, "wall_s": round(time.monotonic() - began_s)}
+        result[part] = {**figures, "quick": options.quick, "wall_s": round(time.monotonic() - began_s)}
         if options.out:  # An interrupted run leaves the parts that it finished.
-            results.save(found, options.out)
-    results.write(found, options.out)
+            results.save(result, options.out)
+    results.write(result, options.out)
 
 
 if __name__ == "__main__":

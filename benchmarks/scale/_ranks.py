@@ -20,7 +20,7 @@ BLOCK_BYTES = 16 << 10
 CLIENTS = 8
 TIMEOUT_S = 600.0
 FLAGS = ("--heartbeat-ms", "200", "--election-timeout-ms", "3000", "--lease-ms", "600000", "--identity-percent", "100")
-"""All ranks share this machine's cores and its identity."""
+"""Long timeouts and no per-identity limit, because all ranks share this machine's cores and one client identity."""
 
 
 def cluster_of(nodes: int) -> Cluster:
@@ -38,7 +38,7 @@ def open_model(client: paramserver.Client, name: str, blocks: int, ranks: int, r
 
 @contextlib.contextmanager
 def joined(cluster: Cluster, ranks: int, blocks: int) -> Iterator[list[paramserver.Model]]:
-    """The handles of all ranks. They share CLIENTS sessions."""
+    """Open the model for every rank, and yield the handles in rank order. The ranks share CLIENTS sessions."""
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(CLIENTS) as threads:
         clients = [
             stack.enter_context(paramserver.connect(cluster.endpoints, timeout=TIMEOUT_S)) for _ in range(CLIENTS)

@@ -14,13 +14,13 @@ def resizing(result: dict[str, Any]) -> str:
     table = grid(
         (f"A {resize['model_mb']} MB AdamW model, 12 groups", "3 servers", f"{resize['servers']} servers", "3 again"),
         [
-            ("State of the busiest server, MB", *(round(one["state_mb"]) for one in stages)),
+            ("State of the busiest server, MB", *(round(stage["state_mb"]) for stage in stages)),
             ("The busiest server's share of gradients", *(f"{one['share_of_gradients']:.0%}" for one in stages)),
-            ("Resident memory of node 1, MB", *(one["node_1_resident_mb"] for one in stages)),
-            ("Median step, s", *(one["median_step_s"] for one in stages)),
-            ("Moves of the one rebalance", None, *(one["moves"] for one in changes)),
-            ("Its duration, s", None, *(one["seconds"] for one in changes)),
-            ("Longest step during it, s", None, *(one["longest_step_s"] for one in changes)),
+            ("Resident memory of node 1, MB", *(stage["node_1_resident_mb"] for stage in stages)),
+            ("Median step, s", *(stage["median_step_s"] for stage in stages)),
+            ("Moves of the one rebalance", None, *(change["moves"] for change in changes)),
+            ("Its duration, s", None, *(change["seconds"] for change in changes)),
+            ("Longest step during it, s", None, *(change["longest_step_s"] for change in changes)),
         ],
     )
     ratio, before, after = resize["busiest_ratio"], rows["before"], rows["after_kill"]

@@ -25,7 +25,7 @@ WAIT_S = 600.0
 def measure(quick: bool) -> dict[str, Any]:
     model_mb = 40 if quick else 1000
     peaks = {kind: _peaks(kind, model_mb) for kind in ("alone", "steps", "rounds")}
-    found: dict[str, Any] = {"processes": PROCESSES, "model_mb": model_mb, "peak_mb": peaks}
+    result: dict[str, Any] = {"processes": PROCESSES, "model_mb": model_mb, "peak_mb": peaks}
     alone = [one["trained"] for one in peaks["alone"]]
     for name, kind, moment in (
         ("steps", "steps", "trained"),
@@ -33,8 +33,8 @@ def measure(quick: bool) -> dict[str, Any]:
         ("rounds", "rounds", "trained"),
     ):
         extra = [one[moment] - own for one, own in zip(peaks[kind], alone, strict=True)]
-        found[f"{name}_models"] = round(max(extra) / model_mb, 2)
-    return found
+        result[f"{name}_models"] = round(max(extra) / model_mb, 2)
+    return result
 
 
 def _peaks(kind: str, model_mb: int) -> list[dict[str, int]]:

@@ -27,14 +27,14 @@ SAMPLED_STEPS = 5
 
 
 def gradient(step: int, size: int) -> dict[str, Any]:
-    """A lost or repeated step changes the result."""
+    """Return a gradient that depends on the step, so that a lost or repeated step changes the result."""
     return {"w": np.full(size, 1 + step % 7, np.float32)}
 
 
 def measure(quick: bool) -> dict[str, Any]:
-    most, size = (6, 1_000_000) if quick else (12, 12_000_000)
-    zones = {node: "abc"[node % 3] for node in range(1, most + 1)}
-    options = ServerOptions(flags=(*FLAGS, f"--groups={most}"), zones=zones)
+    max_servers, size = (6, 1_000_000) if quick else (12, 12_000_000)
+    zones = {node: "abc"[node % 3] for node in range(1, max_servers + 1)}
+    options = ServerOptions(flags=(*FLAGS, f"--groups={max_servers}"), zones=zones)
     seconds: list[float] = []
     stop = threading.Event()
 
@@ -48,15 +48,15 @@ def measure(quick: bool) -> dict[str, Any]:
             model.push_pull(values).result()
             seconds.append(time.monotonic() - began)
 
-    def command(*words: str) -> str:
-        done = cluster.command(*words, timeout_s=TIMEOUT_S)
+    def command(*arguments: str) -> str:
+        done = cluster.command(*arguments, timeout_s=TIMEOUT_S)
         if done.returncode:
-            raise SystemExit(f"paramserver {' '.join(words)}: {done.stderr}")
+            raise SystemExit(f"paramserver {' '.join(arguments)}: {done.stderr}")
         return done.stdout
 
-    def rebalance(*words: str) -> dict[str, Any]:
+    def rebalance(*arguments: str) -> dict[str, Any]:
         first, began = len(seconds), time.monotonic()
-        moves = len(json.loads(command("rebalance", "--json", *words))["moves"])
+        moves = len(json.loads(command("rebalance", "--json", *arguments))["moves"])
         took = round(time.monotonic() - began, 1)
         await_steps(1)
         return {
@@ -92,21 +92,21 @@ def measure(quick: bool) -> dict[str, Any]:
         with ThreadPoolExecutor(1) as thread:
             training = thread.submit(train)
             try:
-                found: dict[str, Any] = {"servers": most, "model_mb": 4 * size // 10**6, "before": busiest()}
-                for node in range(4, most + 1):
+                result: dict[str, Any] = {"servers": max_servers, "model_mb": 4 * size // 10**6, "before": busiest()}
+                for node in range(4, max_servers + 1):
                     command("node", "add", f"{node}={cluster.join(node)}")
-                found |= {"growing": rebalance(), "grown": busiest()}
-                found["shrinking"] = rebalance("--drain", f"4-{most}")
-                command("node", "remove", f"4-{most}")
-                for node in range(4, most + 1):
+                result |= {"growing": rebalance(), "grown": busiest()}
+                result["shrinking"] = rebalance("--drain", f"4-{max_servers}")
+                command("node", "remove", f"4-{max_servers}")
+                for node in range(4, max_servers + 1):
                     cluster.retire(node)
-                found["after"] = busiest()
+                result["after"] = busiest()
             finally:
                 stop.set()
         training.result()
         reference = open_model("reference", 4)
         for step in range(len(seconds)):
             expected = reference.push_pull(gradient(step, 4)).result()["w"][0]
-        found |= {"steps": len(seconds), "bit_identical": bool((model.pull()["w"] == expected).all())}
+        result |= {"steps": len(seconds), "bit_identical": bool((model.pull()["w"] == expected).all())}
     keys = ("state_mb", "share_of_gradients")
-    return found | {"busiest_ratio": {key: round(found["grown"][key] / found["before"][key], 3) for key in keys}}
+    return result | {"busiest_ratio": {key: round(result["grown"][key] / result["before"][key], 3) for key in keys}}

@@ -1,6 +1,6 @@
 """Trains a table of 100 million rows of 8 values on six servers, and kills a leader.
 
-The table uses SGD and is full from the start. The weights are whole numbers, so the last lookups are compared exactly.
+The table uses SGD and is full from the start. The weights are integers, so the last lookups are compared exactly.
 This part needs about 20 GB of memory and 60 GB of disk space.
 """
 
@@ -29,7 +29,7 @@ def initial(keys: Any) -> Any:
 def measure(quick: bool) -> dict[str, Any]:
     rows = 5_000_000 if quick else 100_000_000
     table = paramserver.table(DIM, paramserver.sgd(1.0), max_rows=rows)
-    random, pushed = np.random.default_rng(0), []
+    rng, pushed = np.random.default_rng(0), []
 
     def pages() -> Iterator[tuple[Any, Any]]:
         for first in range(0, rows, PAGE):
@@ -39,7 +39,7 @@ def measure(quick: bool) -> dict[str, Any]:
     def train() -> dict[str, float]:
         seconds = []
         for _ in range(STEPS):
-            pushed.append(random.integers(0, rows, KEYS))
+            pushed.append(rng.integers(0, rows, KEYS))
             began = time.monotonic()
             model.tables.lookup({"ids": pushed[-1]})
             model.push(rows={"ids": (pushed[-1], np.ones((KEYS, DIM), np.float32))}).result()
@@ -52,15 +52,15 @@ def measure(quick: bool) -> dict[str, Any]:
     ):
         began = time.monotonic()
         model = client.model("rows", rank=0, tables={"ids": table}, initial_rows={"ids": pages})
-        found: dict[str, Any] = {"rows": rows, "load_s": round(time.monotonic() - began), "before": train()}
+        result: dict[str, Any] = {"rows": rows, "load_s": round(time.monotonic() - began), "before": train()}
         resident = max(usage.resident_bytes(server.pid) for server in cluster.servers.values())
         planned = sizing.estimate(sizing.Workload(tables=(table,), keys=KEYS), SERVERS, SERVERS).memory_bytes
-        found |= {"resident_mb": round(resident / 1e6), "planned_mb": round(planned / 1e6)}
+        result |= {"resident_mb": round(resident / 1e6), "planned_mb": round(planned / 1e6)}
         cluster.kill(cluster.leader_of(1, 600))
-        found["after_kill"] = train()
+        result["after_kill"] = train()
         keys, counts = np.unique(np.concatenate(pushed), return_counts=True)
         expected = initial(keys) - counts[:, None].astype(np.float32)
-        found["exact"] = bool(np.array_equal(model.tables.lookup({"ids": keys})["ids"], expected))
+        result["exact"] = bool(np.array_equal(model.tables.lookup({"ids": keys})["ids"], expected))
         nodes = status.reached(cluster.statuses(timeout_s=60))
         stored = {group.group: group.tables[0].rows for node in nodes for group in node.groups if group.tables}
-        return found | {"rows_stored": sum(stored.values())}
+        return result | {"rows_stored": sum(stored.values())}
