@@ -45,19 +45,19 @@ def entries() -> Iterator[Entry]:
         for one in sorted(module.__all__, key=str.lower):
             value = getattr(module, one)
             if not isinstance(value, ModuleType):
-                yield from _of(f"{name}.{one}", value, members=name != "paramserver.errors")
+                yield from _entries_for(f"{name}.{one}", value, members=name != "paramserver.errors")
 
 
 def _torch() -> ModuleType:
-    """`paramserver.torch`, read with a stand-in for PyTorch and forgotten again."""
+    """Import `paramserver.torch` with a mock of PyTorch, and then restore `sys.modules`."""
     before = dict(sys.modules)
-    stand_in = MagicMock()
-    stand_in.optim.Optimizer = stand_in.nn.Module = stand_in.autograd.Function = object
-    stand_in.nn.Embedding = stand_in.nn.EmbeddingBag = object
-    stand_in._disable_dynamo = lambda function: function
-    stand_in.no_grad = lambda: lambda function: function
+    torch_mock = MagicMock()
+    torch_mock.optim.Optimizer = torch_mock.nn.Module = torch_mock.autograd.Function = object
+    torch_mock.nn.Embedding = torch_mock.nn.EmbeddingBag = object
+    torch_mock._disable_dynamo = lambda function: function
+    torch_mock.no_grad = lambda: lambda function: function
     try:
-        sys.modules.update(dict.fromkeys(("torch", "torch.distributed", "torch.nn.parallel"), stand_in))
+        sys.modules.update(dict.fromkeys(("torch", "torch.distributed", "torch.nn.parallel"), torch_mock))
         return importlib.import_module("paramserver.torch")
     finally:
         for name in [name for name in sys.modules if "torch" in name or name.endswith(".diloco")]:
@@ -65,7 +65,7 @@ def _torch() -> ModuleType:
         sys.modules.update(before)
 
 
-def _of(name: str, value: Any, *, members: bool) -> Iterator[Entry]:
+def _entries_for(name: str, value: Any, *, members: bool) -> Iterator[Entry]:
     doc = inspect.getdoc(value) or ""
     if inspect.isfunction(value):
         yield Entry(name, f"{name}{signature(value)}", doc)
@@ -78,22 +78,22 @@ def _of(name: str, value: Any, *, members: bool) -> Iterator[Entry]:
         parent = value.__mro__[1].__name__
         yield Entry(name, f"class {name}({parent}): {value.code}, {retryable}", doc)  # type: ignore[attr-defined]
     else:
-        made = signature(value.__init__) if _own(value, "__init__") else ""
+        parameters = signature(value.__init__) if _called_by_users(value, "__init__") else ""
         init = inspect.getdoc(value.__init__) if "__init__" in vars(value) else None
-        yield Entry(name, f"class {name}{made}", f"{doc}\n\n{init}" if init else doc)
+        yield Entry(name, f"class {name}{parameters}", f"{doc}\n\n{init}" if init else doc)
         for one, member in sorted(_members(value).items()):
             if members and not one.startswith("_"):
                 yield from _member(name, one, member)
 
 
 def _members(kind: type) -> dict[str, Any]:
-    """Its own, and those of classes of ours that it is made of."""
+    """Return the class's members, including those that it inherits from other paramserver classes."""
     ours = [one for one in reversed(kind.__mro__) if one.__module__.split(".")[0] in ("paramserver", "worker")]
     return {name: member for one in ours for name, member in vars(one).items()}
 
 
-def _own(kind: type, name: str) -> bool:
-    """Whether people call it: not where another call makes the object."""
+def _called_by_users(kind: type, name: str) -> bool:
+    """Return whether the class defines this method and users construct the class directly."""
     called = ("Spec", "TensorSpec", "Pushed", "DistributedOptimizer", "Embedding", "EmbeddingBag", "Tls")
     return name in vars(kind) and kind.__name__ in called
 
@@ -112,19 +112,19 @@ def _member(owner: str, name: str, member: Any) -> Iterator[Entry]:
 
 def signature(function: Any) -> str:
     parts, star = [], False
-    found = inspect.signature(function)
-    for one in found.parameters.values():
+    result = inspect.signature(function)
+    for one in result.parameters.values():
         if one.name in ("self", "cls"):
             continue
         if one.kind is one.KEYWORD_ONLY and not star:
             parts.append("*")
             star = True
         kind = "" if one.annotation is one.empty else f": {_text(one.annotation)}"
-        given = "" if one.default is one.empty else f" = {_default(one.default)}"
+        default = "" if one.default is one.empty else f" = {_default(one.default)}"
         stars = "**" if one.kind is one.VAR_KEYWORD else ""
-        parts.append(f"{stars}{one.name}{kind}{given}")
-    back = "" if found.return_annotation in (found.empty, None) else f" -> {_text(found.return_annotation)}"
-    return f"({', '.join(parts)}){back}"
+        parts.append(f"{stars}{one.name}{kind}{default}")
+    returns = "" if result.return_annotation in (result.empty, None) else f" -> {_text(result.return_annotation)}"
+    return f"({', '.join(parts)}){returns}"
 
 
 def _text(annotation: Any) -> str:
@@ -138,7 +138,7 @@ def _default(value: Any) -> str:
 
 
 def lock() -> str:
-    """One line a public name, with its signature."""
+    """Return the contents of the list, with one line per public name and its signature."""
     return "".join(f"{entry.shown}\n" for entry in entries())
 
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Workers that exchange once in many steps: all parts, then the tables and the plot of docs/benchmarks. Flags go to the
-# benchmark (--parts kill,thin). Wants the machine to itself.
+# Runs the DiLoCo benchmark, then regenerates its tables and plot in docs/benchmarks. Run it on an idle machine.
+# Arguments are passed to the benchmark, for example --parts kill,thin.
 set -eu
 cd "$(dirname "$0")/.."
 out=docs/benchmarks/diloco.json

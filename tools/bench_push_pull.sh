@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# The throughput of push and pull, then the tables and plots of docs/benchmarks. Flags go to every suite (--rounds 5). Wants
-# the machine to itself. A suite that fails keeps its older result, and the rest is still made.
+# Measures push and pull throughput, then regenerates the tables and charts. Run it on an idle machine.
+# Arguments are passed to every suite, for example --rounds 5.
+# If a suite fails, its previous result is kept and the remaining steps still run.
 set -u
 cd "$(dirname "$0")/.."
 out=docs/benchmarks

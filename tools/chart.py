@@ -1,7 +1,7 @@
-"""deploy/kubernetes.yaml: the Helm chart as plain manifests, for people without Helm and for the tests.
+"""Renders the Helm chart as plain manifests in deploy/kubernetes.yaml, for tests and for users without Helm.
 
-python -m tools.chart write      render it (needs helm)
-python -m tools.chart check      exit 1 if the chart has changed since
+python -m tools.chart write      render the manifests (needs helm)
+python -m tools.chart check      exit with 1 if the manifests are out of date
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ HEAD = """\
 
 
 def digest() -> str:
-    """Of all the chart's files."""
-    found = hashlib.sha256()
+    """Return the SHA-256 digest of all files in the chart."""
+    hasher = hashlib.sha256()
     for path in sorted(path for path in CHART.rglob("*") if path.is_file()):
-        found.update(f"{path.relative_to(CHART)}\0".encode() + path.read_bytes() + b"\0")
-    return found.hexdigest()
+        hasher.update(f"{path.relative_to(CHART)}\0".encode() + path.read_bytes() + b"\0")
+    return hasher.hexdigest()
 
 
 def is_current() -> bool:
@@ -51,4 +51,4 @@ if __name__ == "__main__":
     elif sys.argv[1:] != ["check"]:
         sys.exit(__doc__)
     elif not is_current():
-        sys.exit("deploy/kubernetes.yaml is not what the chart gives: python -m tools.chart write")
+        sys.exit("deploy/kubernetes.yaml is out of date: run python -m tools.chart write")

@@ -1,4 +1,4 @@
-"""Import-linter contracts that the tool itself does not have."""
+"""Custom contract types for import-linter."""
 
 import graphlib
 from typing import Any
@@ -12,9 +12,9 @@ def within(module: str, packages: set[str]) -> bool:
 
 
 class MayImportOnly(Contract):
-    """Of our own packages, `importers` import only `allowed`.
+    """Within this project, `importers` may import only the modules in `allowed`.
 
-    The built-in contracts name what is forbidden. This one names what is allowed, so it also covers future modules.
+    The built-in contracts list what is forbidden. This one lists what is allowed, so it also covers future modules.
     """
 
     importers: Any = fields.SetField(subfield=fields.StringField())

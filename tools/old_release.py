@@ -1,9 +1,8 @@
-"""Stores what servers and clients of a release need of its sources, for tests that run them beside today's.
+"""Archives the server and client sources of a release, for tests that run it together with the current version.
 
     python -m tools.old_release COMMIT      write tests/compat/release-COMMIT.tar.xz
 
-Needs the commit in the history; the tests need only the archive. The same commit gives the same bytes. Must not know:
-what the tests do with it.
+This tool needs the commit in the Git history, but the tests need only the archive. The output is reproducible.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 PACKAGES = ("consensus", "paramserver", "worker")
-LEFT_OUT = (
+EXCLUDED = (
     "consensus/simulation/",
     "paramserver/lab/",
     "worker/data/",
@@ -24,17 +23,17 @@ LEFT_OUT = (
     "worker/reference/",
     "worker/torch.py",
 )
-"""What neither a server nor a client imports, where it is large."""
+"""Large modules that neither a server nor a client imports."""
 
 
 def main(commit: str) -> Path:
-    whole = subprocess.run(["git", "archive", commit, *PACKAGES], cwd=ROOT, capture_output=True, check=True).stdout
+    archive = subprocess.run(["git", "archive", commit, *PACKAGES], cwd=ROOT, capture_output=True, check=True).stdout
     path = ROOT / "tests/compat" / f"release-{commit}.tar.xz"
-    with tarfile.open(fileobj=io.BytesIO(whole)) as sources, tarfile.open(path, "w:xz", preset=9) as stored:
+    with tarfile.open(fileobj=io.BytesIO(archive)) as sources, tarfile.open(path, "w:xz", preset=9) as stored:
         for member in sources:
             if member.issym():
                 stored.addfile(member)
-            elif member.name.endswith(".py") and not member.name.startswith(LEFT_OUT):
+            elif member.name.endswith(".py") and not member.name.startswith(EXCLUDED):
                 stored.addfile(member, sources.extractfile(member))
     return path
 

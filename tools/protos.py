@@ -1,8 +1,8 @@
-"""Generate the protobuf and gRPC stubs from proto/, or check that the committed ones are what it gives.
+"""Generate the protobuf and gRPC stubs from proto/, or check that the committed stubs are up to date.
 
 Runs in .venv-protoc (tools/protoc-requirements.txt):
 
-    python tools/protos.py write          write the stubs to where the import path says
+    python tools/protos.py write          write the stubs into their packages
     python tools/protos.py check          exit 1 and name the files that differ
 """
 
@@ -25,23 +25,23 @@ SUFFIXES = ("_pb2.py", "_pb2.pyi", "_pb2_grpc.py", "_pb2_grpc.pyi")
 
 
 def sources() -> list[Path]:
-    found = sorted(path.relative_to(PROTO) for path in PROTO.rglob("*.proto"))
-    if not found:
+    result = sorted(path.relative_to(PROTO) for path in PROTO.rglob("*.proto"))
+    if not result:
         sys.exit(f"no .proto files under {PROTO}")
-    return found
+    return result
 
 
 def generate(out: Path) -> None:
-    # The plugins of mypy-protobuf lie next to this interpreter.
+    # The plugins of mypy-protobuf are installed next to this interpreter.
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}"
     flags = [f"--{kind}_out={out}" for kind in ("python", "grpc_python")]
-    # quiet: the plugin announces each file it writes
+    # Without `quiet`, the plugin prints the name of each file that it writes.
     flags += [f"--{kind}_out=quiet:{out}" for kind in ("mypy", "mypy_grpc")]
     for source in sources():
         code = protoc.main(["protoc", f"--proto_path={PROTO}", *flags, str(PROTO / source)])
         if code != 0:
             sys.exit(f"protoc failed on {source}")
-    # protoc imports by the path of the .proto file; our one import package is paramserver.
+    # protoc derives imports from the .proto file's path, but the only installed package is paramserver.
     for stub in (out / "consensus").rglob("*_pb2_grpc.py*"):
         text = re.sub(r"^from consensus\.", "from paramserver.consensus.", stub.read_text(), flags=re.MULTILINE)
         if stub.suffix == ".pyi":
@@ -63,7 +63,7 @@ def descriptor(text: str) -> bytes:
     """The serialized file descriptor inside a _pb2.py."""
     match = re.search(r"AddSerializedFile\((b'(?:[^'\\]|\\.)*')\)", text)
     if match is None:
-        raise ValueError("no descriptor in it")
+        raise ValueError("the stub has no serialized descriptor")
     value = ast.literal_eval(match.group(1))
     assert isinstance(value, bytes)
     return value
@@ -79,15 +79,15 @@ def same(committed: Path, fresh: Path, exact: bool) -> bool:
 
 def check() -> int:
     exact = importlib.metadata.version("grpcio-tools") == GENERATOR
-    with tempfile.TemporaryDirectory() as folder:
-        fresh_root = Path(folder)
+    with tempfile.TemporaryDirectory() as directory:
+        fresh_root = Path(directory)
         generate(fresh_root)
         fresh = {path.relative_to(fresh_root) for path in fresh_root.rglob("*") if path.is_file()}
         committed = committed_stubs()
         problems = [f"{path}: missing" for path in sorted(fresh - committed)]
         problems += [f"{path}: has no source in proto/" for path in sorted(committed - fresh)]
         problems += [
-            f"{path}: differs from what proto/ gives"
+            f"{path}: differs from the stub generated from proto/"
             for path in sorted(fresh & committed)
             if not same(ROOT / path, fresh_root / path, exact)
         ]

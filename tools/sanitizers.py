@@ -22,8 +22,8 @@ CASES = 400
 
 
 def main() -> int:
-    asked = [os.environ.get("CC") or "cc", "-print-file-name=libasan.so"]
-    runtime = subprocess.run(asked, capture_output=True, text=True, check=True).stdout.strip()
+    query = [os.environ.get("CC") or "cc", "-print-file-name=libasan.so"]
+    runtime = subprocess.run(query, capture_output=True, text=True, check=True).stdout.strip()
     if not Path(runtime).is_absolute():
         sys.exit("the compiler has no libasan.so; install it, or set CC to a GCC that has it")
     with tempfile.TemporaryDirectory() as directory:

@@ -1,6 +1,6 @@
-"""Import every committed stub with the protobuf and grpcio at hand, and send every message through them.
+"""Check the committed stubs with the installed protobuf and grpcio: round-trip every message, and call every method.
 
-Needs nothing but those two, so it runs in the bare environments of stub_range.sh as well.
+It needs only those two packages, so it also runs in the minimal environments of stub_range.sh.
 """
 
 import importlib
@@ -36,9 +36,9 @@ def is_map(field: FieldDescriptor) -> bool:
 
 
 def fill(message: Any, depth: int = 3) -> Any:
-    """Sets every field, messages inside messages down to `depth` (of a oneof the last one stays)."""
+    """Set every field, including nested messages down to `depth`. A oneof keeps its last field."""
     for field in message.DESCRIPTOR.fields:
-        # Repeated fields are known by what they can do: label and is_repeated each exist at one end of the range only.
+        # Detect repeated fields by their methods. Neither `label` nor `is_repeated` exists in all supported versions.
         if is_map(field):
             key, value = field.message_type.fields
             if value.message_type is None:
@@ -61,12 +61,12 @@ def fill(message: Any, depth: int = 3) -> Any:
 
 
 def walk(messages: Any) -> list[Any]:
-    found = []
+    result = []
     for descriptor in messages:
         if not descriptor.GetOptions().map_entry:
-            found.append(descriptor)
-        found += walk(descriptor.nested_types)
-    return found
+            result.append(descriptor)
+        result += walk(descriptor.nested_types)
+    return result
 
 
 def class_of(module: Any, descriptor: Any) -> Any:
@@ -81,14 +81,14 @@ def check_messages(module: Any) -> int:
         kind = class_of(module, descriptor)
         message = fill(kind())
         data = message.SerializeToString(deterministic=True)
-        back = kind.FromString(data)
-        assert back == message, f"{descriptor.full_name} changed on its way"
-        assert back.SerializeToString(deterministic=True) == data
+        parsed = kind.FromString(data)
+        assert parsed == message, f"{descriptor.full_name} changed in a round trip"
+        assert parsed.SerializeToString(deterministic=True) == data
     return len(descriptors)
 
 
 def check_services(module: Any, stubs: Any) -> int:
-    """Calls every method over loopback; each handler answers with one filled message."""
+    """Call every method over loopback, and return their number. Each handler responds with one filled message."""
     count = 0
     for service in module.DESCRIPTOR.services_by_name.values():
         servicer = getattr(stubs, f"{service.name}Servicer")
@@ -106,8 +106,8 @@ def check_services(module: Any, stubs: Any) -> int:
                 proto = method_proto(module, service.name, method.name)
                 request = fill(class_of(module, method.input_type)())
                 call = getattr(stub, method.name)
-                answer = call(iter([request]) if proto.client_streaming else request, timeout=10)
-                got = list(answer) if proto.server_streaming else [answer]
+                response = call(iter([request]) if proto.client_streaming else request, timeout=10)
+                got = list(response) if proto.server_streaming else [response]
                 assert got == [fill(class_of(module, method.output_type)())], f"{service.name}.{method.name}"
                 count += 1
         server.stop(5).wait()
@@ -117,20 +117,20 @@ def check_services(module: Any, stubs: Any) -> int:
 def handler(kind: Any, streams: bool) -> Any:
     if streams:
 
-        def answers(self: Any, request: Any, context: Any) -> Any:
+        def respond(self: Any, request: Any, context: Any) -> Any:
             yield fill(kind())
 
-        return answers
+        return respond
     return lambda self, request, context: fill(kind())
 
 
 def method_proto(module: Any, service: str, method: str) -> Any:
-    # Whether a method streams is told by its descriptor only in later protobufs; by its proto in all.
+    # In older protobuf versions, only the descriptor proto shows whether a method streams.
     from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
     file = FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb)
-    found = next(candidate for candidate in file.service if candidate.name == service)
-    return next(candidate for candidate in found.method if candidate.name == method)
+    result = next(candidate for candidate in file.service if candidate.name == service)
+    return next(candidate for candidate in result.method if candidate.name == method)
 
 
 def main() -> int:

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# stub_range.sh PYTHON: run the stubs on the oldest and the newest grpcio and protobuf that pyproject.toml allows, each
-# in an environment of its own that is thrown away afterwards.
+# stub_range.sh PYTHON: test the stubs with the oldest and the newest grpcio and protobuf that pyproject.toml allows.
+# The environments are temporary.
 set -eu
 cd "$(dirname "$0")/.."
 python=$1
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
+directory=$(mktemp -d)
+trap 'rm -rf "$directory"' EXIT
 
-ranges() { # the ranges as pyproject.toml states them, or only their lower ends
+ranges() { # Prints the requirements from pyproject.toml. With "oldest", pins each to its minimum version.
     "$python" - "$1" <<'PY'
 import re, sys, tomllib
 with open("pyproject.toml", "rb") as file:
@@ -21,9 +21,9 @@ PY
 
 for end in oldest newest; do
     mapfile -t wanted < <(ranges "$end")
-    "$python" -m venv "$folder/$end"
-    "$folder/$end/bin/python" -m pip install --quiet --disable-pip-version-check --upgrade "${wanted[@]}"
+    "$python" -m venv "$directory/$end"
+    "$directory/$end/bin/python" -m pip install --quiet --disable-pip-version-check --upgrade "${wanted[@]}"
     echo -n "$end: "
-    "$folder/$end/bin/python" -W error::DeprecationWarning:consensus -W error::DeprecationWarning:paramserver \
+    "$directory/$end/bin/python" -W error::DeprecationWarning:consensus -W error::DeprecationWarning:paramserver \
         tools/stub_range.py
 done

@@ -1,11 +1,10 @@
-"""The generated parts of the documentation: which block is made of what.
+"""Regenerates the generated blocks of the documentation.
 
-    python -m tools.tables write        rewrite all of them
-    python -m tools.tables check        exit with 1 if one of them is not what its source says
+    python -m tools.tables write        rewrite all blocks
+    python -m tools.tables check        exit with 1 if a block is out of date
 
-A block stands between `<!-- NAME: begin -->` and `<!-- NAME: end -->` in some page, and only there: pages that need a
-figure link to it. Results of benchmarks are stored as JSON; the table of known bugs comes from the mutations that put
-them back. Must not know: what a block looks like, how anything is measured.
+Each block appears on exactly one page, between `<!-- NAME: begin -->` and `<!-- NAME: end -->`. Other pages link to it.
+Benchmark tables come from stored JSON results, and the table of known bugs comes from the mutation catalog.
 """
 
 from __future__ import annotations
@@ -80,7 +79,7 @@ def pages() -> list[Path]:
 
 
 def written(text: str) -> str:
-    """The page with each of its blocks made anew. Raises `KeyError` for one that nobody makes."""
+    """Return the page with all its blocks regenerated. Raises `KeyError` for an unknown block."""
     return BLOCK.sub(lambda one: f"<!-- {one[1]}: begin -->\n{BLOCKS[one[1]]()}\n<!-- {one[1]}: end -->", text)
 
 
