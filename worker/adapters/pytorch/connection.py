@@ -82,14 +82,18 @@ def once_free(open_model: Callable[[], T]) -> T:
         RankTaken: The previous holder is still alive and renews its lease, or the rank was not freed in time.
     """
     left_ms = deadline = math.inf
+    extensions = 0
     while True:
         try:
             return open_model()
         except RankTaken as taken:
-            if taken.lease_ends_ms > left_ms or time.monotonic() > deadline:
+            # An election extends a dead holder's lease once, so only a second extension proves a renewal.
+            extensions += (extended := taken.lease_ends_ms > left_ms)
+            if extensions > 1 or (not extended and time.monotonic() > deadline):
                 raise
             if left_ms == math.inf:
                 log.warning("%s; waiting for the lease to end", taken.cause)
+            if extended or left_ms == math.inf:
                 deadline = time.monotonic() + taken.lease_ends_ms / 1000 + _EXPIRY_S
             left_ms = taken.lease_ends_ms
             time.sleep(_RETRY_S)

@@ -119,10 +119,7 @@ class Job:
         self._pacer = Pacer(len(self._client.nodes))
 
     def _take_over(self) -> tuple[int, bytes] | None:
-        try:
-            newest = once_free(lambda: self._call(self._writer.start()))
-        except RankTaken:  # An election extends the lease of a dead job once, which looks like a renewal.
-            newest = once_free(lambda: self._call(self._writer.start()))
+        newest = once_free(lambda: self._call(self._writer.start()))
         self._closing.callback(lambda: calls_of(self._client).closed or self._call(self._writer.close(), RELEASE_S))
         return None if newest is None else (newest.weights, newest.digest)
 
