@@ -200,7 +200,7 @@ def test_local_servers_outlive_a_restart_and_a_worker_that_saves(machines):
 )
 def test_a_machine_that_never_starts_is_named(node, node_rank, cause):
     """Only one of two launchers starts. It names the other and exits with 69 without starting a worker."""
-    launcher = node(node_rank, "--join-timeout", 1)
+    launcher = node(node_rank, "--join-timeout", 1 if node_rank else 10)  # Node rank 0 first publishes its address.
     assert launcher.wait() == 69
     assert cause in launcher.output
     assert "] started" not in launcher.output

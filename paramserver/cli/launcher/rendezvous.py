@@ -240,7 +240,8 @@ class Rendezvous:
         held = {one.name: one.queue[0].client for one in self._locks().locks if one.queue}
         for name, client in held.items():
             current = name.startswith(prefix) and client == held.get(f"{own.job_id}.node-0")
-            if current and name != prefix + self._coordinator:
+            # A container that returns with the same host name and process ID must ignore its own earlier address.
+            if current and name.endswith(own.coordinator) and name != prefix + self._coordinator:
                 self._coordinator = name.removeprefix(prefix)
                 self._located(*self._coordinator.split(" "))
 

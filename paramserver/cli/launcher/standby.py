@@ -232,7 +232,8 @@ class Starter:
         for line in lines:
             self._offset += len(line) + 2
             verb, *fields = os.fsdecode(line).split("\0")
-            self._last, self._last_s = verb, time.monotonic()
+            if (self._last, verb) != ("importing", "file"):  # An import lists its files before it ends.
+                self._last, self._last_s = verb, time.monotonic()
             if verb == "file":
                 self._files.setdefault(fields[0], fields[1])
             elif verb == "import" and not self._complete:

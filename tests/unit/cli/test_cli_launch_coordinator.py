@@ -4,8 +4,11 @@ import selectors
 import socket
 from contextlib import closing
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 from paramserver.cli.launcher.coordinator import Connection, Coordinator
+from paramserver.cli.launcher.rendezvous import Rendezvous
+from paramserver.cli.launcher.together import JobTogether
 
 
 def test_remote_launcher_may_connect_before_the_local_one():
@@ -25,3 +28,19 @@ def test_remote_launcher_may_connect_before_the_local_one():
                 selector.select()
                 coordinator.serve()
     assert [order[:3] for order in orders] == [["start", 0, 0]]
+
+
+def test_launcher_ignores_the_address_of_its_previous_incarnation():
+    """A restarted container has its old client name, and its old address is still locked. It uses the new token."""
+    names = ("job.node-0", "job.at host 7 old", "job.at host 8 new")
+    agent = Mock(_settings=Mock(job_id="job", coordinator="8 new"), _coordinator="")
+    agent._locks().locks = [SimpleNamespace(name=name, queue=[Mock(client="host:1")]) for name in names]
+    Rendezvous._locate_coordinator(agent)
+    agent._located.assert_called_once_with("host", "8", "new")
+
+
+def test_coordinator_reads_pending_messages_before_a_local_failure():
+    """Another machine may have announced a preemption, in which case the local exit must not use up a restart."""
+    job = Mock(code=None)
+    JobTogether._exited(job, 0, Mock(started_s=0.0), 1)
+    assert [name for name, *_ in job.mock_calls][:2] == ["_coordinator.serve", "_report"]
