@@ -8,35 +8,37 @@ from benchmarks.common.results import stored
 from benchmarks.faults import report as faults
 from benchmarks.network import report as network
 from benchmarks.network import training
-from benchmarks.recipe.report import training_lines
-from benchmarks.report import Result
 from benchmarks.run import report as run
+from benchmarks.tables import dlrm
 
 
-def headline(recipe: Result, figures: Result) -> str:
-    """Throughput compared with DDP, and the cost of a failover."""
-    calm, killed = (recipe["rows"]["goodput"]["comparison"][phase]["ratio"] for phase in ("no faults", "with kills"))
-    gloo = figures["ratios"]["fp32_64mb_w2_vs_gloo"]
-    links = stored("network")
-    separate = network.speed_against_ddp(links, "training", training.LOCAL)
-    colocated = network.speed_against_ddp(links, "training-colocated", training.REMOTE)
+def _row(workload: str, page: str, peer: str, calm: float, killed: float | None = None) -> str:
+    with_kills = "" if killed is None else f"{killed:.2f}"
+    return f"| [{workload}](docs/benchmarks/{page}.md) | {peer} | {calm:.2f} | {with_kills} |"
+
+
+def headline() -> str:
+    """Return a table of speeds compared with other systems, and the cost of a failover."""
+    gpt, hosts = ([run.ratio(stored("run")["rows"][job], "run", phase) for phase in run.PHASES] for job in run.JOBS)
+    wrapper = [stored("recipe")["rows"]["goodput"]["comparison"][phase]["ratio"] for phase in run.PHASES]
+    slow_links = network.speed_against_ddp(stored("network"), "training", training.LOCAL)
+    ddp, torchrec = (dlrm.speed(stored("dlrm")["26"], "collection", peer) for peer in ("ddp", "torchrec"))
     stalls = {(one.fault, one.workload): one.stalls_ms for one in faults.series()}
-    kills, large = (found for (fault, _), found in stalls.items() if fault == faults.KILLED)
+    killed = stalls[faults.KILLED, faults.SMALL]
     silent = stalls[faults.PAUSED, faults.SMALL] + stalls[faults.CUT_OFF, faults.SMALL]
-    return (
-        f"{run.headline(stored('run'))}"
-        f"- **`DistributedOptimizer`.** The same GPT-2 runs at {calm:.2f} times the speed of DDP, or {killed:.2f} "
-        "times when a worker is killed every 30 s. DDP uses its best checkpoint interval in each case.\n"
-        f"{training_lines(recipe)}"
-        f"- **Communication.** Two workers that only exchange a 64 MB model reach {gloo:.2f} times the throughput of "
-        "gloo's all-reduce, which neither replicates nor writes to disk.\n"
-        "- **Slow links.** Where [the network is the limit](docs/benchmarks/network.md), a whole step of four workers "
-        f"with AdamW and clipping runs at {separate:.2f} times the speed of DDP with six servers and "
-        f"`local_update=True`, or {colocated:.2f} times with a server on each worker's host. The accelerator is "
-        "emulated.\n"
-        "- **[Failover](docs/benchmarks/faults.md).** When the leader's process is killed, a small model stalls for a "
-        f"median of {median(kills):.0f} ms, and at worst {max(kills):.0f} ms ({len(kills)} kills). A lost machine "
-        f"closes no connections, so it costs an election timeout: a median of {median(silent):.0f} ms, and at worst "
-        f"{max(silent):,.0f} ms ({len(silent)} leaders frozen or cut off). With a 64 MB model, the worst of "
-        f"{len(large)} kills costs {max(large):,.0f} ms."
-    )
+    lines = [
+        "| Job | Compared with | No faults | A kill every 30 s |",
+        "|---|---|---|---|",
+        _row("Two-layer GPT-2, `Run`", "run", "DDP", *gpt),
+        _row("Two-layer GPT-2, `DistributedOptimizer`", "recipe", "DDP", *wrapper),
+        _row("Four emulated hosts, `Run`", "run", "DDP", *hosts),
+        _row("Emulated slow links, six servers, `local_update=True`", "network", "DDP", slow_links),
+        _row("Recommender with 26 tables", "tables", "DDP", ddp),
+        _row("The same recommender", "tables", "TorchRec", torchrec),
+        "",
+        (
+            f"A [killed leader](docs/benchmarks/faults.md) stalls a small model for a median of {median(killed):.0f} ms, "
+            f"and a lost machine for {median(silent):.0f} ms."
+        ),
+    ]
+    return "\n".join(lines)

@@ -37,13 +37,12 @@ BLOCK = re.compile(r"<!-- (\S+): begin -->\n(.*?)<!-- \1: end -->", re.DOTALL)
 
 
 BLOCKS: dict[str, Callable[[], str]] = {
-    "headline": lambda: headline(stored("recipe"), stored("push_pull-figures")),
+    "headline": headline,
     "failover": faults.failover,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
     "recovery": lambda: recovery.table(stored("recovery")),
     "tables-speed": lambda: embedding_tables.speed(stored("tables")),
     "tables-scale": lambda: embedding_tables.scale(stored("tables")),
-    "dlrm-headline": lambda: dlrm.headline(stored("dlrm")),
     "dlrm-steps": lambda: dlrm.steps_table(stored("dlrm")),
     "dlrm-kills": lambda: dlrm.kills_table(stored("dlrm")),
     "small-step": lambda: small_step.table(stored("small_step")),

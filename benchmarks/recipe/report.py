@@ -29,27 +29,6 @@ def _calculation(costs: dict[str, failures.Costs]) -> str:
     )
 
 
-def training_lines(result: dict[str, Any]) -> str:
-    """The README's lines about failures. A row that has not been measured has none."""
-    local, hosts = result["rows"]["goodput"], result["rows"].get("hosts")
-    lines = ""
-    if "costs" in local:
-        restart = local["kill_to_step_s"]
-        lines += (
-            f"- **Restarts.** After a worker is killed, that job completes its next step in a median of "
-            f"{restart['median']:.2f} s, and at worst {restart['worst']:.2f} s ({restart['samples']} kills). By "
-            f"[calculation](docs/benchmarks/recipe.md#method), {failures.break_even_words(local['costs'])}.\n"
-        )
-    if hosts is not None:
-        calm, killed = (hosts["comparison"][phase]["ratio"] for phase in ("no faults", "with kills"))
-        lines += (
-            f"- **Four hosts.** With rate-limited links, servers on the workers' hosts and an emulated accelerator, "
-            f"training runs at {calm:.2f} times the speed of DDP, or {killed:.2f} times with a kill every 30 s. By "
-            f"calculation, {failures.break_even_words(hosts['costs'])}.\n"
-        )
-    return lines
-
-
 def _finding(name: str, row: dict[str, Any]) -> str:
     if name == "agreement":
         return f"The loss went from {row['first_loss']} to {row['last_loss']}; {row['clipped_steps']} steps clipped."

@@ -12,7 +12,7 @@ JOBS = {"gpt": "Two-layer GPT-2", "hosts": "Four hosts"}
 SYSTEMS = {"ddp": "torchrun, `torch.save`", "run": "Our launcher, `Run`", "dcp": "Our launcher, `async_save`"}
 
 
-def _ratio(rounds: dict[str, Any], system: str, phase: str) -> float:
+def ratio(rounds: dict[str, Any], system: str, phase: str) -> float:
     ours, ddp = (fmean(round_[name][phase] for round_ in rounds.values()) for name in (system, "ddp"))
     return ours / ddp
 
@@ -21,7 +21,7 @@ def _speed(rounds: dict[str, Any], system: str, phase: str) -> str:
     ratios = [round_[system][phase] / round_["ddp"][phase] for round_ in rounds.values()]
     if system == "ddp":
         return f"{fmean(round_[system][phase] for round_ in rounds.values()):.0f} steps/min"
-    return f"{_ratio(rounds, system, phase):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+    return f"{ratio(rounds, system, phase):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
 def _seconds(rounds: dict[str, Any], system: str, key: str) -> str:
@@ -58,14 +58,4 @@ def versions(result: dict[str, Any]) -> str:
     )
     return "\n".join(
         [*grid(["Job", "Lag of the stored version (worst)", "Pause for a copy (worst)"], cells), "", large]
-    )
-
-
-def headline(result: dict[str, Any]) -> str:
-    gpt, hosts = ([_ratio(result["rows"][job], "run", phase) for phase in PHASES] for job in JOBS)
-    return (
-        f"- **[`Run`](docs/benchmarks/run.md).** A two-layer GPT-2 runs at {gpt[0]:.2f} times the speed of DDP without "
-        f"checkpoints, and a job on four emulated hosts at {hosts[0]:.2f} times. With a kill every 30 s, they reach "
-        f"{gpt[1]:.2f} and {hosts[1]:.2f} times the speed of torchrun at its best checkpoint interval. That gain comes "
-        "from the launcher's warm restarts.\n"
     )

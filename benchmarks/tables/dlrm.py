@@ -131,15 +131,6 @@ def kills_table(result: dict[str, Any]) -> str:
     return markdown.sourced([*markdown.grid(head, rows), "", costs], result)
 
 
-def headline(result: dict[str, Any]) -> str:
-    ddp, torchrec = (speed(result["26"], "collection", peer) for peer in ("ddp", "torchrec"))
-    return (
-        "- **[Recommenders](docs/benchmarks/tables.md#a-whole-step-of-a-recommender).** A whole step with 26 embedding "
-        f"tables and two workers runs at {ddp:.2f} times the speed of DDP, and {torchrec:.2f} times the speed of "
-        "TorchRec. Neither of those replicates a step or writes it to disk."
-    )
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parts = [*SIZES, *KILLED]
