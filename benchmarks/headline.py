@@ -37,8 +37,8 @@ def headline() -> str:
         _row("The same recommender", "tables", "TorchRec", torchrec),
         "",
         (
-            f"A [killed leader](docs/benchmarks/faults.md) stalls a small model for a median of {median(killed):.0f} ms, "
-            f"and a lost machine for {median(silent):.0f} ms."
+            "A [killed leader](docs/benchmarks/faults.md) stalls a small model for a median of "
+            f"{median(killed):.0f} ms, and a lost machine for {median(silent):.0f} ms."
         ),
     ]
     return "\n".join(lines)
