@@ -146,6 +146,17 @@ def distinct(keys: Keys) -> Distinct:
     flat = np.ascontiguousarray(keys, np.int64).reshape(-1)
     found, inverse = np.empty_like(flat), np.empty(len(flat), np.int32)
     hashes = hashed(found[: kernels.native.rows_distinct(flat, found, inverse)])
-    order, places = hashes.argsort(), np.empty(len(hashes), np.int32)
+    (hashes, order), places = _sorted(hashes), np.empty(len(hashes), np.int32)
     places[order] = np.arange(len(hashes), dtype=np.int32)
-    return Distinct(hashes.take(order), places.take(inverse))
+    return Distinct(hashes, places.take(inverse))
+
+
+def _sorted(hashes: Hashes) -> tuple[Hashes, npt.NDArray[np.int64]]:
+    """Return distinct hashes in ascending order, and their former positions."""
+    # `sort` is several times faster than `argsort`, so replace the low bits of each hash with its position.
+    low = np.uint64((1 << len(hashes).bit_length()) - 1)
+    order = (np.sort(hashes & ~low | np.arange(len(hashes), dtype=HASH)) & low).view(np.int64)
+    result = hashes.take(order)
+    if (result[1:] < result[:-1]).any():  # Two hashes differ only in those bits.
+        result = hashes.take(order := hashes.argsort())
+    return result, order

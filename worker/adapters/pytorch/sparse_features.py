@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -51,7 +52,8 @@ def _jagged(batch: Any) -> dict[str, Feature]:
     lengths = lengths.reshape(len(names), len(lengths) // len(names))
     counts = lengths.sum(axis=1)
     split = [None] * len(names) if weights is None else weights.split(counts.tolist())
-    return dict(zip(names, map(Feature, np.split(keys, counts.cumsum()[:-1]), lengths, split), strict=True))
+    parts = [keys[start:stop] for start, stop in pairwise([0, *counts.cumsum().tolist()])]
+    return dict(zip(names, map(Feature, parts, lengths, split), strict=True))
 
 
 def _checked(what: str, keys: Any, lengths: Any, weights: Any = None) -> Feature:
