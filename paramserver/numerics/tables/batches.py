@@ -118,10 +118,10 @@ def summed(spec: TableSpec, keys: Distinct, gradients: Flat) -> RowGradients:
     return RowGradients(keys.hashes, sums_by_key(keys, gradients), counts)
 
 
-def sums_by_key(keys: Distinct, gradients: Flat) -> Flat:
+def sums_by_key(keys: Distinct, gradients: Flat, zero: float = -0.0) -> Flat:
     """Return one sum per distinct key. `gradients` is a contiguous matrix with one row per input key."""
     dim = gradients.shape[1]
-    sums = np.full((len(keys.hashes), dim), -0.0, FLOAT)  # -0.0 + x is x, even for x = -0.0
+    sums = np.full((len(keys.hashes), dim), zero, FLOAT)  # -0.0 + x is x, even for x = -0.0
     if kernels.native is not None:
         kernels.native.rows_add_at(dim, sums, keys.inverse, gradients)
         return sums

@@ -18,7 +18,7 @@ The other features are:
 
 - `run`: `Run`, which stores an unchanged DDP or FSDP2 job in the background.
 - `diloco`, `diloco_replica`: DiLoCo training.
-- `embeddings`, `embedding_collections`, `sparse_features`, `tables`: Embedding modules with rows on the servers.
+- `embeddings`, `embedding_collections`, `sparse_features`, `tables`, `table_names`: Embedding tables on the servers.
 - `probe`: The workers' part of `paramserver rehearse`.
 - `collectives`: A `torch.distributed` backend that communicates through the servers.
 

@@ -20,11 +20,10 @@ import torch
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.listing import listed
-from paramserver.numerics.tables.batches import sums_by_key
 from paramserver.numerics.tables.keys import Distinct, Keys
 from paramserver.numerics.tables.spec import ROWS_MAX
 from paramserver.worker.adapters.pytorch import internals
-from paramserver.worker.adapters.pytorch.embeddings import Embedding, look_up
+from paramserver.worker.adapters.pytorch.embeddings import Embedding, expanded, look_up
 from paramserver.worker.adapters.pytorch.sparse_features import Feature, read_features
 from paramserver.worker.adapters.pytorch.weights.staging import to_device
 from paramserver.worker.errors import InvalidArgument
@@ -77,6 +76,7 @@ class _Collection(torch.nn.Module):
             if options.get("seed") is not None:  # Stored tables with equal seeds would have equal initial rows.
                 sized["seed"] ^= crc32c(name.encode())
             self._modules[name] = stored = Embedding(None, dim, device=device, **sized)
+            stored._members = members
             self._outputs[stored] = [
                 _Output(self._name(feature, one), feature, one, members.index(one.name) << 32, limit)
                 for one in group
@@ -207,10 +207,10 @@ class EmbeddingBagCollection(_Collection):
 
     def _pooled(self, outputs: list[_Output], bags: list[Feature], keys: Distinct, rows: torch.Tensor) -> torch.Tensor:
         """Pool all features of a stored table at once, and return the shape (batch, features, width)."""
-        lengths = np.stack([one.lengths for one in bags])
+        lengths = np.array([one.lengths for one in bags])
         if not self._is_weighted and (lengths == 1).all():
             by_sample = Distinct(keys.hashes, keys.inverse.reshape(lengths.shape).T.ravel())
-            return _expanded(by_sample, rows).unflatten(0, lengths.shape[::-1])
+            return expanded(by_sample, rows, lengths.shape[::-1])
         starts = (lengths.cumsum() - lengths.ravel()).astype(np.int32)
         positions, offsets = (to_device(torch.from_numpy(one), rows.device) for one in (keys.inverse, starts))
         weights = torch.cat([one.weights for one in bags]).to(rows) if self._is_weighted else None
@@ -254,7 +254,7 @@ class EmbeddingCollection(_Collection):
         """
         batch, found = read_features(features, self._features), {}
         for outputs, (keys, rows, _) in zip(self._outputs.values(), look_up(self._keys(batch)), strict=True):
-            parts = _expanded(keys, rows).split([batch[one.feature].keys.size for one in outputs])
+            parts = expanded(keys, rows, keys.inverse.shape).split([batch[one.feature].keys.size for one in outputs])
             for one, part in zip(outputs, parts, strict=True):
                 found[one.name] = values = part.unflatten(0, batch[one.feature].keys.shape).clone()
                 if not isinstance(features, Mapping):
@@ -339,23 +339,3 @@ def _config(given: Any, *, initialized: bool = False) -> _Config:
             raise InvalidArgument(f"table {vars(config)}", f"expected {expected}")
     config.name, config.feature_names = str(config.name), list(features)
     return config
-
-
-def _expanded(keys: Distinct, rows: torch.Tensor) -> torch.Tensor:
-    """Convert one row per distinct key to one row per key."""
-    if rows.is_cpu and rows.dtype is torch.float32:
-        return _Expand.apply(rows, keys)
-    return torch.nn.functional.embedding(to_device(torch.from_numpy(keys.inverse), rows.device), rows)
-
-
-class _Expand(torch.autograd.Function):
-    """`torch.nn.functional.embedding` with the loops of the C extension, whose backward pass is much faster."""
-
-    @staticmethod
-    def forward(context: Any, rows: torch.Tensor, keys: Distinct) -> torch.Tensor:
-        context.keys = keys
-        return torch.from_numpy(keys.expand(rows.detach().numpy()))
-
-    @staticmethod
-    def backward(context: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor, None]:
-        return torch.from_numpy(sums_by_key(context.keys, gradients[0].detach().contiguous().numpy())), None

@@ -12,7 +12,7 @@ from __future__ import annotations
 import threading
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Self, TypeAlias
 
@@ -22,13 +22,14 @@ import torch
 
 from paramserver.common.listing import listed
 from paramserver.numerics.optimizers import sgd
-from paramserver.numerics.tables.batches import RowGradients
-from paramserver.numerics.tables.keys import HASH, Distinct, Hashes, Keys, distinct, hashed, initial_rows
+from paramserver.numerics.tables.batches import RowGradients, sums_by_key
+from paramserver.numerics.tables.keys import HASH, Distinct, Hashes, Keys, distinct, hashed, initial_rows, taken
 from paramserver.numerics.tables.optimizers import RowOptimizer
 from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, TableSpec
 from paramserver.numerics.types import Flat
 from paramserver.worker.adapters.pytorch import internals
 from paramserver.worker.adapters.pytorch.sparse_features import integers
+from paramserver.worker.adapters.pytorch.table_names import naming_members
 from paramserver.worker.adapters.pytorch.weights.staging import to_device
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.publish.names import WRAPPERS
@@ -69,6 +70,8 @@ class TableModule(torch.nn.Module):
     padding_idx: int | None
     _blocks: Mapping[int, torch.Tensor] | None = None
     """The initial rows of a converted collection. Each matrix has consecutive keys, and is listed by its first key."""
+    _members: Sequence[str] = ()
+    """The sorted names of the collection's tables that this table stores."""
 
     def __init__(
         self,
@@ -155,12 +158,20 @@ class TableModule(torch.nn.Module):
         Returns:
             The row index of each key, the rows, and the index of the padding row (None if no key is the padding key).
         """
+        found, rows, padding = self._fetch(keys)
+        return to_device(torch.from_numpy(found.inverse), keys.device, keys.dtype).view(keys.shape), rows, padding
+
+    @internals.uncompiled
+    def _row_per_key(self, keys: torch.Tensor, *, bags: bool = False) -> torch.Tensor:
+        found, rows, _ = self._fetch(keys)
+        return expanded(found, rows, keys.shape[:1], keys.dtype) if bags else expanded(found, rows, keys.shape)
+
+    def _fetch(self, keys: torch.Tensor) -> tuple[Distinct, torch.Tensor, int | None]:
         array = integers("keys", keys)
         if self.num_embeddings is not None and array.size and not 0 <= array.min() <= array.max() < self.num_embeddings:
             outside = array.min() if array.min() < 0 else array.max()
             raise IndexError(f"key {outside} is out of range for {self.num_embeddings} embeddings; None allows any key")
-        ((found, rows, padding),) = look_up({self: array})
-        return to_device(torch.from_numpy(found.inverse), keys.device, keys.dtype).view(keys.shape), rows, padding
+        return look_up({self: array})[0]
 
     def _trainable(self, found: Distinct, rows: Flat) -> tuple[Distinct, torch.Tensor, int | None]:
         """Move fetched rows to the module's device, and connect them to the autograd graph."""
@@ -194,7 +205,8 @@ class TableModule(torch.nn.Module):
             # shape.
             self.touched.data = gradient.new_zeros(()).expand(gradient.shape)
             self.touched.grad = gradient.contiguous()
-            self._hashes, self._counts, self._grad_version = hashes, counts, internals.version(self.touched.grad)
+            # Bypass `Module.__setattr__`, which is slow.
+            self.__dict__.update(_hashes=hashes, _counts=counts, _grad_version=internals.version(self.touched.grad))
         if self._notify is not None:
             self._notify()
 
@@ -256,8 +268,8 @@ class TableModule(torch.nn.Module):
     def _warn_if_initialized(self, name: str) -> None:
         if internals.version(self.touched) != self._placeholder_version and not len(self.touched):
             warnings.warn(
-                f"the parameter of table {name!r} was initialized, but it is only a placeholder, so the rows are "
-                "unchanged; pass init_scale= or use from_pretrained()",
+                f"the parameter of table {listed(map(repr, self._members or [name]), ', ')} was initialized, but it is "
+                "only a placeholder, so the rows are unchanged; pass init_scale= or use from_pretrained()",
                 stacklevel=1,
             )
 
@@ -354,6 +366,35 @@ class _Rows(torch.autograd.Function):
         return None, None, None
 
 
+def expanded(keys: Distinct, rows: torch.Tensor, shape: Sequence[int], sort_as: Any = None) -> torch.Tensor:
+    """Convert one row per distinct key to one row per key. `shape` is the shape of the keys.
+
+    `embedding_bag` adds a row's gradients in the order of an unstable sort. To get bit-identical sums on the CPU, pass
+    the dtype of its keys as `sort_as`.
+    """
+    if rows.requires_grad and rows.is_cpu and rows.dtype is torch.float32:
+        return _Expand.apply(rows, keys, shape, sort_as)
+    return torch.nn.functional.embedding(to_device(torch.from_numpy(keys.inverse), rows.device).view(shape), rows)
+
+
+class _Expand(torch.autograd.Function):
+    """`torch.nn.functional.embedding` with a much faster backward pass, which adds in the same order."""
+
+    @staticmethod
+    def forward(context: Any, rows: torch.Tensor, keys: Distinct, shape: Sequence[int], sort_as: Any) -> torch.Tensor:
+        context.keys, context.sort_as, out = keys, sort_as, rows.new_empty((*shape, rows.shape[1]))
+        taken(rows.detach().numpy(), keys.inverse, out.numpy().reshape(-1, rows.shape[1]))
+        return out
+
+    @staticmethod
+    def backward(context: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor, None, None, None]:
+        keys, matrix = context.keys, gradients[0].detach().contiguous().numpy().reshape(-1, gradients[0].shape[-1])
+        if context.sort_as is not None:
+            order = torch.from_numpy(keys.inverse).to(context.sort_as).sort().indices.numpy().astype(np.int32)
+            keys, matrix = Distinct(keys.hashes, keys.inverse.take(order)), taken(matrix, order)
+        return torch.from_numpy(sums_by_key(keys, matrix, 0.0)), None, None, None
+
+
 class Embedding(TableModule, torch.nn.Embedding):  # type: ignore[misc, unused-ignore]
     """A replacement for `torch.nn.Embedding` whose rows are stored in an embedding table on the servers.
 
@@ -405,6 +446,8 @@ class Embedding(TableModule, torch.nn.Embedding):  # type: ignore[misc, unused-i
             InvalidArgument: The keys are not integers.
             DeadlineExceeded: The lookup timed out.
         """
+        if self.touched.is_cpu and not self.scale_grad_by_freq:  # `_add` drops the padding row's gradient.
+            return self._row_per_key(input)
         positions, rows, padding = self._look_up(input)
         return torch.nn.functional.embedding(positions, rows, padding, scale_grad_by_freq=self.scale_grad_by_freq)
 
@@ -449,6 +492,11 @@ class EmbeddingBag(TableModule, torch.nn.EmbeddingBag):  # type: ignore[misc, un
         per_sample_weights: torch.Tensor | None = None,
     ) -> torch.Tensor:
         """Return one pooled row per bag, as `torch.nn.EmbeddingBag` does. Raises the same errors as `Embedding`."""
+        plain = offsets is None and per_sample_weights is None and self.padding_idx is None and self.mode != "max"
+        on_host = self.touched.is_cpu and self.touched.dtype is torch.float32
+        if plain and on_host and not self.include_last_offset and torch.is_tensor(input) and not input.is_nested:
+            if input.shape[1:] == (1,):  # Bags of one key need no pooling.
+                return self._row_per_key(input, bags=True)
         positions, rows, padding = self._look_up(input)
         return torch.nn.functional.embedding_bag(
             positions,
@@ -474,7 +522,7 @@ def tables_in(source: torch.nn.Module | Iterable[Any]) -> dict[str, TableModule]
 
 def check_no_tables(module: torch.nn.Module, feature: str) -> None:
     """Raise InvalidArgument if the module contains tables. `feature` names the feature that does not support them."""
-    if names := tables_in(module):
+    if names := [own for name, one in tables_in(module).items() for own in one._members or [name]]:
         raise InvalidArgument(
             f"the module has embedding tables ({listed(map(repr, names), ', ')}), which {feature} does not support",
             "train it with paramserver.torch.DistributedOptimizer and one process per rank, or use torch.nn.Embedding",
@@ -496,11 +544,14 @@ def attach_tables(module: torch.nn.Module, tables: Mapping[str, Any]) -> None:
         raise InvalidArgument("the module has no tables", "use paramserver.torch.Embedding or EmbeddingBag in it")
     if not all(hasattr(one, "lookup") for one in tables.values()):
         raise InvalidArgument(f"tables: received {type(tables).__name__}", "pass weights.tables or model.tables")
-    for name, one in found.items():
-        check_free(name, one)
-        if name not in tables or tables[name].spec.dim != one.embedding_dim:
-            known = listed((f"{other!r} of width {tables[other].spec.dim}" for other in tables), ", ") or "none"
-            raise InvalidArgument(f"there is no table {name!r} of width {one.embedding_dim}", f"the tables are {known}")
+    with naming_members(found):
+        for name, one in found.items():
+            check_free(name, one)
+            if name not in tables or tables[name].spec.dim != one.embedding_dim:
+                known = listed((f"{other!r} of width {tables[other].spec.dim}" for other in tables), ", ") or "none"
+                raise InvalidArgument(
+                    f"there is no table {name!r} of width {one.embedding_dim}", f"the tables are {known}"
+                )
     read = partial(read_with, getattr(tables, "lookup", TableReaders(tables).lookup))
     for name, one in found.items():
         one._connect(read, name, tables[name].spec)

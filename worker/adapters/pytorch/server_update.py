@@ -19,6 +19,7 @@ import torch
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.keys import Distinct
 from paramserver.numerics.types import Flat
+from paramserver.worker.adapters.pytorch.embeddings import tables_in
 from paramserver.worker.adapters.pytorch.gradients.collector import GradientCollector, Scaling
 from paramserver.worker.adapters.pytorch.gradients.mean_gradients import MeanGradients
 from paramserver.worker.adapters.pytorch.hyperparameters import to_torch
@@ -27,6 +28,7 @@ from paramserver.worker.adapters.pytorch.process_group import wrappers_around
 from paramserver.worker.adapters.pytorch.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.single_process import SingleProcess, reusable
 from paramserver.worker.adapters.pytorch.state import moments
+from paramserver.worker.adapters.pytorch.table_names import naming_members
 from paramserver.worker.adapters.pytorch.ungrouped import Ungrouped
 from paramserver.worker.adapters.pytorch.weights.module_weights import named_groups
 from paramserver.worker.concurrency.futures import Future
@@ -55,7 +57,9 @@ class ServerUpdate(SingleProcess):
             settings = OptimizerSettings(owner, optimizer, options.unused)
         self._applied = 0
         """The steps below this number were applied before a restart. This rank repeats them without pushing."""
-        super().__init__(settings, source, options, options.model)
+        self._table_modules = tables_in(source) if isinstance(source, torch.nn.Module | list) else {}
+        with naming_members(self._table_modules):
+            super().__init__(settings, source, options, options.model)
 
     def _new_gradients(self, undo: contextlib.ExitStack) -> GradientCollector:
         options, steps = self.options, self._steps
@@ -72,6 +76,10 @@ class ServerUpdate(SingleProcess):
     # --- a step
 
     def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
+        with naming_members(self._table_modules):
+            return self._step(scaling, timeout)
+
+    def _step(self, scaling: Scaling | None, timeout: float | None) -> bool:
         gradients, version = self.gradients, self.model.step + 1
         if self.model.step < self._applied:
             return self._pass_over()

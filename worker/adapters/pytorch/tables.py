@@ -15,6 +15,7 @@ from typing import Any, cast
 import numpy as np
 import torch
 
+from paramserver.common.listing import listed
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.optimizers import OptimizerSpec, adam, sgd
 from paramserver.numerics.tables.batches import RowGradients
@@ -131,9 +132,9 @@ class ModuleTables:
             placeholder, trained = module.touched, module.touched.requires_grad
             module._connect(read, name, self.specs[name].named(name))
             module._notify = partial(notify, name, placeholder)
-            placeholder.grad = None
+            placeholder.grad, names = None, listed(map(repr, module._members or [name]), ", ")
             attached.callback(module.__dict__.update, _read=None, _notify=None)
-            attached.callback(placeholder.requires_grad_().register_hook(partial(_reject_use, name)).remove)
+            attached.callback(placeholder.requires_grad_().register_hook(partial(_reject_use, names)).remove)
             placeholder.requires_grad_(trained)
         return attached
 
@@ -236,9 +237,9 @@ def _for_rows(name: str, optimizer: OptimizerSpec) -> RowOptimizer:
     raise InvalidArgument(f"table {name!r} cannot use the optimizer {what}", _OWN_OPTIMIZER)
 
 
-def _reject_use(name: str, gradient: torch.Tensor | None) -> None:
+def _reject_use(names: str, gradient: torch.Tensor | None) -> None:
     if gradient is not None:
         raise InvalidArgument(
-            f"the loss uses the parameter of table {name!r}, which is only a placeholder for its rows",
+            f"the loss uses the parameter of table {names}, which is only a placeholder for its rows",
             "apply a penalty to the module's output, or use weight_decay",
         )
