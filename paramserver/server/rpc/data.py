@@ -396,7 +396,11 @@ class DataService:
         with contextlib.closing(lane):
             while (data := await lane.read()) is not None:
                 for request in parse(pb.LookupRequests, bytes(data)).requests:
-                    async with contextlib.aclosing(self._checked_lookup(request).frames(None)) as frames:
+                    lookup = self._checked_lookup(request)
+                    if lane.idle and (small := lookup.at_once()) is not None:
+                        await self._write_rows(request, small, lane)
+                        continue
+                    async with contextlib.aclosing(lookup.frames(None)) as frames:
                         async for frame in frames:
                             await self._write_rows(request, frame, lane)
 

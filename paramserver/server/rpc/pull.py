@@ -15,6 +15,7 @@ are not sent.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncGenerator, Mapping
 from functools import partial
 
@@ -136,6 +137,14 @@ class PullService:
                     clocks=value.clocks,
                     payload=b"" if encoded is None else encoded.payload,
                 )
+
+    def available(self, wanted: PullRequirement) -> bool:
+        """Return whether `frames` would yield the first block of an exact version without waiting."""
+        with contextlib.suppress(Refusal), self._places.one():
+            if isinstance(found := self._replica(wanted.group).read(wanted.of(wanted.blocks[0]), _nothing), Value):
+                return True
+            found.cancel()
+        return False
 
     def _replica(self, group: GroupId) -> ShardLeader:
         replica = self._leaders.get(group)

@@ -74,9 +74,14 @@ class ServedPullLane:
         """
         await self._write(block_header(frame), frame.payload)
 
+    @property
+    def idle(self) -> bool:
+        """Whether the lane is open and has no unsent frame."""
+        return not self._over and self._queued <= self._done
+
     def write_nowait(self, frame: BlockFrame) -> bool:
         """Queue a small frame if no other frame is unsent, and return whether it was queued."""
-        if self._over or self._queued > self._done or len(frame.payload) > NOWAIT_BYTES_MAX:
+        if not self.idle or len(frame.payload) > NOWAIT_BYTES_MAX:
             return False
         self._queued += 1
         self._threads.send(block_header(frame), frame.payload)

@@ -32,7 +32,7 @@ from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.tables.shard import TableShard
 from paramserver.server.shard.tables.store.row_store import StepGone, ViewLost
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.frames import PAYLOAD_BYTES_MAX, BlockFrame
+from paramserver.wire.frames import PAYLOAD_BYTES_MAX, BlockFrame, BlockStatus
 from paramserver.wire.messages import read
 from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, unpack_keys
 
@@ -132,6 +132,19 @@ class Lookup:
                     raise frames
                 for frame in frames:
                     yield frame
+
+    def at_once(self) -> BlockFrame | None:
+        """Return a few rows of an exact version without waiting, or None if the caller must use `frames`."""
+        wanted, replica = self._wanted, self._replicas.get(self._wanted.group)
+        shard, block = None if replica is None else replica.shard(wanted.model), wanted.blocks[0]
+        if not wanted.exact or self._page is not None or not isinstance(shard, TableShard):
+            return None
+        hashes, size = self._checked_keys(shard)
+        if block < shard.info.layout.blocks or size > INLINE_BYTES_MAX or not self._puller.available(wanted):
+            return None
+        head = BlockFrame(block=block, step=wanted.version, version=wanted.version, status=BlockStatus.VALUE)
+        frames = _read_if_free(shard, hashes, head)
+        return frames[0] if isinstance(frames, list) else None
 
     def _reject_if_behind(self) -> None:
         wanted, replica = self._wanted, self._replicas.get(self._wanted.group)
