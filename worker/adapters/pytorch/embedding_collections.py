@@ -213,7 +213,8 @@ class EmbeddingBagCollection(_Collection):
             return expanded(by_sample, rows, lengths.shape[::-1])
         starts = (lengths.cumsum() - lengths.ravel()).astype(np.int32)
         positions, offsets = (to_device(torch.from_numpy(one), rows.device) for one in (keys.inverse, starts))
-        weights = torch.cat([one.weights for one in bags]).to(rows) if self._is_weighted else None
+        given = [one.weights for one in bags if one.weights is not None]
+        weights = torch.cat(given).to(rows) if self._is_weighted else None
         sums = torch.nn.functional.embedding_bag(positions, rows, offsets, mode="sum", per_sample_weights=weights)
         if any(means := [one.table.pooling == "mean" for one in outputs]):
             divisors = np.where(np.array(means)[:, None], lengths.clip(min=1), 1).reshape(-1, 1)
