@@ -55,7 +55,7 @@ class ThrottledCluster(Cluster):
     def start(self) -> None:
         path = self._proxy_folder.path("thin")
         command = [sys.executable, "-m", "paramserver.lab.links", "--control", path]
-        self.start_child("thin links", command).await_line("ready", READY_TIMEOUT_S)
+        self.start_child("link proxy", command).await_line("ready", READY_TIMEOUT_S)
         self._proxy = LineClient(path, "the bandwidth-limiting proxy")
         for node, real in self._real.items():
             self._proxy.ask({"op": "add", "from": OUTSIDE, "to": node, "listen": self.addresses[node], "target": real})

@@ -14,7 +14,7 @@ def run(self):
     time.sleep(30)
 
 def broken(self):
-    raise KeyError("nobody caught this")
+    raise KeyError("an uncaught error")
 
 reader.Probe.run, reader.Probe.addresses = run, broken
 reader.main()
@@ -29,4 +29,4 @@ def test_uncaught_exception_in_a_thread_stops_the_probe(tmp_path: object) -> Non
         [sys.executable, "-c", BROKEN, *args], capture_output=True, text=True, check=False
     )  # fmt: skip
     assert result.returncode == 1
-    assert "nobody caught this" in result.stderr
+    assert "an uncaught error" in result.stderr
