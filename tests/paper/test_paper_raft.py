@@ -245,7 +245,7 @@ def test_5_3_follower_rejects_an_append_unless_the_previous_entry_matches(
 
 
 @pytest.mark.parametrize(
-    ("after", "sent", "messages"),
+    ("after", "sent", "expected_terms"),
     [
         ((2, 2), (3,), (1, 2, 3)),
         ((1, 1), (3, 4), (1, 3, 4)),
@@ -255,7 +255,7 @@ def test_5_3_follower_rejects_an_append_unless_the_previous_entry_matches(
     ],
 )
 def test_5_3_follower_truncates_its_log_only_at_a_conflict(
-    after: tuple[int, int], sent: tuple[int, ...], messages: tuple[int, ...]
+    after: tuple[int, int], sent: tuple[int, ...], expected_terms: tuple[int, ...]
 ) -> None:
     """A conflicting append replaces the follower's suffix. A matching append deletes nothing.
 
@@ -264,7 +264,7 @@ def test_5_3_follower_truncates_its_log_only_at_a_conflict(
     """
     host = follower(1, 2, 2, term=4)
     host.append(*(entry(term, after[1] + 1 + k) for k, term in enumerate(sent)), after=after)
-    assert host.terms() == list(messages)
+    assert host.terms() == list(expected_terms)
 
 
 @pytest.mark.parametrize(
