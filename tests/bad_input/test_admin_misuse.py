@@ -62,9 +62,9 @@ def majority_of_a_group_is_dead() -> FakeCluster:
 
 def learner_on_a_fourth() -> FakeCluster:
     cluster = with_a_spare()
-    one = cluster.groups[1]
+    group = cluster.groups[1]
     home = Home(70_000, 4, cluster.folders[4], "h:4")
-    one.configuration = Configuration(one.configuration.voters, (70_000,), (), (home,), 70_001)
+    group.configuration = Configuration(group.configuration.voters, (70_000,), (), (home,), 70_001)
     return cluster
 
 
@@ -143,8 +143,8 @@ def test_unsafe_request_is_rejected_with_quorum_explanation(
     with pytest.raises(Refusal) as caught:
         asyncio.run(administration(cluster).plan(admin_request))
     assert caught.value.code == PRECONDITION
-    for one in phrases:
-        assert one in caught.value.message, caught.value.message
+    for phrase in phrases:
+        assert phrase in caught.value.message, caught.value.message
     assert cluster.placement == before
 
 

@@ -69,10 +69,10 @@ def rejection_of(channel: grpc.Channel, service: str, method: str, metadata: Met
 
 @pytest.mark.parametrize(("service", "method"), METHODS)
 def test_every_method_rejects_calls_for_another_cluster(channel: grpc.Channel, service: str, method: str) -> None:
-    found = rejection_of(channel, service, method, ClusterIdentity(b"another cluster.").metadata())
-    assert found is not None
-    assert (found.reason, found.code) == (Reason.WRONG_CLUSTER, "FAILED_PRECONDITION")
-    assert f"the call is for cluster {b'another cluster.'.hex()[:12]}" in found.message
+    rejection = rejection_of(channel, service, method, ClusterIdentity(b"another cluster.").metadata())
+    assert rejection is not None
+    assert (rejection.reason, rejection.code) == (Reason.WRONG_CLUSTER, "FAILED_PRECONDITION")
+    assert f"the call is for cluster {b'another cluster.'.hex()[:12]}" in rejection.message
 
 
 @pytest.mark.parametrize("method", ["DescribeCluster", "ListModels"])
@@ -80,12 +80,12 @@ def test_call_with_matching_or_no_cluster_identity_is_served(
     channel: grpc.Channel, here: pb.ClusterDescription, method: str
 ) -> None:
     """The server accepts calls with its own cluster identity, and calls without one, which older clients send."""
-    directories = frozenset(node.node_uuid for node in here.nodes)
-    assert b"" not in directories
+    directory_ids = frozenset(node.node_uuid for node in here.nodes)
+    assert b"" not in directory_ids
     for metadata in (
         (),
         ClusterIdentity(here.cluster).metadata(),
-        ClusterIdentity(here.cluster, directories).metadata(),
+        ClusterIdentity(here.cluster, directory_ids).metadata(),
     ):
         assert rejection_of(channel, "paramserver.v1.Catalogue", method, metadata) is None
 
@@ -93,9 +93,9 @@ def test_call_with_matching_or_no_cluster_identity_is_served(
 @pytest.mark.parametrize("name", [b"", b"short", bytes(16 * 300)])
 def test_malformed_cluster_identity_is_rejected(channel: grpc.Channel, name: bytes) -> None:
     metadata = (("paramserver-cluster-bin", name),)
-    found = rejection_of(channel, "paramserver.v1.Catalogue", "ListModels", metadata)
-    assert found is not None
-    assert (found.reason, found.field) == (Reason.INVALID, "paramserver-cluster-bin")
+    rejection = rejection_of(channel, "paramserver.v1.Catalogue", "ListModels", metadata)
+    assert rejection is not None
+    assert (rejection.reason, rejection.field) == (Reason.INVALID, "paramserver-cluster-bin")
 
 
 @pytest.mark.slow

@@ -43,11 +43,11 @@ def test_float32_overflow_raises_without_warning(model: Model, partial: bool) ->
     """A gradient contains 1e300. The client raises NonFinite with the tensor and element, and emits no warning."""
     large = np.ones(3000)
     large[5] = 1e300
-    settings = {"b": large} if partial else {**gradients(0), "b": large}
+    gradient = {"b": large} if partial else {**gradients(0), "b": large}
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         with pytest.raises(errors.NonFinite, match="step 0: inf in tensor 'b' at element 5; nothing was sent"):
-            model.push_pull(settings, partial=partial)
+            model.push_pull(gradient, partial=partial)
         step = model.begin()
         with pytest.raises(errors.NonFinite, match="inf in tensor 'b' at element 5"):
             step.put("b", large)

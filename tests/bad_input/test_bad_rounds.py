@@ -104,7 +104,7 @@ def test_session_file_is_locked_and_copy_is_separate_member(servers: str, tmp_pa
             second.leave()
         first.leave()
     with paramserver.connect(servers) as after:
-        assert not any(one.held for one in after.describe("shared").ranks)
+        assert not any(rank.held for rank in after.describe("shared").ranks)
 
 
 def test_step_and_round_apis_cannot_be_mixed(client: paramserver.Client) -> None:

@@ -89,9 +89,9 @@ def test_invalid_model_or_tensor_name_is_rejected(name: str) -> None:
 
 def test_empty_oversized_or_duplicate_tensor_list_is_rejected() -> None:
     assert rejection_of(message(tensors=[])).field == "tensors"
-    one = pb.TensorSpec(name="w", shape=(1,), dtype=1)
-    assert rejection_of(message(tensors=[one] * 65_537)).field == "tensors"
-    assert rejection_of(message(tensors=[one, one])).field == "tensors[1].name"
+    tensor = pb.TensorSpec(name="w", shape=(1,), dtype=1)
+    assert rejection_of(message(tensors=[tensor] * 65_537)).field == "tensors"
+    assert rejection_of(message(tensors=[tensor, tensor])).field == "tensors[1].name"
 
 
 @pytest.mark.parametrize("ranks", [0, 1025, 2**32 - 1])

@@ -32,8 +32,8 @@ def check(path: Path, *flags: str, **variables: str) -> subprocess.CompletedProc
     """Run `server --check-config` in this process."""
     args = ["server", "--check-config", "--config", str(path), *flags]
     out, err = io.StringIO(), io.StringIO()
-    collector = mock.patch("paramserver.common.allocator.collect_seldom")  # Keep pytest's GC settings.
-    with collector, mock.patch.dict(os.environ, variables), redirect_stdout(out), redirect_stderr(err):
+    keep_gc_settings = mock.patch("paramserver.common.allocator.collect_seldom")  # Keep pytest's GC settings.
+    with keep_gc_settings, mock.patch.dict(os.environ, variables), redirect_stdout(out), redirect_stderr(err):
         code = main(args)
     return subprocess.CompletedProcess(args, code, out.getvalue(), err.getvalue())
 

@@ -56,13 +56,13 @@ def flip(path: str, offset: int) -> None:
 def record_of(data_dir: str, kind: Kind, group: int) -> tuple[str, int]:
     """Return the segment path and payload offset of the group's last record of this kind."""
     disk = OsFileSystem()
-    found = ("", 0)
+    location = ("", 0)
     for number in segment_numbers(disk, f"{data_dir}/wal"):
         path = segment_path(f"{data_dir}/wal", number)
         for header in find_headers(Path(path).read_bytes(), 0, number):
             if header.kind is kind and header.group == group:
-                found = (path, header.payload_offset)
-    return found
+                location = (path, header.payload_offset)
+    return location
 
 
 def test_intact_directory_passes_verification(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:

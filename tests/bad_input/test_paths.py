@@ -125,8 +125,8 @@ def test_every_path_flag_uses_path_converter() -> None:
 def test_non_ascii_path_is_encoded_as_utf8_in_c_locale() -> None:
     code = "import os; from paramserver.cli import flags; print(os.fsencode(flags.path('gr\\xf6\\xdfe')))"
     locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
-    done = subprocess.run([sys.executable, "-c", code], env=os.environ | locale, capture_output=True, text=True)
-    assert done.stdout.strip() == repr("größe".encode()), done.stderr
+    result = subprocess.run([sys.executable, "-c", code], env=os.environ | locale, capture_output=True, text=True)
+    assert result.stdout.strip() == repr("größe".encode()), result.stderr
 
 
 def test_long_list_of_config_problems_is_truncated(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

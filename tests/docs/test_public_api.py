@@ -33,14 +33,14 @@ def test_every_public_name_has_a_docstring() -> None:
 
 def test_every_call_documents_its_exceptions() -> None:
     makers = {*OPTIMIZERS, "bsp"}
-    silent = [one.name for one in CALLS if "aise" not in one.doc and one.name.rpartition(".")[2] not in makers]
+    silent = [call.name for call in CALLS if "aise" not in call.doc and call.name.rpartition(".")[2] not in makers]
     # A digest of existing tensors has no error to document.
     assert set(silent) <= {"paramserver.Tensors.digest"}
 
 
 def test_array_calls_document_their_shapes() -> None:
     """Each call that accepts or returns arrays mentions their shape, except for calls that refer to another call."""
-    found = [one for one in CALLS if one.name.rpartition(".")[2] in ARRAYS]
+    found = [call for call in CALLS if call.name.rpartition(".")[2] in ARRAYS]
     assert len(found) >= 2 * len(ARRAYS) - 1
     without = [one.name for one in found if "shape" not in one.doc and "as of `push_pull`" not in one.doc]
     spared = {
@@ -53,7 +53,7 @@ def test_array_calls_document_their_shapes() -> None:
 
 
 def test_timeouts_document_their_unit() -> None:
-    blocking = [one for one in CALLS if "timeout" in one.shown and ".aio." not in one.name]
+    blocking = [call for call in CALLS if "timeout" in call.shown and ".aio." not in call.name]
     assert [one.name for one in blocking if not re.search("second|as of|as in|future", one.doc, re.IGNORECASE)] == []
 
 

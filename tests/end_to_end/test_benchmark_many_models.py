@@ -16,10 +16,10 @@ def test_benchmark_reports_every_measurement(tmp_path: Path) -> None:
     """A run with 10 models and one failover reports a positive figure for each operation and under 10 MB per server."""
     out = tmp_path / "found.json"
     flags = ["--models", "10", "--failovers", "1", "--idle-s", "0.5", "--out", str(out)]
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "benchmarks.many_models", *flags], cwd=ROOT, capture_output=True, text=True
     )
-    assert ran.returncode == 0, ran.stderr
+    assert result.returncode == 0, result.stderr
     found = json.loads(out.read_text())
     assert found["models"] == 10
     assert found["memory_mb_a_server"] < 10

@@ -19,10 +19,10 @@ def test_benchmark_measures_kill_backup_and_restore(tmp_path: Path) -> None:
     """A run with a 2 MB model reports one kill and a 6 MB backup. The result renders as a table."""
     out = tmp_path / "found.json"
     flags = ["--model-mb", "2", "--kills", "1", "--steps", "1", "--out", str(out)]
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "benchmarks.recovery", *flags], cwd=ROOT, capture_output=True, text=True
     )
-    assert ran.returncode == 0, ran.stderr
+    assert result.returncode == 0, result.stderr
     found = json.loads(out.read_text())
     assert (len(found["kills"]), found["backup_mb"]) == (1, 6)
     assert "Model: 2 MB" in recovery.table(found)

@@ -28,15 +28,15 @@ COMMAND = (sys.executable, "-m", "paramserver", "chaos", "run", "--suite", "slic
 
 def processes_using(directory: Path) -> list[str]:
     """Return the command lines of all processes that mention the directory."""
-    found = []
+    command_lines = []
     for path in Path("/proc").glob("[0-9]*"):
         try:
             line = (path / "cmdline").read_bytes().replace(b"\0", b" ").decode("utf-8", "replace")
         except OSError:
             continue
         if str(directory) in line:
-            found.append(line)
-    return found
+            command_lines.append(line)
+    return command_lines
 
 
 @pytest.mark.timeout(180)
@@ -48,16 +48,16 @@ def test_slice_suite_has_no_lost_updates_duplicates_or_hangs(tmp_path: Path) -> 
         capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert completed.returncode == 0, completed.stderr[-3000:]
-    last = json.loads(completed.stdout.splitlines()[-1])
-    assert set(last) == {
+    summary = json.loads(completed.stdout.splitlines()[-1])
+    assert set(summary) == {
         "faults", "invalid", "lost", "duplicated", "stale_reads", "not_identical", "hangs", "stall_ms",
     }  # fmt: skip
-    assert {name: last[name] for name in last if name != "stall_ms"} == {
+    assert {name: summary[name] for name in summary if name != "stall_ms"} == {
         "faults": len(SLICE), "invalid": 0, "lost": 0, "duplicated": 0, "stale_reads": 0, "not_identical": 0,
         "hangs": 0,
     }  # fmt: skip
-    assert set(last["stall_ms"]) >= set(SLICE)
-    assert set(last["stall_ms"]["kill_leader"]) == {"p50", "p99", "max", "n"}
+    assert set(summary["stall_ms"]) >= set(SLICE)
+    assert set(summary["stall_ms"]["kill_leader"]) == {"p50", "p99", "max", "n"}
     result = from_json(json.loads((out / "chaos.json").read_text()))
     assert result.passed
     assert all(fault.steps.before and fault.steps.after and fault.commits.after for fault in result.faults)
@@ -81,9 +81,9 @@ def test_elastic_training_survives_worker_loss_and_join(tmp_path: Path, capsys: 
         code = main(["chaos", "run", "--plan", str(plan), "--seed", "1", "--json"])
     out, err = capsys.readouterr()
     assert code == 0, err[-3000:]
-    last = json.loads(out.splitlines()[-1])
-    assert (last["faults"], last["invalid"], last["hangs"]) == (2, 0, 0)
-    assert {kind: last["stall_ms"][kind]["n"] for kind in kinds} == dict.fromkeys(kinds, 1)
+    summary = json.loads(out.splitlines()[-1])
+    assert (summary["faults"], summary["invalid"], summary["hangs"]) == (2, 0, 0)
+    assert {kind: summary["stall_ms"][kind]["n"] for kind in kinds} == dict.fromkeys(kinds, 1)
 
 
 @pytest.mark.timeout(180)

@@ -213,4 +213,4 @@ def test_rounds_demo_is_bit_identical_to_replay(tmp_path: Path) -> None:
         ("worker_leaves", 2),
     ]
     rounds = json.loads((tmp_path / "rounds.json").read_text())["rounds"]
-    assert len({tuple(member["member"] for member in one["members"]) for one in rounds}) >= 4
+    assert len({tuple(member["member"] for member in round_record["members"]) for round_record in rounds}) >= 4

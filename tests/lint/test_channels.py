@@ -18,7 +18,7 @@ def constructor_uses(source: str) -> list[str]:
         if isinstance(node, ast.Attribute) and node.attr in CONSTRUCTORS:
             found.append(f"line {node.lineno}: {node.attr}")
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("grpc"):
-            found += [f"line {node.lineno}: {one.name}" for one in node.names if one.name in CONSTRUCTORS]
+            found += [f"line {node.lineno}: {name.name}" for name in node.names if name.name in CONSTRUCTORS]
         if isinstance(node, ast.Constant) and isinstance(node.value, str):
             found += [f"line {node.lineno}: {maker}" for maker in CONSTRUCTORS if f".{maker}(" in node.value]
     return found

@@ -33,7 +33,7 @@ def messages():
     ],
 )
 def test_the_servers_keep_the_phrases_that_clients_match(messages, condition, phrase, places):
-    assert sum(phrase in one and condition.matches(one) for one in messages) >= places
+    assert sum(phrase in message and condition.matches(message) for message in messages) >= places
 
 
 def test_an_exception_carries_the_reason_and_the_field():

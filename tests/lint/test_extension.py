@@ -65,8 +65,8 @@ def test_a_wheel_is_pure_python_without_a_compiler(compiler: str, tmp_path: Path
     """With a failing or missing compiler, the build prints a warning and produces a wheel without the extension."""
     command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
     environment = {**os.environ, "CC": compiler, build.VARIABLE: ""}
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True)
-    assert "C extension was not built" in done.stderr
+    result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True)
+    assert "C extension was not built" in result.stderr
     (wheel,) = tmp_path.glob("*-py3-none-any.whl")
     assert b"kernels/_native-" not in wheel.read_bytes()
 

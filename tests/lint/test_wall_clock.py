@@ -38,7 +38,7 @@ ALLOWED = {
 def reads(source: str) -> list[str]:
     found = []
     for node in ast.walk(ast.parse(source)):
-        if isinstance(node, ast.ImportFrom) and any((node.module, one.name) in WALL for one in node.names):
+        if isinstance(node, ast.ImportFrom) and any((node.module, name.name) in WALL for name in node.names):
             found.append(f"line {node.lineno}: from {node.module} import ...")
         if isinstance(node, ast.Attribute):
             owner = node.value.attr if isinstance(node.value, ast.Attribute) else getattr(node.value, "id", "")

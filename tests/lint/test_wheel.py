@@ -83,10 +83,10 @@ def problem(what: str, extras: set[str], built: str) -> str:
     """Return the reason why the requirement is invalid, or an empty string if it is valid."""
     what = what.replace(f"dist/{built}", "paramserver")
     try:
-        one = Requirement(f"paramserver{what[1:]}" if what.startswith(".") else what)  # A path can have extras.
+        requirement = Requirement(f"paramserver{what[1:]}" if what.startswith(".") else what)  # A path can have extras.
     except InvalidRequirement as error:
         return str(error)
-    unknown = one.extras - extras
+    unknown = requirement.extras - extras
     return f"no such extras: {', '.join(sorted(unknown))}" if unknown else ""
 
 

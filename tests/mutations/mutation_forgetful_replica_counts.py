@@ -11,9 +11,9 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    heard = Progress.record_answer
+    original = Progress.record_answer
 
     def never_forgetful(self: Progress, *, forgetful: bool) -> bool:
-        return heard(self, forgetful=False)
+        return original(self, forgetful=False)
 
     monkeypatch.setattr(Progress, "record_answer", never_forgetful)

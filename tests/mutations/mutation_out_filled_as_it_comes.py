@@ -16,9 +16,9 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    held = Pulls.target
+    original = Pulls.target
 
     def target(self: Pulls, out: Any, part: Any) -> Any:
-        return (out, None) if isinstance(out, Tensors) else held(self, out, part)
+        return (out, None) if isinstance(out, Tensors) else original(self, out, part)
 
     monkeypatch.setattr(Pulls, "target", target)

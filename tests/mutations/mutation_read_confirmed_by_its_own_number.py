@@ -12,9 +12,9 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = Reads.round_begins
+    original = Reads.round_begins
 
     def wrong(self: Reads, number: int) -> None:
-        right(self, self._waiting[0].token if self._waiting else number)
+        original(self, self._waiting[0].token if self._waiting else number)
 
     monkeypatch.setattr(Reads, "round_begins", wrong)

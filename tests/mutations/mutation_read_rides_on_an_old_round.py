@@ -13,10 +13,10 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    right = Reads.send_due
+    original = Reads.send_due
 
     def wrong(self: Reads) -> None:
         self.round_begins(self._replication.round)
-        right(self)
+        original(self)
 
     monkeypatch.setattr(Reads, "send_due", wrong)

@@ -77,7 +77,10 @@ def test_figure_2_next_index_starts_after_the_log_and_match_index_at_zero() -> N
     host.tick(50)
     assert host.core.status().commit_index == 0, "acknowledgements from an earlier term must not count"
     requests = of(AppendRequest, leader_messages(1, 1, 1))
-    assert [(one.to, one.previous_index, one.previous_term) for one in requests] == [(2, 3, 1), (3, 3, 1)]
+    assert [(request.to, request.previous_index, request.previous_term) for request in requests] == [
+        (2, 3, 1),
+        (3, 3, 1),
+    ]
 
 
 def leader_messages(*terms: int) -> list[object]:

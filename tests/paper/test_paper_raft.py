@@ -122,7 +122,10 @@ def test_5_2_election_timeout_starts_an_election() -> None:
     host = candidate(1)
     assert (host.role, host.term, host.core.status().vote) == (Role.CANDIDATE, 2, 1)
     requests = [one for one in of(VoteRequest, host.sent) if not one.pre]
-    assert [(one.to, one.term, one.last_term, one.last_index) for one in requests] == [(2, 2, 1, 1), (3, 2, 1, 1)]
+    assert [(request.to, request.term, request.last_term, request.last_index) for request in requests] == [
+        (2, 2, 1, 1),
+        (3, 2, 1, 1),
+    ]
 
 
 @pytest.mark.parametrize(

@@ -39,13 +39,13 @@ def caught_up(cluster: Cluster) -> None:
 
     def level() -> bool:
         nodes = status.reached(cluster.statuses(timeout_s=TIMEOUT_S))
-        replicas = [one for node in nodes for one in node.groups]
-        led = {(one.group, one.term): one.commit_index for one in replicas if one.serving}
+        replicas = [group for node in nodes for group in node.groups]
+        led = {(replica.group, replica.term): replica.commit_index for replica in replicas if replica.serving}
         return (
             len(nodes) == len(cluster.servers)
             and all(node.groups for node in nodes)
-            and all(one.leader_node and (one.group, one.term) in led for one in replicas)
-            and all(one.applied_index >= led[one.group, one.term] for one in replicas)
+            and all(replica.leader_node and (replica.group, replica.term) in led for replica in replicas)
+            and all(replica.applied_index >= led[replica.group, replica.term] for replica in replicas)
         )
 
     cluster.wait_for(level, "all replicas to catch up", TIMEOUT_S, poll_s=0.2)

@@ -21,9 +21,9 @@ def train(client: paramserver.Client, rank: int) -> None:
     with client.model(NAME, dense, optimizer=paramserver.adam(0.01), tables={"ids": table}, **options) as model:
         weights = model.pull()
         for step in model.steps(STEPS):
-            source = np.random.default_rng((rank, step))
-            keys = source.choice(KEYS, 2000)
-            errors = model.tables["ids"].lookup(keys) * weights["w"] - source.random((len(keys), DIM), np.float32)
+            rng = np.random.default_rng((rank, step))
+            keys = rng.choice(KEYS, 2000)
+            errors = model.tables["ids"].lookup(keys) * weights["w"] - rng.random((len(keys), DIM), np.float32)
             rows = {"ids": (keys, errors * weights["w"])}
             rate = {"learning_rate": 0.01 / (1 + step)}
             weights = model.push_pull({"w": errors[0]}, rows=rows, hyperparameters=rate).result()

@@ -52,14 +52,14 @@ def test_guide_code_blocks_run(page: str, cluster: Cluster, tmp_path: Path) -> N
     assert found, f"{page} shows no Python any more"
     for block in found:
         assert DOCUMENTED in block
-        ran = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-c", block.replace(DOCUMENTED, cluster.endpoints)],
             cwd=tmp_path,
             env=environment(),
             capture_output=True,
             text=True,
         )
-        assert ran.returncode == 0, ran.stderr
+        assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.parametrize(("page", "steps"), [("gpus.md", 5), ("learning-rate.md", 1), ("partial-gradients.md", 2)])
@@ -87,9 +87,9 @@ def test_guide_code_fragments_run(page: str, steps: int, cluster: Cluster) -> No
 @pytest.mark.parametrize("name", ["accumulate", "asyncio", "cupy", "numpy"])
 def test_example_without_arguments_prints_usage(name: str) -> None:
     example = [sys.executable, str(ROOT / f"examples/embed_{name}.py")]
-    ran = subprocess.run(example, env=environment(), capture_output=True, text=True)
-    assert f"python examples/embed_{name}.py {DOCUMENTED}" in ran.stderr
-    assert "Traceback" not in ran.stderr
+    result = subprocess.run(example, env=environment(), capture_output=True, text=True)
+    assert f"python examples/embed_{name}.py {DOCUMENTED}" in result.stderr
+    assert "Traceback" not in result.stderr
 
 
 def test_numpy_example_converges_identically_on_two_ranks(cluster: Cluster, tmp_path: Path) -> None:
@@ -183,9 +183,9 @@ def test_finished_example_explains_how_to_start_over(name: str, words: str, clus
     command = [sys.executable, str(ROOT / "examples" / name), cluster.endpoints]
 
     def run(*command: str) -> subprocess.CompletedProcess[str]:
-        ran = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True)
-        assert ran.returncode == 0, ran.stderr
-        return ran
+        result = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True)
+        assert result.returncode == 0, result.stderr
+        return result
 
     first, again = run(*command), run(*command)
     assert re.search(words, first.stdout), first.stdout
@@ -214,9 +214,9 @@ def test_docs_and_examples_use_distinct_model_names() -> None:
 
 def listed_rounds(cluster: Cluster) -> str:
     words = ["model", "rounds", "diloco-numpy", "--json", "--servers", cluster.endpoints]
-    ran = subprocess.run([sys.executable, "-m", "paramserver", *words], capture_output=True, text=True)
-    assert ran.returncode == 0, ran.stderr
-    return ran.stdout
+    result = subprocess.run([sys.executable, "-m", "paramserver", *words], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
 @pytest.mark.slow
@@ -259,16 +259,16 @@ def test_rollouts_example_runs_and_resumes(cluster: Cluster, tmp_path: Path) -> 
     """The example runs for 12 versions and then resumes for 3. Each run reports the lag of every batch."""
     script = [sys.executable, str(ROOT / "examples/rollouts.py"), cluster.endpoints, "--rollouts", "2"]
     for versions, line in ((12, "version 10: "), (3, "")):
-        ran = subprocess.run(
+        result = subprocess.run(
             [*script, "--versions", str(versions)],
             cwd=tmp_path,
             env=environment(),
             capture_output=True,
             text=True,
         )
-        assert ran.returncode == 0, ran.stderr
-        assert line in ran.stdout
-        behind = re.findall(r"^(\d) behind #* (\d+)$", ran.stdout, re.MULTILINE)
+        assert result.returncode == 0, result.stderr
+        assert line in result.stdout
+        behind = re.findall(r"^(\d) behind #* (\d+)$", result.stdout, re.MULTILINE)
         assert [int(many) for many, _ in behind] == [0, 1, 2, 3, 4]
         assert sum(int(batches) for _, batches in behind) == versions
 

@@ -38,29 +38,29 @@ def gone(pid: int) -> bool:
 
 def test_child_can_be_started_terminated_restarted_and_killed(tmp_path: Path) -> None:
     """A child runs twice. Each run reports its exit code, and the log file keeps the output of both."""
-    one = child(tmp_path, WAIT_FOR_SIGTERM)
-    one.start()
-    assert one.await_line("ready", 60) == "ready now"
-    assert one.running
+    process = child(tmp_path, WAIT_FOR_SIGTERM)
+    process.start()
+    assert process.await_line("ready", 60) == "ready now"
+    assert process.running
     with pytest.raises(ValueError, match="is already running"):
-        one.start()
-    assert one.terminate() == 7
-    one.start()
-    one.await_line("ready", 60)
-    one.kill()
-    assert (one.running, one.code) == (False, -signal.SIGKILL)
-    assert one.log.read_text().count("ready now") == 2
-    assert one.output() == "noise\nready now\n"  # This covers only the latest start.
+        process.start()
+    assert process.terminate() == 7
+    process.start()
+    process.await_line("ready", 60)
+    process.kill()
+    assert (process.running, process.code) == (False, -signal.SIGKILL)
+    assert process.log.read_text().count("ready now") == 2
+    assert process.output() == "noise\nready now\n"  # This covers only the latest start.
 
 
 def test_a_paused_process_can_be_terminated(tmp_path: Path) -> None:
-    one = child(tmp_path, WAIT_FOR_SIGTERM)
-    one.start()
-    one.await_line("ready", 60)
-    one.pause()
-    stat = Path(f"/proc/{one.pid}/stat")
+    process = child(tmp_path, WAIT_FOR_SIGTERM)
+    process.start()
+    process.await_line("ready", 60)
+    process.pause()
+    stat = Path(f"/proc/{process.pid}/stat")
     wait_for(lambda: stat.read_text().rsplit(")", 1)[1].split()[0] == "T", "the stop", 5)
-    assert one.terminate() == 7
+    assert process.terminate() == 7
 
 
 def test_child_does_not_inherit_ignored_signals(tmp_path: Path) -> None:
@@ -82,22 +82,22 @@ def test_child_does_not_inherit_ignored_signals(tmp_path: Path) -> None:
 
 
 def test_early_exit_raises_with_code_and_last_output(tmp_path: Path) -> None:
-    one = child(tmp_path, "import sys; print('the disk is full'); sys.exit(74)")
-    one.start()
+    process = child(tmp_path, "import sys; print('the disk is full'); sys.exit(74)")
+    process.start()
     with pytest.raises(Died, match="exited with 74") as caught:
-        one.await_line("ready", 60)
+        process.await_line("ready", 60)
     assert caught.value.code == 74
     assert "the disk is full" in caught.value.hint
 
 
 def test_waiting_for_silent_child_times_out(tmp_path: Path) -> None:
-    one = child(tmp_path, "import signal; signal.pause()")
-    one.start()
+    process = child(tmp_path, "import signal; signal.pause()")
+    process.start()
     with pytest.raises(NotReady):
-        one.await_line("ready", 0.05)
+        process.await_line("ready", 0.05)
     with pytest.raises(NotReady):
-        one.wait(0.05)
-    one.kill()
+        process.wait(0.05)
+    process.kill()
 
 
 def test_deadline_names_what_was_awaited() -> None:
@@ -142,10 +142,10 @@ def test_reserved_port_can_be_bound_only_with_reuseaddr() -> None:
 
 def test_child_starts_quickly(tmp_path: Path) -> None:
     """The wrapper that ties a child to its parent adds little delay, so `echo` finishes within five seconds."""
-    one = Child("echo", ("/bin/echo", "ready"), tmp_path / "echo.log")
+    process = Child("echo", ("/bin/echo", "ready"), tmp_path / "echo.log")
     patience = Patience(5.0)
-    one.start()
-    one.await_line("ready", 60)
-    assert one.wait(5) == 0
+    process.start()
+    process.await_line("ready", 60)
+    assert process.wait(5) == 0
     assert not patience.over
-    assert os.getpid() != one.pid
+    assert os.getpid() != process.pid

@@ -43,8 +43,10 @@ def opened(client, name, mode, rank=None, *, dense=True, optimizer=None):
 
 
 def push(model):
-    one = -np.eye(RANKS, dtype=np.float32)[model.rank]
-    return model.push_pull({"w": one} if model.spec.tensors else {}, rows={"ids": (KEYS, np.tile(one, (len(KEYS), 1)))})
+    gradient = -np.eye(RANKS, dtype=np.float32)[model.rank]
+    return model.push_pull(
+        {"w": gradient} if model.spec.tensors else {}, rows={"ids": (KEYS, np.tile(gradient, (len(KEYS), 1)))}
+    )
 
 
 def count_up(model, steps):

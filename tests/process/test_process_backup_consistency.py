@@ -66,7 +66,7 @@ def test_backup_preserves_order_of_updates_across_models(tmp_path: Path) -> None
                     cluster.wait_for(lambda least=LEAST * (number + 1): len(rounds) >= least, "steps", 60)
                     before = rounds[-1]
                     manifest = create_backup(cluster, tmp_path / str(number))
-                    steps = {one.name: one.step for one in manifest.models}
+                    steps = {model.name: model.step for model in manifest.models}
                     assert steps["first"] - steps["second"] in (0, 1)
                     assert steps["second"] - max(one.version for one in manifest.published) in (0, 1)
                     assert before <= steps["second"] <= rounds[-1] + 1
@@ -112,7 +112,7 @@ def test_backup_survives_leader_kills(tmp_path: Path) -> None:
                 stop.set()
             training.result()
     assert len(killed) == 2
-    steps = {one.name: one.step for one in manifest.models}
+    steps = {model.name: model.step for model in manifest.models}
     assert steps["first"] - steps["second"] in (0, 1)
     with Cluster(1, folder=tmp_path / "new", options=OPTIONS) as cluster:
         cluster.await_leaders(range(4))

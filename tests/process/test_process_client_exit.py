@@ -92,8 +92,8 @@ def test_program_exits_cleanly_without_output(cluster: Cluster, ending: str) -> 
     command = [sys.executable, "-c", BEGIN + ENDINGS[ending], cluster.endpoints, ending.replace(" ", "-")]
     with ReservedPorts(1) as silent:
         command.append(f"{silent.host}:{silent.numbers[0]}")
-        ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert (ran.returncode, ran.stdout, ran.stderr) == (0, "", "")
+        result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
 
 
 @pytest.mark.parametrize("crashes", [False, True])
@@ -101,7 +101,7 @@ def test_unclosed_model_releases_rank_unless_script_crashes(cluster: Cluster, cr
     """Like the README's example, a script closes nothing. A normal exit frees its rank, but a crash keeps the lease."""
     script = BEGIN + "model = model_of(paramserver.connect(servers))\n" + "1 / 0" * crashes
     name = f"left-open-{crashes}"
-    ran = subprocess.run([sys.executable, "-c", script, cluster.endpoints, name, ""], cwd=ROOT, capture_output=True)
-    assert ran.returncode == crashes, ran.stderr
+    result = subprocess.run([sys.executable, "-c", script, cluster.endpoints, name, ""], cwd=ROOT, capture_output=True)
+    assert result.returncode == crashes, result.stderr
     with paramserver.connect(cluster.endpoints) as client:
         assert client.describe(name).ranks[0].held == crashes

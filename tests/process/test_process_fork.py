@@ -51,12 +51,12 @@ def test_forking_during_push_breaks_neither_children_nor_client(tmp_path: Path) 
     script.write_text(SCRIPT)
     environment = {name: value for name, value in os.environ.items() if name != "GRPC_ENABLE_FORK_SUPPORT"}
     with Cluster(1, options=SMALL) as cluster:
-        ran = subprocess.run(
+        result = subprocess.run(
             [sys.executable, str(script), cluster.endpoints],
             env={**environment, "PYTHONPATH": str(ROOT)},
             capture_output=True,
             text=True,
         )
-    assert ran.returncode == 0, ran.stderr
-    assert ran.stdout == f"{[0] * ROUNDS * CHILDREN} {2 * ROUNDS}\n"
-    assert "fork" not in ran.stderr
+    assert result.returncode == 0, result.stderr
+    assert result.stdout == f"{[0] * ROUNDS * CHILDREN} {2 * ROUNDS}\n"
+    assert "fork" not in result.stderr

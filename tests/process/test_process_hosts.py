@@ -17,10 +17,10 @@ PORT = 7000
 def bound(hosts, host):
     """Return a UDP socket that is bound on the given host."""
     with hosts.entered(host):
-        one = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    one.bind(("", PORT))
-    one.settimeout(30)
-    return one
+        udp_socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    udp_socket.bind(("", PORT))
+    udp_socket.settimeout(30)
+    return udp_socket
 
 
 @privileged

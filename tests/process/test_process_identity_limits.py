@@ -64,8 +64,8 @@ def test_greedy_identity_is_limited_while_another_trains(tmp_path: Path, monkeyp
         cluster.wait_for(lambda: sum(call.is_active() for call in calls) == SHARE, "the client to see the errors")
         rejections = [rejection_of(call) for call in calls if not call.is_active()]
         token = greedy.access_token.split("_")[1]
-        assert all(one.message.endswith(f"for token {token} (worker)") for one in rejections)
-        assert all(one.retry_after_ms > 0 for one in rejections)
+        assert all(rejection.message.endswith(f"for token {token} (worker)") for rejection in rejections)
+        assert all(rejection.retry_after_ms > 0 for rejection in rejections)
 
         host, port = cluster.addresses[1].rsplit(":", 1)
         for _ in range(IDLE):

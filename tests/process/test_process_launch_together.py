@@ -131,7 +131,7 @@ def test_simultaneous_failures_count_once_and_finished_machine_restarts(machines
     assert started(launchers[1], 3, 3)["TORCHELASTIC_RESTART_COUNT"] == "2"
     machines.finish(0, 1)
     assert [launcher.wait() for launcher in launchers] == [0, 0]
-    assert all("restart 2 of 3" in one.output and "restart 3" not in one.output for one in launchers)
+    assert all("restart 2 of 3" in launcher.output and "restart 3" not in launcher.output for launcher in launchers)
 
 
 def test_the_restart_limit_ends_the_job_on_every_machine(node):

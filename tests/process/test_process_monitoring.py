@@ -63,7 +63,9 @@ def test_metrics_report_training_and_cluster_state(cluster: Cluster) -> None:
 
     def total(name: str, **labels: str) -> float:
         wanted = set(labels.items())
-        values = [value for one in nodes for (found, has), value in one.items() if found == name and wanted <= set(has)]
+        values = [
+            value for node in nodes for (found, has), value in node.items() if found == name and wanted <= set(has)
+        ]
         assert values, f"no node exports {name} with labels {labels}"
         return sum(values)
 
@@ -101,7 +103,7 @@ def test_dashboard_shows_nodes_groups_models_and_elections(cluster: Cluster) -> 
 
     def has_election() -> bool:  # Nodes record their events only once per second.
         events = json.loads(get(cluster, 2, "/state")[1])["incidents"]
-        return any(one["text"].endswith("leads group 1") for one in events)
+        return any(event["text"].endswith("leads group 1") for event in events)
 
     cluster.wait_for(has_election, "the page to show the election in group 1", poll_s=0.2)
 

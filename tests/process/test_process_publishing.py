@@ -245,7 +245,7 @@ def test_full_versions_are_uploaded_in_background(client: paramserver.Client) ->
             full_versions |= {one.version for one in published if one.weights}
         assert len(full_versions) >= 3
         assert paramserver.Subscriber(client, "steady").pull().digest == digest
-    names = {one.name for one in client.models() if one.name.startswith("steady@")}
+    names = {model.name for model in client.models() if model.name.startswith("steady@")}
     assert len(names) <= 5
 
 
@@ -364,9 +364,9 @@ def test_files_are_published_and_mirrored_by_commands(
     for _ in range(2):  # A version that is already mirrored also gets the extra files.
         assert run("mirror", "net", str(mirror), "--count", "1", "--beside", str(tmp_path / "files"))[0] == 0
     expected_files = ["config.json", "model.safetensors", "version.json"]
-    assert sorted(one.name for one in (mirror / "latest").iterdir()) == expected_files
+    assert sorted(path.name for path in (mirror / "latest").iterdir()) == expected_files
     assert run("mirror", "net", str(mirror), "--beside", str(tmp_path / "none"))[0] == codes.USAGE
-    assert sorted(one.name for one in mirror.iterdir()) == ["2-5", "2-6", "latest"]
+    assert sorted(path.name for path in mirror.iterdir()) == ["2-5", "2-6", "latest"]
     assert (mirror / "latest").resolve() == mirror / "2-6"
     # Publishing a mirrored file again gives the same digest.
     again = run("publish", str(mirror / "latest" / "model.safetensors"), "--name", "copy")[1]

@@ -86,7 +86,7 @@ def test_memory_is_estimated_checked_and_returned(tmp_path):
                 model.push(ones).result()
         assert (
             0.4 * estimate.memory_bytes
-            < max(peak_bytes(one.pid) for one in cluster.servers.values())
+            < max(peak_bytes(server.pid) for server in cluster.servers.values())
             < estimate.memory_bytes
         )
         with pytest.raises(InvalidArgument, match="does not fit in memory"):

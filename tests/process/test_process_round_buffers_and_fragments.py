@@ -55,9 +55,9 @@ def test_buffers_and_exclusions_survive_leader_kill_and_replay(cluster, client):
         block_bytes=4096,
     )
     members = [client.model("buffers", spec, initial=initial) for _ in range(3)]
-    weights, *_ = [one.join() for one in members]
+    weights, *_ = [member.join() for member in members]
     for number, counted in enumerate([[0, 1, 2], [1, 2], [0, 2], [], [0, 1, 2]]):
-        values = [contribution(weights, one.rank) for one in members]
+        values = [contribution(weights, member.rank) for member in members]
         futures = [
             one.contribute({"w": own["w"]}, weight=1 + one.rank, buffers={key: own[key] for key in ("mean", "count")})
             for one, own in zip(members, values, strict=True)
@@ -94,7 +94,7 @@ def test_a_backup_keeps_buffers_and_exclusions(tmp_path):
         restored = new.command("backup", "restore", str(tmp_path / "backup"))
         assert restored.returncode == 0, restored.stderr
         assert client.model("kept").pull().digest() == done.weights.digest()
-        assert [one.members[0].weight for one in client.rounds("kept")] == [0, 1]
+        assert [round_record.members[0].weight for round_record in client.rounds("kept")] == [0, 1]
 
 
 def test_integers_that_float32_cannot_hold_are_rejected(client):

@@ -105,9 +105,9 @@ def test_rounds_continue_after_member_and_leader_die(tmp_path: Path) -> None:
         with paramserver.connect(cluster.endpoints) as client:
             rounds = client.rounds("lm")
             assert client.model("lm").pull(consistency=paramserver.LINEARIZABLE).digest() == digests[last]
-    assert [one.round for one in rounds] == sorted(one.round for one in rounds)
-    assert {one.round for one in rounds} == set(range(last))
-    weights = [{member.weight for member in one.members} for one in rounds]
+    assert [round_record.round for round_record in rounds] == sorted(round_record.round for round_record in rounds)
+    assert {round_record.round for round_record in rounds} == set(range(last))
+    weights = [{member.weight for member in round_record.members} for round_record in rounds]
     assert {10, 20, 30} in weights, "no round had the three original members"
     assert any(30 not in one and 40 in one for one in weights), "member 4 never replaced member 3"
 
@@ -212,7 +212,10 @@ def test_replay_is_exact_for_round_that_lost_member_midway(cluster: Cluster, mon
 
     def contributions(*members: paramserver.Model) -> list[paramserver.Contributed]:
         """Run one round with a different weight per member. A member that cannot push is late."""
-        futures = [one.contribute(delta(one.pull(), one.rank or 0), weight=3 + (one.rank or 0)) for one in members]
+        futures = [
+            member.contribute(delta(member.pull(), member.rank or 0), weight=3 + (member.rank or 0))
+            for member in members
+        ]
         return [future.result(timeout=60) for future in futures]
 
     address = next(iter(cluster.addresses.values()))
@@ -234,13 +237,13 @@ def test_replay_is_exact_for_round_that_lost_member_midway(cluster: Cluster, mon
             contributions(healthy, cut_off)
         contributions(healthy, cut_off)
         rounds, digest = client.rounds("half way"), healthy.pull().digest()
-    with_both, alone = (one for one in rounds if one.round == 1)
+    with_both, alone = (round_record for round_record in rounds if round_record.round == 1)
     assert [len(one.members) for one in (with_both, alone)] == [2, 1]
     assert (with_both.blocks, alone.blocks) == (((0, 2),), ((2, 2),))
     assert paramserver.replay(spec, zeros, rounds, delta).digest() == digest
-    last_ones = [replace(one, blocks=None) for one in rounds if one is not with_both]
+    last_ones = [replace(round_record, blocks=None) for round_record in rounds if round_record is not with_both]
     assert paramserver.replay(spec, zeros, last_ones, delta).digest() != digest
-    written = json.loads(json.dumps([asdict(one) for one in rounds]))
+    written = json.loads(json.dumps([asdict(round_record) for round_record in rounds]))
     assert paramserver.replay(spec, zeros, written, delta).digest() == digest
 
 

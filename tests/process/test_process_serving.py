@@ -171,8 +171,8 @@ def test_serve_predicts_with_bundled_network(cluster: Cluster, client: paramserv
         (port,) = ports.numbers
         await_ready(serve(cluster, tmp_path, port, "net", "--data", "digits"))
         expected = network.logits(weights, data.held_out_images()[:20]).argmax(axis=1)
-        found = post_predict(port, json.dumps(data.held_out.pixels[:20].tolist()))[1]["predictions"]
-        assert [one["class"] for one in found] == expected.tolist()
+        predictions = post_predict(port, json.dumps(data.held_out.pixels[:20].tolist()))[1]["predictions"]
+        assert [one["class"] for one in predictions] == expected.tolist()
         status, cause = post_predict(port, "[[[1, 2], [3, 4]]]")
         assert (status, "8 rows of 8 pixels from 0 to 16; got 1 x 2 x 2" in cause) == (400, True)
         publisher.publish({"w": np.zeros(3, np.float32)}, version=2)
@@ -197,8 +197,8 @@ def test_guide_example_prints_documented_output(cluster: Cluster, tmp_path: Path
         commands = re.sub(r"(?<=PARAMSERVER_SERVERS=)\S+", cluster.endpoints, commands).replace("linear", "guide")
         commands = commands.replace("127.0.0.1:8000", address).replace(" &\n", f" --listen {address} &\n")
         script = f"set -e\ncd '{tmp_path}'\ntrap 'kill $(jobs -p); wait' EXIT\n{commands}echo"
-        found = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHONPATH": str(page.parents[2])}
-        shell = cluster.start_child("guide", ["/bin/bash", "-c", script], found)
+        variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHONPATH": str(page.parents[2])}
+        shell = cluster.start_child("guide", ["/bin/bash", "-c", script], variables)
         assert shell.wait(100) == 0, shell.last_words()
     assert expected.strip() in shell.output()
 

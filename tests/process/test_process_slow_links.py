@@ -58,8 +58,8 @@ def test_high_latency_client_trains_pulls_and_saves(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_high_latency_servers_fail_over_within_two_terms(tmp_path: Path) -> None:
     """Links have a 200 ms delay, and timeouts follow docs/operate/start.md. A leader kill costs at most two terms."""
-    times = ("--heartbeat-ms", "200", "--election-timeout-ms", "2000")
-    options = ServerOptions(flags=(*SMALL.flags, *times, "--prefer-after-ms", "0"))
+    timeout_flags = ("--heartbeat-ms", "200", "--election-timeout-ms", "2000")
+    options = ServerOptions(flags=(*SMALL.flags, *timeout_flags, "--prefer-after-ms", "0"))
     with Cluster(folder=tmp_path, options=options, links=True) as cluster:
         cluster.links.start()
         cluster.links.all().delay(200)

@@ -89,17 +89,19 @@ def test_weights_from_local_follower_are_correct(cluster, monkeypatch):
         client._find_local_servers()
         model = opened(client, "nearby")
         cluster.await_leaders(model.groups)
-        (here,) = client._replicas.on_this_host
-        followed = {group for group in model.groups if client.leaders()[group].address != here}
+        (local_address,) = client._replicas.on_this_host
+        followed = {group for group in model.groups if client.leaders()[group].address != local_address}
         assert train(model, 3) == train(opened(client, "far", local_update=True), 3)
-        assert groups >= followed & {group for group, route in client.leaders().items() if route.address != here}
+        assert groups >= followed & {
+            group for group, route in client.leaders().items() if route.address != local_address
+        }
 
 
 def test_local_reads_work_with_more_groups_than_servers(monkeypatch):
     """The model just reaches the size threshold for local reads. All three of its groups are read locally."""
-    monkeypatch.setattr(Engine, "nearby_bytes_min", sum(one.nbytes for one in INITIAL.values()))
-    with Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "3"))) as one:
-        with paramserver.connect(one.endpoints, timeout=100) as client:
+    monkeypatch.setattr(Engine, "nearby_bytes_min", sum(array.nbytes for array in INITIAL.values()))
+    with Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "3"))) as single_node:
+        with paramserver.connect(single_node.endpoints, timeout=100) as client:
             monkeypatch.setattr(client._replicas, "has_local_follower", lambda *_: True)
             groups, fetch = set(), Engine._fetch_nearby
             monkeypatch.setattr(Engine, "_fetch_nearby", lambda *given: groups.add(given[2]) or fetch(*given))

@@ -45,16 +45,16 @@ def test_two_ranks_train_several_tables_like_the_reference(client):
     }
     models = [opened(client, "reference", rank, tables, ranks=2, block_bytes=4096) for rank in (0, 1)]
     references = {spec.name: ReferenceTable(spec) for spec in models[0].spec.tables}
-    source = np.random.default_rng(0)
+    rng = np.random.default_rng(0)
     for step in range(6):
         pushes = []
         for model in models:
-            keys = {name: source.integers(-150, 150, (20, 10)) for name in tables}
+            keys = {name: rng.integers(-150, 150, (20, 10)) for name in tables}
             rows = model.tables.lookup(keys)
             assert rows.version == step
             for name, reference in references.items():
                 assert rows[name].tobytes() == reference.lookup(keys[name]).tobytes()
-            pushes.append({name: (keys[name], rows[name] + np.float32(source.normal())) for name in tables})
+            pushes.append({name: (keys[name], rows[name] + np.float32(rng.normal())) for name in tables})
         futures = [model.push_pull(ONES, rows=rows) for model, rows in zip(models, pushes, strict=True)]
         assert [future.result()["w"][0] for future in futures] == [-step, -step]
         for name, reference in references.items():

@@ -151,9 +151,14 @@ def http2_request(path: str, authority: str) -> bytes:
     fields |= {"content-type": "application/grpc", "te": "trailers"}
     words = [(name.encode(), value.encode()) for name, value in fields.items()]
     headers = b"".join(b"\0%c%b%c%b" % (len(name), name, len(value), value) for name, value in words)
-    settings = bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
+    settings_frame = bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
     ends = 0x04 | 0x01  # END_HEADERS | END_STREAM
-    return b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + settings + bytes((0, 0, len(headers), 1, ends, 0, 0, 0, 1)) + headers
+    return (
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+        + settings_frame
+        + bytes((0, 0, len(headers), 1, ends, 0, 0, 0, 1))
+        + headers
+    )
 
 
 def listening(pid: int) -> list[int]:
@@ -269,9 +274,9 @@ def test_security_guide_commands_start_tls_cluster(tmp_path: Path) -> None:
     (tmp_path / "paramserver").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m paramserver "$@"\n')
     (tmp_path / "paramserver").chmod(0o755)
     script = f"cd '{tmp_path}'\ntrap 'kill $(jobs -p); wait; exit' TERM\n{commands}\nwait"
-    found = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHONPATH": str(PAGE.parents[2])}
-    found["PARAMSERVER_SEGMENT_BYTES"] = str(4 << 20)
-    shell = Child("shell", ["/bin/bash", "-c", script], tmp_path / "log", environment=environment(None) | found)
+    variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHONPATH": str(PAGE.parents[2])}
+    variables["PARAMSERVER_SEGMENT_BYTES"] = str(4 << 20)
+    shell = Child("shell", ["/bin/bash", "-c", script], tmp_path / "log", environment=environment(None) | variables)
     try:
         shell.start()
         wait_for(lambda: shell.output().count("ready node=") == 3, "three servers", 60)
@@ -283,11 +288,11 @@ def test_security_guide_commands_start_tls_cluster(tmp_path: Path) -> None:
 def test_check_config_validates_certificates_in_config_file(tls_dir: Path, tmp_path: Path) -> None:
     """A config file with a matching certificate and key passes. With another key, the check exits with 2."""
     shown = files(tls_dir / "good", HOST)
-    settings = tmp_path / "node.toml"
+    config_path = tmp_path / "node.toml"
     lines = ["node = 1", 'data-dir = "n"', "require-tls = true", f'tls-ca = "{shown.ca}"', f'tls-cert = "{shown.cert}"']
-    command = [sys.executable, "-m", "paramserver", "server", "--config", str(settings), "--check-config"]
+    command = [sys.executable, "-m", "paramserver", "server", "--config", str(config_path), "--check-config"]
     for key, code in ((shown.key, 0), (files(tls_dir / "foreign", HOST).key, 2)):
-        settings.write_text("\n".join([*lines, f'tls-key = "{key}"', "[members]", '1 = "10.0.0.1:7101"']))
+        config_path.write_text("\n".join([*lines, f'tls-key = "{key}"', "[members]", '1 = "10.0.0.1:7101"']))
         plain = os.environ | environment(None)
         report = subprocess.run(command, env=plain, cwd=tmp_path, capture_output=True, text=True, check=False)
         assert report.returncode == code, report.stderr

@@ -243,7 +243,9 @@ def test_wiped_node_cannot_rejoin_under_old_id(tmp_path: Path) -> None:
         responses = status.named(
             status.ask_all(list(cluster.addresses.values()), timeout_s=TIMEOUT_S), timeout_s=TIMEOUT_S
         )
-        assert [one.node for one in responses] == [1, 2, 3], "the running nodes must identify the stopped node"
+        assert [response.node for response in responses] == [1, 2, 3], (
+            "the running nodes must identify the stopped node"
+        )
         # The rejection is persisted, so a restart does not let the node vote again.
         server.start()
         cluster.wait_for(lambda: command in server.output(), "the repair hint after a restart", 30)

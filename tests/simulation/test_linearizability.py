@@ -147,9 +147,9 @@ def test_checker_agrees_with_brute_force() -> None:
             else:
                 known = source.random() < 0.7
                 history.append(write(source.randrange(3), invoked, answered if known else None))
-        response = check(history, Register()).answer
-        assert (response is Answer.LINEARIZABLE) == brute_force(history), seed
-        verdicts.add(response)
+        verdict = check(history, Register()).answer
+        assert (verdict is Answer.LINEARIZABLE) == brute_force(history), seed
+        verdicts.add(verdict)
     assert verdicts == {Answer.LINEARIZABLE, Answer.NOT}
 
 

@@ -120,15 +120,15 @@ def test_congested_links_cause_limited_leader_changes(watch: Watch, seed: int) -
     """All links are congested one by one and released in random order. There is at most one leader change per link,
     and the cluster recovers.
     """
-    source = Random(seed)
-    order = source.sample(LINKS, len(LINKS))
+    rng = Random(seed)
+    order = rng.sample(LINKS, len(LINKS))
     storm = [
         Fault(
             at_ms=1000 + 100 * index,
             kind=FaultKind.CLOG,
             links=(link,),
             amount=2000,
-            for_ms=source.randrange(300, 2000),
+            for_ms=rng.randrange(300, 2000),
         )
         for index, link in enumerate(order)
     ]

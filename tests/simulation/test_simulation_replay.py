@@ -32,7 +32,7 @@ def test_trace_does_not_depend_on_python_hash_seed() -> None:
     """Two subprocesses with different PYTHONHASHSEED values produce the same trace hashes as this process."""
     hashes = []
     for hash_seed in ("1", "2"):
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-c", CODE],
             cwd=ROOT,
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
@@ -40,7 +40,7 @@ def test_trace_does_not_depend_on_python_hash_seed() -> None:
             text=True,
             check=True,
         )
-        hashes.append(done.stdout)
+        hashes.append(result.stdout)
     assert hashes[0] == hashes[1]
     here = [run_seed(3), run_seed(5), train_seed(7), run_system_seed(3)]
     assert hashes[0].split() == [report.trace_hash for report in here]

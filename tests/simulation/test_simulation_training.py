@@ -60,9 +60,9 @@ def test_seeds_pass_and_cover_required_events() -> None:
 def test_missing_rounding_in_reference_is_detected(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A seed that uses bf16 passes. It fails once the reference run omits the rounding."""
     seed = {"sums logged in BF16": 27, "gradients in BF16": 4, "weights in BF16": 8}[what]
-    right = run_seed(seed)
-    right.raise_if_failed()
-    assert right.counts[what]
+    report = run_seed(seed)
+    report.raise_if_failed()
+    assert report.counts[what]
     monkeypatch.setattr(reference, "rounded", lambda _codec, values: values)
     assert "other bits" in str(run_seed(seed).failure)
 

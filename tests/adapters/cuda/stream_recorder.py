@@ -94,8 +94,12 @@ class Recorder:
 
     def operator(self, operator, arguments, keywords, result):
         name, schema = operator.__name__.partition(".")[0], operator._schema
-        given = dict(zip((one.name for one in schema.arguments), arguments, strict=False)) | keywords
-        changed = [given.get(one.name) for one in schema.arguments if one.alias_info and one.alias_info.is_write]
+        given = dict(zip((argument.name for argument in schema.arguments), arguments, strict=False)) | keywords
+        changed = [
+            given.get(argument.name)
+            for argument in schema.arguments
+            if argument.alias_info and argument.alias_info.is_write
+        ]
         reads, created = _tensors(given), [] if changed else _tensors(result)
         if operator.is_view or name in ("_unsafe_view", "record_stream") or not (tensors := reads + created):
             return

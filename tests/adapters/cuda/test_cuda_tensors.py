@@ -165,7 +165,7 @@ def test_check_gpu_detects_incomplete_copies(monkeypatch, capsys, broken):
         monkeypatch.setattr(staging._Download, "wait", lambda self: [one.zero_() for one in self.values.values()])
     assert main(["check-gpu", "--device", DEVICE, "--json"]) == broken
     problems = json.loads(capsys.readouterr().out)["cases"].values()
-    assert ["differs from the result of SGD" in one for one in problems] == [broken] * len(gpu_check.CASES)
+    assert ["differs from the result of SGD" in problem for problem in problems] == [broken] * len(gpu_check.CASES)
 
 
 def test_check_gpu_rejects_a_missing_or_cpu_device(capsys):

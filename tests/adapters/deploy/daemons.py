@@ -24,8 +24,8 @@ class Daemons:
         """Points daemons and commands at their own configuration."""
         self.children: list[Child] = []
 
-    def start(self, name: str, program: str, *words: str) -> None:
-        command = [shutil.which(program) or program, *words]
+    def start(self, name: str, program: str, *args: str) -> None:
+        command = [shutil.which(program) or program, *args]
         self.children.append(Child(name, command, self.directory / f"{name}.log", environment=self.environment))
         self.children[-1].start()
 

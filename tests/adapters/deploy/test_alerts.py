@@ -18,22 +18,22 @@ UP, DOWN, GONE = "1x40", "1x4 0x35", "1x4 stale"
 
 def series(*targets: str) -> list[dict[str, str]]:
     """Node N leads group N. The series of a node end when it is no longer up."""
-    found = []
+    all_series = []
     for node, up in enumerate(targets, start=1):
         labels = f'job="paramserver",instance="server-{node}"'
         values = {f"paramserver_cluster_nodes{{{labels}}}": 3}
         values |= {f'paramserver_group_leading{{{labels},group="{group}"}}': int(group == node) for group in (1, 2)}
-        found.append({"series": f"up{{{labels}}}", "values": up})
-        found += [
+        all_series.append({"series": f"up{{{labels}}}", "values": up})
+        all_series += [
             {"series": name, "values": f"{value}x40" if up == UP else f"{value}x4 stale"}
             for name, value in values.items()
         ]
-    return found
+    return all_series
 
 
-def promtool(*words: str) -> None:
-    done = subprocess.run(["promtool", *words], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+def promtool(*args: str) -> None:
+    result = subprocess.run(["promtool", *args], capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def expect(tmp_path: Path, targets: tuple[str, ...], query: str, samples: list[dict[str, Any]]) -> None:

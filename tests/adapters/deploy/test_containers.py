@@ -29,7 +29,7 @@ def podman():
     with daemons() as running:
         running.run("podman", "network", "create", "cluster")
         try:
-            yield lambda *words: output_of(running.attempt("podman", *words))
+            yield lambda *args: output_of(running.attempt("podman", *args))
         finally:
             for words in (["rm", "--all", "--time=0"], ["volume", "rm", "--all"], ["network", "rm", "cluster"]):
                 running.attempt("podman", *words, "--force")

@@ -112,7 +112,7 @@ def test_a_cancelled_run_resumes_on_other_machines(slurm: Daemons, tmp_path: Pat
     second = Job(slurm, tmp_path, "paramserver", "worker", "--steps", "10", "--json", nodes="n[2-4]", **settings)
     assert second.ended() == "COMPLETED", second.output()
     results = [json.loads(line) for line in re.findall(r"^\[\d\] (\{.*)", second.output(), re.MULTILINE)]
-    assert [one["first_step"] for one in results] == [5] * 3, results
+    assert [result["first_step"] for result in results] == [5] * 3, results
     second.assert_clean_stop()
 
 

@@ -153,7 +153,7 @@ class Failing(Grid):
         replies = super().send_and_receive(messages := sorted(messages, key=destination), timeout)
         if self.exchanges % 2 == 0 or (self.exchanges + 1) // 2 not in self.rounds:
             return replies
-        errors = [Message(Error(2, "no module named torch"), reply_to=one) for one in messages]
+        errors = [Message(Error(2, "no module named torch"), reply_to=message) for message in messages]
         return {"error": errors, "timeout": [], "one": errors[:1] + replies[1:]}[self.how]
 
 
@@ -312,7 +312,7 @@ def test_unstorable_state_raises_with_the_attribute_name(client):
     strategy.guard = threading.Lock()
     with pytest.raises(InvalidArgument, match=r"strategy\.guard is a lock(.|\n)*ignore=\['guard'\]"):
         start(Durable(strategy, "locked", servers=client))
-    assert "locked" not in [one.name for one in client.models()]
+    assert "locked" not in [model.name for model in client.models()]
 
     def assign(number, arrays):
         strategy.late = random.Random(1)

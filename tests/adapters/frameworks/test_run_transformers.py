@@ -62,7 +62,7 @@ class OwnLoss(transformers.Trainer):
 
 
 def masked_at_random(rows):
-    tokens = torch.stack([one["input_ids"] for one in rows])
+    tokens = torch.stack([row["input_ids"] for row in rows])
     return {"input_ids": tokens * (torch.rand(tokens.shape) > 0.2), "labels": tokens}
 
 
@@ -70,13 +70,13 @@ def grpo_trainer(model, settings):
     import datasets
     import trl
 
-    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(one): one for one in range(16)}, "0"))
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(token): token for token in range(16)}, "0"))
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="0", pad_token="0")
     args = trl.GRPOConfig(**settings, num_generations=2, max_completion_length=4, bf16=False)
     prompts = datasets.Dataset.from_dict({"prompt": list("123456")})
 
     def reward(completion_ids, **_):
-        return [float(sum(one)) for one in completion_ids]
+        return [float(sum(ids)) for ids in completion_ids]
 
     return trl.GRPOTrainer(model, reward, args, prompts, processing_class=tokenizer)
 
@@ -85,7 +85,7 @@ def new_trainer(directory, kind="plain", **settings):
     transformers.set_seed(0)
     config = transformers.GPT2Config(vocab_size=16, n_embd=16, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
     model, ranks = transformers.GPT2LMHeadModel(config), int(os.environ.get("WORLD_SIZE", "1"))
-    rows = [{"input_ids": one} for one in torch.randint(16, (10 * ranks, 6))]
+    rows = [{"input_ids": ids} for ids in torch.randint(16, (10 * ranks, 6))]
     batches = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "max_steps": 9}
     output = {"output_dir": directory, "save_strategy": "no", "disable_tqdm": True, "logging_steps": 1}
     settings = batches | output | {"use_cpu": True, "learning_rate": 0.01} | settings
@@ -112,7 +112,10 @@ def with_trainer(directory, name=None, servers=None, crash=None, **settings):
     with contextlib.suppress(Crash):
         train(trainer, name, servers=servers, every=1) if name else trainer.train()
     losses = [
-        (one["step"], one[key]) for one in trainer.state.log_history for key in ("loss", "eval_loss") if key in one
+        (record["step"], record[key])
+        for record in trainer.state.log_history
+        for key in ("loss", "eval_loss")
+        if key in record
     ]
     return steps.count, (digest(trainer.model.parameters()), trainer.state.global_step, losses)
 

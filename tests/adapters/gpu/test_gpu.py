@@ -145,11 +145,11 @@ def test_kernel_fault_sends_no_part_of_the_step() -> None:
 
     The test uses a subprocess, because the fault makes the CUDA context unusable.
     """
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", KERNEL_FAULT_SCRIPT], cwd=ROOT, capture_output=True, text=True, timeout=110
     )
-    assert ran.returncode == 0, ran.stderr
-    assert "DeviceFailed: " in ran.stdout, ran.stderr
+    assert result.returncode == 0, result.stderr
+    assert "DeviceFailed: " in result.stdout, result.stderr
 
 
 @pytest.mark.parametrize("precision", ["fp32", "mixed"])

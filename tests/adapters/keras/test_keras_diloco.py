@@ -149,7 +149,7 @@ def test_a_nan_batch_does_not_reach_the_run(run, client, policy):
         with pytest.raises(NonFinite, match="excluded from round 0"):
             model.fit(spoiled, Y, callbacks=[diloco], **FIT)
     model.fit(spoiled if policy is paramserver.NonFinite.SKIP else X, Y, callbacks=[diloco], **FIT)
-    assert [one.members[0].weight for one in client.rounds(run["name"])][:2] == [0, 4]
+    assert [round_record.members[0].weight for round_record in client.rounds(run["name"])][:2] == [0, 4]
     assert all(np.isfinite(values).all() for values in model.get_weights())
 
 

@@ -68,10 +68,10 @@ class Served:
 
     @contextlib.contextmanager
     def unchanged(self) -> Iterator[None]:
-        before, places = self.weights(), [one.data_ptr() for one in self.worker.model.parameters()]
+        before, places = self.weights(), [parameter.data_ptr() for parameter in self.worker.model.parameters()]
         yield
         torch.testing.assert_close(self.weights(), before, rtol=0, atol=0)
-        assert [one.data_ptr() for one in self.worker.model.parameters()] == places
+        assert [parameter.data_ptr() for parameter in self.worker.model.parameters()] == places
 
 
 @pytest.fixture

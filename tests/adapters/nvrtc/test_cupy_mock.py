@@ -33,7 +33,7 @@ def real_parameters(real: Any) -> list[tuple[str, str | None]] | None:
 
 def differences(path: str, mock: Any, real: Any) -> Iterator[str]:
     """The calls that the mock accepts and CuPy would reject or read differently."""
-    ours = [one for one in inspect.signature(mock).parameters.values() if one.name != "self"]
+    ours = [parameter for parameter in inspect.signature(mock).parameters.values() if parameter.name != "self"]
     if any(one.kind is Parameter.VAR_POSITIONAL for one in ours):
         return  # NumPy checks these arguments
     if (theirs := real_parameters(real)) is None:

@@ -49,7 +49,7 @@ def reference(make, steps, ranks=2):
     """Compute DDP's result in one process. With two ranks, the sum does not depend on the order."""
     net = Net()
     optimizers, average = make(groups_of(net), 0.01), Average(net)
-    schedulers = [torch.optim.lr_scheduler.ExponentialLR(one, 0.9) for one in optimizers]
+    schedulers = [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9) for optimizer in optimizers]
     for step in range(steps):
         own = [torch.autograd.grad(loss_of(net, step, rank), list(net.parameters())) for rank in range(ranks)]
         for parameter, *gradients in zip(net.parameters(), *own, strict=True):

@@ -283,9 +283,9 @@ except paramserver.errors.SessionFileError as error:
 def test_two_optimizers_in_one_launched_process_match_pytorch(servers):
     """Both optimizers train correctly. An extra client raises, because the session file is already in use."""
     launch = [sys.executable, "-m", "paramserver", "launch", "--max-restarts", "0", "--servers", servers, "--"]
-    ran = subprocess.run([*launch, sys.executable, "-c", TWO_OPTIMIZERS], capture_output=True, text=True)
-    assert ran.returncode == 0, ran.stderr
-    assert "another client of this process" in ran.stdout
+    result = subprocess.run([*launch, sys.executable, "-c", TWO_OPTIMIZERS], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert "another client of this process" in result.stdout
 
 
 @pytest.mark.cuda

@@ -51,7 +51,7 @@ def batch(seed, lengths=(0, 4)):
 
 def flat(output):
     parts = [one.values() for one in output.values()] if isinstance(output, dict) else [output.values()]
-    return torch.cat([one.flatten() for one in parts]).cpu()
+    return torch.cat([part.flatten() for part in parts]).cpu()
 
 
 def step(net, optimizer, features):

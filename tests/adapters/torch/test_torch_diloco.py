@@ -166,7 +166,7 @@ def test_changing_the_number_of_fragments_is_rejected(cluster: Cluster, begun: i
             InvalidArgument, match=f"fragments {asked}: the run '{name}' has {begun}.*fragments={begun}"
         ):
             DiLoCo(net, inner_of(net), fragments=asked, **options)
-        assert [one.name for one in client.models()] == [one.name for one in before]
+        assert [model.name for model in client.models()] == [one.name for one in before]
         DiLoCo(net, inner_of(net), fragments=begun, **options).close()
 
 
@@ -264,9 +264,9 @@ def test_the_example_learns(cluster: Cluster) -> None:
     """Two launched workers run examples/diloco_torch.py for eight rounds, and the loss falls below 2.5."""
     script = Path(__file__).parents[3] / "examples/diloco_torch.py"
     args = ["launch", "-n", "2", "--servers", cluster.endpoints, "--", sys.executable, str(script), "8"]
-    ran = subprocess.run([sys.executable, "-m", "paramserver", *args], capture_output=True, text=True, timeout=100)
-    assert ran.returncode == 0, ran.stderr
-    losses = [float(loss) for loss in re.findall(r"loss (\S+)", ran.stdout)]
+    result = subprocess.run([sys.executable, "-m", "paramserver", *args], capture_output=True, text=True, timeout=100)
+    assert result.returncode == 0, result.stderr
+    losses = [float(loss) for loss in re.findall(r"loss (\S+)", result.stdout)]
     assert len(losses) >= 8
     assert losses[-1] < 2.5 < losses[0]
 

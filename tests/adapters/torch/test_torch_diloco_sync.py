@@ -239,7 +239,7 @@ def test_a_nan_excludes_only_its_worker(run, client, caplog, policy, where):
         return net
 
     assert_equal(*both(work))
-    weights = [sorted(member.weight for member in one.members) for one in client.rounds(run["name"])]
+    weights = [sorted(member.weight for member in round_record.members) for round_record in client.rounds(run["name"])]
     assert weights == [[0, 1], [1, 1]]
     assert "this worker is excluded from round 0" in caplog.text
 

@@ -110,14 +110,14 @@ def assert_close(found, expected, atol=1e-5):
 @pytest.mark.cuda
 def test_groups_train_like_single_workers_and_send_the_model_once(processes, run, of_single_workers, kind, layout):
     """Two process groups reach the same weights as two single workers, and contribute the same number of bytes."""
-    found = processes.run(train_diloco, layout=layout, kind=kind, **run)
-    for one in found:
-        assert_close(one["weights"], of_single_workers)
-        assert_close(one["weights"], found[0]["weights"], atol=0)
-    assert [one["models"] for one in found] == [rank in (layout[0][0], layout[1][0]) for rank in range(4)]
+    results = processes.run(train_diloco, layout=layout, kind=kind, **run)
+    for result in results:
+        assert_close(result["weights"], of_single_workers)
+        assert_close(result["weights"], results[0]["weights"], atol=0)
+    assert [one["models"] for one in results] == [rank in (layout[0][0], layout[1][0]) for rank in range(4)]
     with paramserver.connect(run["servers"]) as client:
         sizes = [
-            [[one.size_bytes for one in round_record.members] for round_record in client.rounds(name)]
+            [[member.size_bytes for member in round_record.members] for round_record in client.rounds(name)]
             for name in (run["name"], "singles")
         ]
     assert sizes[0] == sizes[1]
@@ -126,8 +126,8 @@ def test_groups_train_like_single_workers_and_send_the_model_once(processes, run
 def test_a_group_returns_with_another_size_and_kind(processes, run, of_single_workers, tmp_path):
     """Two DDP pairs train four rounds. An FSDP2 group of three and a single worker finish with the expected weights."""
     processes.run(train_diloco, layout=PAIRS, kind="ddp", rounds=4, pass_inner_module=True, **run)
-    found = processes.run(train_diloco, layout=UNEVEN, kind="fsdp", **run)
-    assert [one["first"] for one in found] == [4 * SYNC_EVERY] * 4
+    results = processes.run(train_diloco, layout=UNEVEN, kind="fsdp", **run)
+    assert [result["first"] for result in results] == [4 * SYNC_EVERY] * 4
     with paramserver.connect(run["servers"]) as client:
         client.save(run["name"], tmp_path / "net.safetensors", weights_only=True)
     net = Net()
@@ -136,9 +136,9 @@ def test_a_group_returns_with_another_size_and_kind(processes, run, of_single_wo
 
 
 def test_fragments_and_delay_keep_the_processes_of_a_group_equal(processes, run):
-    found = processes.run(train_diloco, layout=PAIRS, kind="ddp", rounds=3, fragments=3, delay=2, alpha=0.5, **run)
-    assert_close(found[0]["weights"], found[1]["weights"], atol=0)
-    assert_close(found[2]["weights"], found[3]["weights"], atol=0)
+    results = processes.run(train_diloco, layout=PAIRS, kind="ddp", rounds=3, fragments=3, delay=2, alpha=0.5, **run)
+    assert_close(results[0]["weights"], results[1]["weights"], atol=0)
+    assert_close(results[2]["weights"], results[3]["weights"], atol=0)
 
 
 def stall(**options):
@@ -263,12 +263,12 @@ def test_a_run_with_the_old_names_of_a_ddp_module_resumes(processes, run, min_wo
     outer, mode = paramserver.momentum(0.7, 0.9, nesterov=True), paramserver.rounds(min_workers=min_workers, grace=60)
     with paramserver.connect(run["servers"]) as client:
         client.model(run["name"], old, optimizer=outer, mode=mode, initial=old)
-        found = processes.run(train_diloco, layout=ONE_PAIR, kind="ddp", rounds=2, min_workers=min_workers, **run)
+        results = processes.run(train_diloco, layout=ONE_PAIR, kind="ddp", rounds=2, min_workers=min_workers, **run)
         stored = client.model(run["name"]).pull()
-        assert [len(one.members) for one in client.rounds(run["name"])] == [min_workers] * 2
+        assert [len(round_record.members) for round_record in client.rounds(run["name"])] == [min_workers] * 2
     assert stored.keys() == old.keys()
-    for one in found[:2]:
-        assert_close(one["weights"]["head.bias"], torch.from_numpy(stored["module.head.bias"]), atol=0)
+    for result in results[:2]:
+        assert_close(result["weights"]["head.bias"], torch.from_numpy(stored["module.head.bias"]), atol=0)
 
 
 def train_with_short_patience(**options):
@@ -279,10 +279,14 @@ def train_with_short_patience(**options):
 def test_a_script_whose_minimum_counts_ddp_processes_still_finishes(processes, run):
     """One DDP pair sets `min_workers=2`. It completes three rounds, each with two members."""
     options = {"layout": ONE_PAIR, "kind": "ddp", "rounds": 3, "servers": run["servers"]}
-    found = processes.run(train_with_short_patience, min_workers=2, grace=0, name=run["name"], **options)
-    assert_close(found[0]["weights"], found[1]["weights"], atol=0)
+    results = processes.run(train_with_short_patience, min_workers=2, grace=0, name=run["name"], **options)
+    assert_close(results[0]["weights"], results[1]["weights"], atol=0)
     with paramserver.connect(run["servers"]) as client:
-        assert {one.round: len(one.members) for one in client.rounds(run["name"])} == {0: 2, 1: 2, 2: 2}
+        assert {round_record.round: len(round_record.members) for round_record in client.rounds(run["name"])} == {
+            0: 2,
+            1: 2,
+            2: 2,
+        }
 
 
 def die_in_a_round(**options):
@@ -370,17 +374,17 @@ def in_one_process(workers=2, skipped=None):
 @pytest.mark.cuda
 def test_groups_as_ranks_match_one_process(processes, run, kind, layout):
     expected, norm = in_one_process()
-    for one in processes.run(train_steps, layout=layout, kind=kind, **run):
-        assert_close(one["weights"], expected)
-        assert (one["norm"], one["workers"]) == (pytest.approx(norm, rel=1e-4), [0, 1])
+    for result in processes.run(train_steps, layout=layout, kind=kind, **run):
+        assert_close(result["weights"], expected)
+        assert (result["norm"], result["workers"]) == (pytest.approx(norm, rel=1e-4), [0, 1])
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 @pytest.mark.cuda
 def test_an_overflow_in_one_process_skips_the_step_everywhere(processes, run, kind):
-    for one in processes.run(train_steps, layout=PAIRS, kind=kind, scaled=True, **run):
-        assert_close(one["weights"], in_one_process(skipped=2)[0])
-        assert one["scale"] == 2**15
+    for result in processes.run(train_steps, layout=PAIRS, kind=kind, scaled=True, **run):
+        assert_close(result["weights"], in_one_process(skipped=2)[0])
+        assert result["scale"] == 2**15
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
@@ -394,8 +398,8 @@ def test_a_restarted_group_resumes_bit_identically(processes, run, kind):
 
 def test_a_group_of_another_size_continues_the_schedule(processes, run):
     processes.run(train_steps, layout=PAIRS, kind="ddp", stop=2, **run)
-    for one in processes.run(train_steps, layout=UNEVEN, kind="fsdp", **run):
-        assert_close(one["weights"], in_one_process()[0])
+    for result in processes.run(train_steps, layout=UNEVEN, kind="fsdp", **run):
+        assert_close(result["weights"], in_one_process()[0])
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
@@ -407,8 +411,8 @@ def test_clipping_by_hand_works_for_one_group_and_is_rejected_for_several(proces
     for error in processes.errors(train_steps, layout=PAIRS, kind=kind, clip=True, **run):
         assert "changed between backward() and step()" in error
     run["name"] += " alone"
-    for one in processes.run(train_steps, layout=ONE_PAIR, kind=kind, clip=True, **run)[:2]:
-        assert_close(one["weights"], in_one_process(workers=1)[0])
+    for result in processes.run(train_steps, layout=ONE_PAIR, kind=kind, clip=True, **run)[:2]:
+        assert_close(result["weights"], in_one_process(workers=1)[0])
 
 
 def frozen_net():
@@ -473,8 +477,8 @@ def test_a_script_with_one_rank_per_ddp_process_still_works(processes, run):
         net.zero_grad()
         loss_of(net, 0, step).backward()
         torch.optim.SGD(net.parameters(), lr=0.1).step()
-    for rank, (held, weights) in enumerate(processes.run(one_rank_per_process, **run)[:2]):
-        assert held == rank
+    for rank, (model_rank, weights) in enumerate(processes.run(one_rank_per_process, **run)[:2]):
+        assert model_rank == rank
         assert_close(weights, net.state_dict())
 
 
@@ -497,8 +501,8 @@ def test_a_group_publishes_its_sharded_state_dict(processes, run):
     """Three FSDP2 processes publish one complete version. Without `process_group=`, each process raises."""
     digests = processes.run(publish, with_group=True, **run)[:3]
     with paramserver.connect(run["servers"]) as client:
-        found = paramserver.Subscriber(client, run["name"]).pull()
-    assert digests == [found.digest] * 3
-    assert_close(found.torch(), Net().state_dict(), atol=0)
+        published = paramserver.Subscriber(client, run["name"]).pull()
+    assert digests == [published.digest] * 3
+    assert_close(published.torch(), Net().state_dict(), atol=0)
     for error in processes.errors(publish, with_group=False, **run)[:3]:
         assert "create the Publisher in all of them with process_group=" in error

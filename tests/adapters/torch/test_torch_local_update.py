@@ -70,7 +70,7 @@ def mean_of_both_ranks(net, backward):
         copy = Net()
         copy.load_state_dict(net.state_dict())
         backward(copy, rank)
-        gradients.append([one.grad for one in copy.parameters()])
+        gradients.append([parameter.grad for parameter in copy.parameters()])
     given = [[one for one in pair if one is not None] for pair in zip(*gradients, strict=True)]
     return [sum(pair) / 2 if pair else None for pair in given]
 

@@ -35,8 +35,8 @@ def test_an_existing_model_keeps_its_names(servers, monkeypatch, frozen):
 @pytest.mark.parametrize("place", ["servers", "workers"])
 def test_the_optimizer_may_contain_a_quantized_parameter(servers, place, store):
     net, expected = Net(), Net()
-    for one in (net, expected):
-        one.base = torch.nn.Parameter(torch.arange(8, dtype=torch.uint8), requires_grad=False)
+    for module in (net, expected):
+        module.base = torch.nn.Parameter(torch.arange(8, dtype=torch.uint8), requires_grad=False)
     with Job(servers).wrap(torch.optim.AdamW(net.parameters()), net, update_on=place, store_frozen=store) as optimizer:
         step_once(net, optimizer, 0)
     step_once(expected, torch.optim.AdamW(expected.parameters()), 0)

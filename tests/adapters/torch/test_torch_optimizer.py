@@ -41,9 +41,9 @@ def test_the_first_step_sends_nothing_before_step() -> None:
     cluster = FakeCluster()
     net = net_of()
     with client_of(cluster) as client, optimizer_of(client, net):
-        sent = len(cluster.frames)
+        frames_before = len(cluster.frames)
         loss_of(net, 0).backward()
-        assert len(cluster.frames) == sent
+        assert len(cluster.frames) == frames_before
 
 
 def test_ranks_begin_with_the_values_of_rank_0_and_stay_equal() -> None:
@@ -123,14 +123,14 @@ def test_modified_gradient_is_rejected_in_the_first_and_later_steps() -> None:
     cluster = FakeCluster()
     net = net_of()
     with client_of(cluster) as client, optimizer_of(client, net) as optimizer:
-        sent = len(cluster.frames)
+        frames_before = len(cluster.frames)
         loss_of(net, 0).backward()
         net[0].weight.grad.mul_(2)
         with pytest.raises(
             errors.FailedPrecondition, match=r"tensor '0.weight': .* nothing was applied.*overlap=False"
         ):
             optimizer.step()
-        assert len(cluster.frames) == sent
+        assert len(cluster.frames) == frames_before
         standard_step(net, optimizer, 0)
         optimizer.zero_grad()
         loss_of(net, 1).backward()

@@ -359,8 +359,8 @@ def test_a_run_is_shown_exported_backed_up_and_deleted(name, tmp_path, capsys):
     weights.
     """
 
-    def command(*words):
-        assert main([*map(str, words), "--servers", cluster.endpoints]) == 0
+    def command(*args):
+        assert main([*map(str, args), "--servers", cluster.endpoints]) == 0
         return capsys.readouterr().out
 
     with Cluster(1) as cluster:

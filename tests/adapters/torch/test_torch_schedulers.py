@@ -71,10 +71,10 @@ def test_momentum_schedule_is_rejected_before_anything_is_sent(make: Any, schedu
     with client_of(cluster) as client:
         with ours(net, client, make) as optimizer:
             scheduler(optimizer)
-            sent = len(cluster.frames)
+            frames_before = len(cluster.frames)
             with pytest.raises(errors.FailedPrecondition, match=r"(momentum|betas) .*; .*cycle_momentum=False"):
                 standard_step(net, optimizer, 0)
-            assert len(cluster.frames) == sent
+            assert len(cluster.frames) == frames_before
 
 
 def test_fixed_hyperparameters_are_visible_but_cannot_change() -> None:

@@ -34,8 +34,8 @@ def gan(jobs, tracked, loop, losses, kill=None, critic_steps=1, rank=0):
     """
     nets = {"generator": layers(0, 4, 64, 32), "critic": layers(1, 32, 64, 1)}
     generator, critic = nets.values()
-    draw = torch.Generator().manual_seed(rank)
-    loader = StatefulDataLoader(torch.randn(16, 32, generator=draw), batch_size=8)
+    rng = torch.Generator().manual_seed(rank)
+    loader = StatefulDataLoader(torch.randn(16, 32, generator=rng), batch_size=8)
     with contextlib.ExitStack() as stack:
         optimizers = {
             name: stack.enter_context(job.wrap(torch.optim.Adam(net.parameters(), 0.01), net, rank))
@@ -43,9 +43,9 @@ def gan(jobs, tracked, loop, losses, kill=None, critic_steps=1, rank=0):
         }
         schedulers = {name: torch.optim.lr_scheduler.ExponentialLR(one, 0.8) for name, one in optimizers.items()}
         if len(tracked) == 1:
-            optimizers[tracked[0]].track(loader=loader, draw=draw, **schedulers)
+            optimizers[tracked[0]].track(loader=loader, draw=rng, **schedulers)
         else:
-            optimizers[tracked[0]].track(scheduler=schedulers[tracked[0]], draw=draw)
+            optimizers[tracked[0]].track(scheduler=schedulers[tracked[0]], draw=rng)
             optimizers[tracked[1]].track(scheduler=schedulers[tracked[1]], loader=loader)
         for real in loop(optimizers, loader):
             iteration = optimizers["generator"].model.step
@@ -55,7 +55,7 @@ def gan(jobs, tracked, loop, losses, kill=None, critic_steps=1, rank=0):
                     raise Killed
 
             for count in range(critic_steps):
-                fake = generator(torch.randn(8, 4, generator=draw))
+                fake = generator(torch.randn(8, 4, generator=rng))
                 critic.zero_grad()
                 (critic(fake.detach()).sigmoid() - critic(real).sigmoid()).mean().backward()
                 optimizers["critic"].step()
@@ -68,7 +68,7 @@ def gan(jobs, tracked, loop, losses, kill=None, critic_steps=1, rank=0):
             for scheduler in schedulers.values():
                 scheduler.step()
             losses.add((iteration, loss.item()))
-        assert [one.model.step for one in optimizers.values()] == [ITERATIONS, ITERATIONS * critic_steps]
+        assert [optimizer.model.step for optimizer in optimizers.values()] == [ITERATIONS, ITERATIONS * critic_steps]
     return nn.ModuleDict(nets)
 
 
@@ -94,14 +94,14 @@ def by_steps(optimizers, loader):
 )
 def test_gan_is_bit_identical_after_a_kill_at_each_optimizer_step(servers, caplog, tracked, loop, critic_steps):
     """A GAN crashes after every critic and generator step of two iterations. Its weights and losses are unchanged."""
-    expected, found, jobs = set(), set(), (Job(servers), Job(servers))
+    expected, losses, jobs = set(), set(), (Job(servers), Job(servers))
     reference = gan((Job(servers), Job(servers)), tracked, loop, expected, None, critic_steps)
     for iteration in range(2):
         for place in (*range(critic_steps), "end"):
             with pytest.raises(Killed):
-                gan(jobs, tracked, loop, found, (iteration, place), critic_steps)
-    assert_equal(gan(jobs, tracked, loop, found, None, critic_steps), reference)
-    assert found == expected
+                gan(jobs, tracked, loop, losses, (iteration, place), critic_steps)
+    assert_equal(gan(jobs, tracked, loop, losses, None, critic_steps), reference)
+    assert losses == expected
     assert all("its weights are gone" in message for message in caplog.messages)
     assert bool(caplog.messages) == (critic_steps > 1)
 

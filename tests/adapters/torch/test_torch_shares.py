@@ -119,11 +119,11 @@ def single_process_result(function, run, **options):
 def test_steps_match_a_single_process(processes, run, kind, options):
     """Four processes get bit-identical weights and norms. Three of them each exchange less than half of the model."""
     expected = single_process_result(train, run, **options)
-    found = processes.run(train, kind=kind, **run, **options)
-    for one in found:
+    results = processes.run(train, kind=kind, **run, **options)
+    for one in results:
         assert_identical(one["weights"], expected["weights"])
         assert one["norms"] == expected["norms"]
-    held = [one["held"] for one in found]
+    held = [one["held"] for one in results]
     with paramserver.connect(run["servers"]) as client:
         assert sum(held) == client.model(run["name"]).pull().flat.size
     assert sorted(held)[0] == 0 < sorted(held)[1]  # the cluster has three data groups
@@ -253,9 +253,9 @@ def train_with_single_process_peer(case, **options):
 @pytest.mark.parametrize(("case", "step"), [("late", 1), ("left behind", 3)])
 def test_all_shares_continue_after_a_timeout_or_after_steps_without_them(processes, run, case, step):
     """A group retries a timed-out step, or misses three elastic steps. Every process then matches the other rank."""
-    found = processes.run(train_with_single_process_peer, case=case, **run)
-    for one in found:
-        assert_identical(one, [step, found[3][1]])
+    results = processes.run(train_with_single_process_peer, case=case, **run)
+    for one in results:
+        assert_identical(one, [step, results[3][1]])
 
 
 def load_after_the_constructor(kind, until, **options):
@@ -286,9 +286,9 @@ def without_a_route(**options):
 
 def test_the_others_take_the_share_of_a_process_that_cannot_reach_the_servers(processes, run):
     expected = single_process_result(train, run)
-    found = processes.run(without_a_route, kind="fsdp", **run)
-    assert [bool(one["held"]) for one in found] == [True, False, True, False]
-    for one in found:
+    results = processes.run(without_a_route, kind="fsdp", **run)
+    assert [bool(one["held"]) for one in results] == [True, False, True, False]
+    for one in results:
         assert_identical(one["weights"], expected["weights"])
 
 

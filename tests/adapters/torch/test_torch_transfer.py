@@ -67,7 +67,11 @@ def adamw(net, everything=False):
 def traffic(monkeypatch):
     """Counts the payload bytes that steps send and receive, and those of pulls. A retry is not counted again."""
     counts, seen, lock = Counter(), {}, threading.Lock()
-    frame, response, pulled = GroupStep._frame, GroupStep.handle_answer, puller.copy_block
+    original_frame, original_handle_answer, original_copy_block = (
+        GroupStep._frame,
+        GroupStep.handle_answer,
+        puller.copy_block,
+    )
 
     def count(what, owner, given):
         key = what, id(owner), given.block, getattr(given, "version", 0)
@@ -78,13 +82,13 @@ def traffic(monkeypatch):
         return given
 
     def count_frame(self, block):
-        return count("sent", self, frame(self, block))
+        return count("sent", self, original_frame(self, block))
 
     def count_answer(self, given):
-        return response(self, count("received", self, given))
+        return original_handle_answer(self, count("received", self, given))
 
     def count_pull(given, layout, target, *more):
-        return pulled(count("pulled", target, given), layout, target, *more)
+        return original_copy_block(count("pulled", target, given), layout, target, *more)
 
     monkeypatch.setattr(GroupStep, "_frame", count_frame)
     monkeypatch.setattr(GroupStep, "handle_answer", count_answer)
@@ -229,7 +233,7 @@ def test_a_model_in_the_released_order_resumes_and_skips_its_frozen_blocks(serve
             train(net, optimizer, range(2))
     net = Tuned(1)
     with job.wrap(adamw(net, everything=True), net, store_frozen=False) as optimizer:
-        assert [one.name for one in optimizer.model.spec.tensors] == order
+        assert [tensor.name for tensor in optimizer.model.spec.tensors] == order
         traffic.clear()
         train(net, optimizer, range(2, 4))
     assert traffic["received"] + traffic["pulled"] == 2 * TRAINED
@@ -238,9 +242,11 @@ def test_a_model_in_the_released_order_resumes_and_skips_its_frozen_blocks(serve
 
 
 def test_servers_that_report_no_checksum_give_the_same_result(servers, monkeypatch):
-    response = GroupStep.handle_answer
+    original_handle_answer = GroupStep.handle_answer
     monkeypatch.setattr(
-        GroupStep, "handle_answer", lambda self, one: response(self, one if len(one.payload) else replace(one, crc=0))
+        GroupStep,
+        "handle_answer",
+        lambda self, one: original_handle_answer(self, one if len(one.payload) else replace(one, crc=0)),
     )
     test_a_parameter_may_be_unfrozen_later_on_one_rank_and_across_a_restart(servers)
 

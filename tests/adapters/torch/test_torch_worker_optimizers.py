@@ -39,8 +39,8 @@ MAKERS |= {"Muon": MUON, "Lion": only(Lion), "LAMB": only(Lamb), "amsgrad": only
 @pytest.mark.parametrize("name", MAKERS)
 def test_every_optimizer_matches_ddp_through_a_restart(servers, name):
     run = Run(servers, MAKERS[name], kills=[(1, 2, "stepped")], update_on="workers", block_bytes=8192)
-    for found in run.train(4):
-        assert_same(found, reference(MAKERS[name], 4))
+    for result in run.train(4):
+        assert_same(result, reference(MAKERS[name], 4))
     assert not run.kills
 
 
@@ -340,8 +340,11 @@ class Remembering(torch.optim.Optimizer):
 
     def __init__(self, groups, lr):
         super().__init__(groups, {"lr": lr})
-        self.parameters = [one for group in self.param_groups for one in group["params"]]
-        self.index, self.kinds = {one: at for at, one in enumerate(self.parameters)}, {"all": set(self.parameters)}
+        self.parameters = [parameter for group in self.param_groups for parameter in group["params"]]
+        self.index, self.kinds = (
+            {parameter: at for at, parameter in enumerate(self.parameters)},
+            {"all": set(self.parameters)},
+        )
         self.counts, self.norms, self.last = defaultdict(int), [], deque(maxlen=2)
         self.phase, self.decay = "first", np.ones(1)
 
@@ -353,14 +356,14 @@ class Remembering(torch.optim.Optimizer):
         self.decay *= 0.9
         scale = (sum(self.norms) + float(sum(self.last))) * self.decay[0] / len(self.counts) / len(self.phase)
         self.phase = "afterwards"
-        for one in self.kinds["all"]:
-            one.sub_(one.grad, alpha=self.param_groups[0]["lr"] * scale / (1 + self.index[one]))
+        for parameter in self.kinds["all"]:
+            parameter.sub_(parameter.grad, alpha=self.param_groups[0]["lr"] * scale / (1 + self.index[parameter]))
 
 
 def test_lists_and_other_plain_attributes_survive_a_restart_of_all_ranks(servers):
     run = Run(servers, only(Remembering), kills=[(0, 2, "stepped"), (1, 2, "stepped")])
-    for found in run.train(4):
-        assert_same(found, reference(only(Remembering), 4))
+    for result in run.train(4):
+        assert_same(result, reference(only(Remembering), 4))
     assert not run.kills
 
 

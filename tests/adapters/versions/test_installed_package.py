@@ -16,8 +16,8 @@ pytestmark = pytest.mark.timeout(600)
 
 def test_the_demo_passes(tmp_path):
     environment = os.environ | {"PYTHONPATH": ""}
-    done = subprocess.run(["paramserver", "demo"], cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(["paramserver", "demo"], cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_a_pytorch_worker_restarts_warm(tmp_path):

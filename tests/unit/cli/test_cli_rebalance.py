@@ -21,14 +21,14 @@ def run(monkeypatch, capsys):
     """
 
     def run(args, *rounds):
-        admin, left = ScriptedAdmin(), list(rounds)
+        admin, remaining = ScriptedAdmin(), list(rounds)
 
         def next_round(wanted, dry_run=False):
             admin.changes.append((wanted, dry_run))
-            one = left.pop(0) if len(left) > 1 else left[0]
-            if isinstance(one, BaseException):
-                raise one
-            return one
+            outcome = remaining.pop(0) if len(remaining) > 1 else remaining[0]
+            if isinstance(outcome, BaseException):
+                raise outcome
+            return outcome
 
         admin.rebalance = next_round
         monkeypatch.setattr(changes, "admin_of", lambda values: admin)
@@ -88,13 +88,13 @@ def test_plan_chooses_the_fewest_servers_that_meet_the_limits(capsys):
     """The plan fits the memory limit, and one server fewer fails the check. The optimizer, tables and target step
     time also affect the plan.
     """
-    found = planned(capsys, "--parameters 1B --ranks 8")
-    assert found["groups"] % found["servers"] == 0
-    assert 3 * 20e9 / found["servers"] < found["memory_bytes"] <= 16e9
-    planned(capsys, f"--parameters 1B --ranks 8 --nodes {found['servers'] - 1}", codes.CHECK_FAILED)
+    plan = planned(capsys, "--parameters 1B --ranks 8")
+    assert plan["groups"] % plan["servers"] == 0
+    assert 3 * 20e9 / plan["servers"] < plan["memory_bytes"] <= 16e9
+    planned(capsys, f"--parameters 1B --ranks 8 --nodes {plan['servers'] - 1}", codes.CHECK_FAILED)
     faster = planned(capsys, "--parameters 1B --ranks 8 --step-seconds 3")
-    assert faster["step_seconds"] <= 3 < found["step_seconds"]
-    assert planned(capsys, "--parameters 1B --optimizer sgd")["servers"] < found["servers"]
+    assert faster["step_seconds"] <= 3 < plan["step_seconds"]
+    assert planned(capsys, "--parameters 1B --optimizer sgd")["servers"] < plan["servers"]
     assert planned(capsys, "--table 50Mx64:adagrad --table 1Kx8:ftrl --memory-gb 64")["servers"] == 3
     assert planned(capsys, "--parameters 2.5B --ranks 1000 --step-seconds 1", codes.CHECK_FAILED)["servers"] == 64
 

@@ -12,9 +12,9 @@ from paramserver.lab import records
 def test_record_is_readable_after_a_torn_line(tmp_path: Path) -> None:
     """A killed writer leaves half a line, and a new writer appends to the file. All complete events are read back."""
     path = tmp_path / "record"
-    one = Recorder(path)
-    one.write("start", rank=0, pid=1, first_step=0)
-    one.write("step", step=0, loss=1.0, accuracy=None)
+    recorder = Recorder(path)
+    recorder.write("start", rank=0, pid=1, first_step=0)
+    recorder.write("step", step=0, loss=1.0, accuracy=None)
     with path.open("ab") as file:
         file.write(b'{"event": "st')  # killed in the middle of a line
     two = Recorder(path)

@@ -13,8 +13,8 @@ HEAVY += ("paramserver.wire", "paramserver.v1", "paramserver.server.node", "asyn
 def loaded_by(*args: str) -> set[str]:
     code = f"import sys, json\nfrom paramserver.cli import main\ncode = main({list(args)!r})\n"
     code += "print(json.dumps(sorted(sys.modules)), file=sys.__stderr__)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    return set(json.loads(done.stderr.splitlines()[-1]))
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    return set(json.loads(result.stderr.splitlines()[-1]))
 
 
 @pytest.mark.parametrize(
@@ -37,11 +37,11 @@ def test_help_imports_no_heavy_module(args: tuple[str, ...]) -> None:
 def test_importing_the_cli_loads_fewer_than_ten_modules() -> None:
     """The count is relative to an interpreter that imports only `collections.abc` and `typing`."""
     code = "import sys, paramserver.cli; print(len(sys.modules))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     bare = subprocess.run(
         [sys.executable, "-c", "import sys, collections.abc, typing; print(len(sys.modules))"],
         capture_output=True,
         text=True,
         check=True,
     )
-    assert int(done.stdout) - int(bare.stdout) < 10
+    assert int(result.stdout) - int(bare.stdout) < 10

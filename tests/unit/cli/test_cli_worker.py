@@ -255,8 +255,8 @@ def test_commands_default_to_one_blas_thread(args: list[str]) -> None:
         "print(os.environ['OPENBLAS_NUM_THREADS'], os.environ['OMP_NUM_THREADS'], len(os.listdir('/proc/self/task')))\n"
     )
     environment = {name: value for name, value in os.environ.items() if not name.endswith("_NUM_THREADS")}
-    ran = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True)
-    assert ran.stdout.splitlines()[-1].split() == ["1", "3", "1"], ran.stderr
+    result = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True)
+    assert result.stdout.splitlines()[-1].split() == ["1", "3", "1"], result.stderr
 
 
 @pytest.mark.parametrize(

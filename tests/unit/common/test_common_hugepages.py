@@ -46,8 +46,10 @@ def test_heap_uses_huge_pages_without_extra_resident_memory() -> None:
     root = str(Path(hugepages.__file__).parents[2])
     environment = {**os.environ, "PYTHONPATH": root, "PARAMSERVER_MALLOC": "keep"}
     environment.pop("GLIBC_TUNABLES", None)
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, env=environment, check=True)
-    reported, advised, startup_mb, huge, used_mb = done.stdout.split()
+    result = subprocess.run(
+        [sys.executable, "-c", PROGRAM], capture_output=True, text=True, env=environment, check=True
+    )
+    reported, advised, startup_mb, huge, used_mb = result.stdout.split()
     assert reported == advised
     assert int(startup_mb) < 20
     assert USED_MB - 1 <= int(used_mb) < USED_MB + 20

@@ -30,9 +30,11 @@ def resident_mb(setting: str) -> int:
     """Return the resident size of a process that frees 200 MB and then creates and frees many protobuf messages."""
     root = str(Path(trimming.__file__).parents[2])
     environment = {**os.environ, "PYTHONPATH": root, "PARAMSERVER_MALLOC": setting}
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, env=environment, check=True)
-    assert ("unchanged" in done.stdout) == (setting == "default"), done.stdout
-    return int(done.stdout.split()[-1]) >> 10
+    result = subprocess.run(
+        [sys.executable, "-c", PROGRAM], capture_output=True, text=True, env=environment, check=True
+    )
+    assert ("unchanged" in result.stdout) == (setting == "default"), result.stdout
+    return int(result.stdout.split()[-1]) >> 10
 
 
 def test_freeing_messages_trims_the_heap_only_with_malloc_default() -> None:
@@ -42,8 +44,8 @@ def test_freeing_messages_trims_the_heap_only_with_malloc_default() -> None:
 
 def test_disabling_trimming_twice_succeeds() -> None:
     program = "from paramserver.common.trimming import keep_protobuf_from_trimming as keep; print(keep(), keep())"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert done.stdout.split() == ["True", "True"]
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert result.stdout.split() == ["True", "True"]
 
 
 def test_unsupported_or_missing_protobuf_library_is_not_patched(

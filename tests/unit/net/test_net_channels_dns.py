@@ -45,10 +45,10 @@ class MockDnsServer:
 
 @pytest.fixture
 def dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[MockDnsServer]:
-    found = MockDnsServer()
-    monkeypatch.setattr(channels, "target", lambda address: f"dns://127.0.0.1:{found.port}/{address}")
-    yield found
-    found.close()
+    dns_server = MockDnsServer()
+    monkeypatch.setattr(channels, "target", lambda address: f"dns://127.0.0.1:{dns_server.port}/{address}")
+    yield dns_server
+    dns_server.close()
 
 
 def test_channel_follows_a_host_name_to_its_new_address(dns: MockDnsServer) -> None:

@@ -298,12 +298,12 @@ def test_encoded_and_decoded_contributions_have_the_same_sum(kinds: list[Codec |
         reference.add(rank, None if one is None else codecs.floats(one).copy())
     order = list(range(len(kinds)))
     random.shuffle(order)
-    before = [bytes(one.payload) for one in parts if isinstance(one, Encoded)]
+    before = [bytes(part.payload) for part in parts if isinstance(part, Encoded)]
     for rank in order:
         total.add(rank, parts[rank])
     out, expected = np.empty(elements, np.float32), np.empty(elements, np.float32)
     assert total.finish(out).tobytes() == reference.finish(expected).tobytes()
-    assert [bytes(one.payload) for one in parts if isinstance(one, Encoded)] == before
+    assert [bytes(part.payload) for part in parts if isinstance(part, Encoded)] == before
 
 
 def test_sums_are_not_rounded_to_the_codec() -> None:

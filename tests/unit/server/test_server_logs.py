@@ -13,11 +13,11 @@ from paramserver.logs import LogFormatter, end_process, now
 
 
 def record(message: str, *arguments: object, error: bool = False) -> logging.LogRecord:
-    found = logging.makeLogRecord(
+    log_record = logging.makeLogRecord(
         {"name": "paramserver", "levelname": "INFO", "msg": message, "args": arguments, "created": 1797630403.7279}
     )
-    found.exc_info = sys.exc_info() if error else None
-    return found
+    log_record.exc_info = sys.exc_info() if error else None
+    return log_record
 
 
 def test_log_line_starts_with_a_utc_timestamp() -> None:

@@ -399,7 +399,7 @@ class FakeCluster:
         shards = [(index + 1, cuts[index], cuts[index + 1] - cuts[index]) for index in range(groups)]
         ranks = [Rank() for _ in range(spec.ranks)]
         self.created += 1
-        model = FakeModel(self.created, spec, layout, [one for one in shards if one[2]], ranks)
+        model = FakeModel(self.created, spec, layout, [shard for shard in shards if shard[2]], ranks)
         self.models[model.number] = model
         return self.describe(model)
 

@@ -85,8 +85,8 @@ def test_dlpack_arrays_and_lists_are_accepted_as_gradients(dtype: Any) -> None:
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         strided = Exported(np.full((80, 50), 2, dtype)[::2])
-        settings = {"a": strided, "b": Exported(np.full(3000, 2, dtype)), "c": [2.0]}
-        after = model.push_pull(settings).result()
+        gradient = {"a": strided, "b": Exported(np.full(3000, 2, dtype)), "c": [2.0]}
+        after = model.push_pull(gradient).result()
         for name in SHAPES:
             assert np.array_equal(after[name], initial()[name] - LEARNING_RATE * 2), name
 
@@ -219,7 +219,7 @@ def test_invalid_model_tensor_and_client_names_are_rejected(name: Any) -> None:
     """An invalid name raises InvalidArgument before any request is sent. The message contains no control characters."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
-        sent = len(cluster.calls)
+        calls_before = len(cluster.calls)
         for call in (
             lambda: client.model(name),
             lambda: client.model(name, SHAPES, optimizer=paramserver.sgd(0.1)),
@@ -229,7 +229,7 @@ def test_invalid_model_tensor_and_client_names_are_rejected(name: Any) -> None:
             with pytest.raises(errors.InvalidArgument, match=r"name|string") as caught:
                 call()
             assert str(caught.value).isprintable(), "the message must be safe to print"
-        assert len(cluster.calls) == sent
+        assert len(cluster.calls) == calls_before
     if name is not None:
         with pytest.raises(errors.InvalidArgument, match=r"name|string"):
             client_of(cluster, name=name)

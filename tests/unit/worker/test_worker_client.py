@@ -101,12 +101,12 @@ def test_calls_after_close_raise_closed() -> None:
 @pytest.mark.usefixtures("client_time")
 def test_close_waits_only_once_for_unreachable_servers(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client holds three ranks when all servers die. After the first release fails, it skips the other two."""
-    plain, released = FakeNetwork.call, set[int]()
+    original, released = FakeNetwork.call, set[int]()
 
     async def call(self: FakeNetwork, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         if method is Method.RELEASE_RANK:
             released.add(request.rank)
-        return await plain(self, address, method, request, timeout_s)
+        return await original(self, address, method, request, timeout_s)
 
     cluster = FakeCluster()
     monkeypatch.setattr(FakeNetwork, "call", call)

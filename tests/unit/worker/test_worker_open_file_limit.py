@@ -22,7 +22,7 @@ except paramserver.errors.ParameterServerError as error:
 )
 def test_low_open_file_limit_raises_an_error_that_names_ulimit(limit: int, message: str) -> None:
     """With up to 10 descriptors, `connect` suggests `ulimit -n`. With 64, it gets as far as finding no server."""
-    ran = subprocess.run([sys.executable, "-c", PROGRAM, str(limit)], capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stderr
-    assert message in ran.stdout
-    assert "Traceback" not in ran.stderr
+    result = subprocess.run([sys.executable, "-c", PROGRAM, str(limit)], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    assert message in result.stdout
+    assert "Traceback" not in result.stderr

@@ -45,10 +45,10 @@ class SharedNetwork(FakeNetwork):
         found = self.taken.get(address)
         if found is not None:
             self.asked[address] += 1
-            directories = frozenset(node.node_uuid for node in found.nodes if node.node_uuid)
+            directory_ids = frozenset(node.node_uuid for node in found.nodes if node.node_uuid)
             named = named_in(self.metadata())
             assert named is not None, f"{address} received a request without a cluster ID"
-            check(named, ClusterIdentity(found.cluster, directories), address)
+            check(named, ClusterIdentity(found.cluster, directory_ids), address)
 
     async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         if address in self.taken and method is Method.DESCRIBE_CLUSTER and not self.metadata():

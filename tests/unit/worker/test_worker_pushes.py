@@ -33,9 +33,9 @@ def test_push_of_a_completed_step_is_a_duplicate() -> None:
         model = model_of(client)
         model.push(gradients(0)).result()
         model.push(gradients(1)).result()
-        sent = len(cluster.frames)
+        frames_before = len(cluster.frames)
         assert model.push(gradients(0), step=0).result() == Pushed(step=0, version=2, duplicates=BLOCKS, duplicate=True)
-        assert len(cluster.frames) == sent
+        assert len(cluster.frames) == frames_before
 
 
 def test_push_counts_blocks_that_were_already_applied() -> None:
@@ -77,13 +77,16 @@ def test_gradients_accumulate_in_float32_in_call_order() -> None:
     modified.
     """
     rng = np.random.default_rng(5)
-    pieces = [{name: rng.standard_normal(shape, np.float32) for name, shape in SHAPES.items()} for _ in range(3)]
+    micro_batches = [{name: rng.standard_normal(shape, np.float32) for name, shape in SHAPES.items()} for _ in range(3)]
     third = np.float32(1 / 3)
-    expected = {name: (pieces[0][name] * third + pieces[1][name] * third) + pieces[2][name] * third for name in SHAPES}
+    expected = {
+        name: (micro_batches[0][name] * third + micro_batches[1][name] * third) + micro_batches[2][name] * third
+        for name in SHAPES
+    }
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
-        assert [model.accumulate(piece, weight=1 / 3) for piece in pieces] == [1, 2, 3]
+        assert [model.accumulate(batch, weight=1 / 3) for batch in micro_batches] == [1, 2, 3]
         cluster.payloads.clear()
         model.push_pull().result()
         sent = np.concatenate([np.frombuffer(payload, np.float32) for _, _, payload in sorted(cluster.payloads)])
@@ -141,17 +144,17 @@ def test_gradient_with_a_large_norm_is_clipped_or_rejected() -> None:
     with client_of(cluster) as client:
         model = model_of(client, clip_norm=1.0, reject_norm=1e6)
         cluster.payloads.clear()
-        mine = gradients(0)
-        model.push_pull(mine).result()
+        gradient = gradients(0)
+        model.push_pull(gradient).result()
         (block,) = (payload for number, _, payload in cluster.payloads if number == 0)
         factor = np.float32(1 / np.sqrt(elements))
         assert np.frombuffer(block, np.float32).tobytes() == np.full(1024, factor, np.float32).tobytes()
-        assert (mine["b"] == 1).all()
-        sent = len(cluster.frames)
+        assert (gradient["b"] == 1).all()
+        frames_before = len(cluster.frames)
         with pytest.raises(errors.NormTooLarge, match=r"step 1: expected a norm of at most 1e\+06") as caught:
             model.push_pull({name: np.full(shape, 1e6, np.float32) for name, shape in SHAPES.items()})
         assert caught.value.norm == pytest.approx(1e6 * np.sqrt(elements))
-        assert len(cluster.frames) == sent
+        assert len(cluster.frames) == frames_before
         assert (model.counts.clipped, model.counts.rejected, model.counts.skipped) == (1, 1, 0)
         model.push_pull({name: np.full(shape, 1e-3, np.float32) for name, shape in SHAPES.items()}).result()
         assert model.counts.clipped == 1
@@ -169,13 +172,13 @@ def test_pull_and_push_pull_fill_strided_out_arrays(dtype: Any) -> None:
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         # One array is transposed, and another has a stride of two elements.
-        mine = {"a": np.zeros((50, 40), dtype).T, "b": np.zeros(6000, dtype)[::2], "c": np.zeros(1, dtype)}
-        pulled = model.pull(out=mine)
-        assert all(np.array_equal(mine[name], pulled[name]) for name in SHAPES)
-        after = model.push_pull(gradients(0), out=mine).result()
-        assert all(np.array_equal(mine[name], after[name]) for name in SHAPES)
-        only = {"c": np.zeros(1, dtype)}
-        assert model.pull(["c"], out=only)["c"] == only["c"]
+        out = {"a": np.zeros((50, 40), dtype).T, "b": np.zeros(6000, dtype)[::2], "c": np.zeros(1, dtype)}
+        pulled = model.pull(out=out)
+        assert all(np.array_equal(out[name], pulled[name]) for name in SHAPES)
+        after = model.push_pull(gradients(0), out=out).result()
+        assert all(np.array_equal(out[name], after[name]) for name in SHAPES)
+        subset = {"c": np.zeros(1, dtype)}
+        assert model.pull(["c"], out=subset)["c"] == subset["c"]
 
 
 def read_only(array: np.ndarray) -> np.ndarray:
@@ -219,26 +222,26 @@ def test_callback_may_push_but_not_block() -> None:
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
-        found: list[Any] = []
+        outcomes: list[Any] = []
 
         def on_done(future: Any) -> None:
-            found.append(future.result().version)
+            outcomes.append(future.result().version)
             try:
                 model.pull()
             except errors.FailedPrecondition as error:
-                found.append(error)
-            found.append(model.push_pull(gradients(1)))
+                outcomes.append(error)
+            outcomes.append(model.push_pull(gradients(1)))
 
         with cluster.lock:  # Hold the responses until the callback is registered.
             first = model.push_pull(gradients(0))
             first.add_done_callback(on_done)
-        until(lambda: len(found) == 3)
-        assert found[0] == 1
-        assert "in a callback" in str(found[1])
-        assert found[2].result().version == 2
-        here: list[bool] = []
-        first.add_done_callback(lambda future: here.append(future.done()))
-        assert here == [True]
+        until(lambda: len(outcomes) == 3)
+        assert outcomes[0] == 1
+        assert "in a callback" in str(outcomes[1])
+        assert outcomes[2].result().version == 2
+        immediate_calls: list[bool] = []
+        first.add_done_callback(lambda future: immediate_calls.append(future.done()))
+        assert immediate_calls == [True]
 
 
 def test_pull_later_returns_a_future_and_validates_immediately() -> None:

@@ -29,8 +29,8 @@ class FakeClock:
 
 
 def chooser(policy: PullPolicy, **options: Any) -> tuple[ReplicaChooser, FakeClock]:
-    now = FakeClock()
-    return ReplicaChooser(policy, now_s=now, **options), now
+    clock = FakeClock()
+    return ReplicaChooser(policy, now_s=clock, **options), clock
 
 
 def test_least_outstanding_picks_the_replica_with_fewest_pending_bytes() -> None:
@@ -52,20 +52,20 @@ def test_a_fast_replica_gets_more_than_a_slow_one() -> None:
     one.
     """
     replicas, _ = chooser(PullPolicy.LEAST_OUTSTANDING)
-    left = dict.fromkeys(NODES, 0)
-    asked = dict.fromkeys(NODES, 0)
+    pending_bytes = dict.fromkeys(NODES, 0)
+    requests = dict.fromkeys(NODES, 0)
     for _ in range(200):
         for _ in range(3):
             chosen = replicas.choose(NODES)
-            asked[chosen] += 1
-            left[chosen] += 100
+            requests[chosen] += 1
+            pending_bytes[chosen] += 100
             replicas.count_requested(chosen, 100)
         for node, speed in zip(NODES, (100, 100, 10), strict=True):
-            sent = min(left[node], speed)
-            left[node] -= sent
+            sent = min(pending_bytes[node], speed)
+            pending_bytes[node] -= sent
             replicas.count_arrived(node, sent)
-    assert asked["c:3"] < asked["a:1"] // 3
-    assert abs(asked["a:1"] - asked["b:2"]) <= 5
+    assert requests["c:3"] < requests["a:1"] // 3
+    assert abs(requests["a:1"] - requests["b:2"]) <= 5
 
 
 def test_ties_rotate_from_a_per_client_offset() -> None:
@@ -86,14 +86,14 @@ def test_round_robin_ignores_pending_bytes() -> None:
 def test_nearest_stays_in_its_zone_while_a_replica_there_is_healthy() -> None:
     """The policy leaves its zone only after both local replicas fail, and returns when their backoff ends."""
     zones = {"a:1": "east", "b:2": "west", "c:3": "west"}
-    replicas, now = chooser(PullPolicy.NEAREST, zone="west", zones=lambda: zones)
+    replicas, clock = chooser(PullPolicy.NEAREST, zone="west", zones=lambda: zones)
     replicas.count_requested("b:2", 10**9)
     assert [replicas.choose(NODES) for _ in range(3)] == ["c:3"] * 3
     replicas.note_failure("c:3")
     assert replicas.choose(NODES) == "b:2"
     replicas.note_failure("b:2")
     assert replicas.choose(NODES) == "a:1", "no replica in the zone is healthy"
-    now.s += REST_MOST_S
+    clock.s += REST_MOST_S
     assert replicas.choose(NODES) == "c:3"
     zones.clear()
     replicas.count_requested("a:1", 5)
@@ -113,18 +113,18 @@ def test_backoff_grows_with_failures_and_resets_on_success() -> None:
     """Over eight failures, the backoff grows from its initial value to its maximum. One success makes the replica
     eligible again.
     """
-    replicas, now = chooser(PullPolicy.ROUND_ROBIN)
-    rests = []
+    replicas, clock = chooser(PullPolicy.ROUND_ROBIN)
+    backoffs = []
     for _ in range(8):
         replicas.note_failure("a:1")
-        began = now.s
+        began = clock.s
         while replicas.choose(("a:1", "b:2")) == "b:2":
-            now.s += REST_FIRST_S / 20
-        rests.append(now.s - began)
+            clock.s += REST_FIRST_S / 20
+        backoffs.append(clock.s - began)
         replicas.choose(("b:2",))
-    assert rests == sorted(rests)
-    assert REST_FIRST_S <= rests[0] < 2 * REST_FIRST_S
-    assert REST_MOST_S <= rests[-1] < 1.2 * REST_MOST_S
+    assert backoffs == sorted(backoffs)
+    assert REST_FIRST_S <= backoffs[0] < 2 * REST_FIRST_S
+    assert REST_MOST_S <= backoffs[-1] < 1.2 * REST_MOST_S
     replicas.note_failure("a:1")
     replicas.note_success("a:1")
     assert {replicas.choose(("a:1", "b:2")) for _ in range(2)} == {"a:1", "b:2"}
@@ -132,16 +132,16 @@ def test_backoff_grows_with_failures_and_resets_on_success() -> None:
 
 def test_server_retry_delay_is_honored_up_to_the_maximum() -> None:
     """A replica that asks for 1 s is avoided for that long. A huge delay is capped at REST_MOST_S."""
-    replicas, now = chooser(PullPolicy.ROUND_ROBIN)
+    replicas, clock = chooser(PullPolicy.ROUND_ROBIN)
     replicas.note_failure("a:1", at_least_s=1.0)
     replicas.choose(("b:2",))
-    now.s += 0.9
+    clock.s += 0.9
     assert replicas.choose(("a:1", "b:2")) == "b:2"
-    now.s += 0.2
+    clock.s += 0.2
     assert replicas.choose(("a:1", "b:2")) == "a:1"
     replicas.note_failure("a:1", at_least_s=1e9)
     replicas.choose(("b:2",))
-    now.s += REST_MOST_S
+    clock.s += REST_MOST_S
     assert replicas.choose(("a:1", "b:2")) == "a:1"
 
 
@@ -164,10 +164,10 @@ def test_silence_timeout_grows_on_timeouts_and_shrinks_on_success() -> None:
 
 
 def test_earliest_backoff_expiry_wins_when_all_replicas_failed() -> None:
-    replicas, now = chooser(PullPolicy.LEAST_OUTSTANDING)
+    replicas, clock = chooser(PullPolicy.LEAST_OUTSTANDING)
     for node in ("c:3", "a:1", "b:2"):
         replicas.note_failure(node)
-        now.s += 0.01
+        clock.s += 0.01
     assert replicas.choose(NODES) == "c:3"
 
 

@@ -82,7 +82,7 @@ class CombinedFaults(Churn):
                 one for one, incarnation in before.items() if self.hosts[one].disk.incarnation != incarnation
             }
             self.unnoticed |= self.cut ^ cut
-        self.seen["asleep"] += any(one.core.status().quiesced for one in self.hosts.values())
+        self.seen["asleep"] += any(host.core.status().quiesced for host in self.hosts.values())
 
     def pick(self) -> Host:
         awake = [replica for replica in self.active if replica not in self.paused]
@@ -195,7 +195,7 @@ class CombinedFaults(Churn):
 
     def highest_commit_index(self) -> int:
         """Return the highest commit index of any replica."""
-        return max(one.core.status().commit_index for one in self.hosts.values())
+        return max(host.core.status().commit_index for host in self.hosts.values())
 
     def transfer(self, host: Host) -> None:
         super().transfer(host)

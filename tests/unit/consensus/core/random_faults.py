@@ -97,11 +97,11 @@ class Chaos:
             host.core.connection(self.random.choice(list(self.hosts)), closed=self.random.random() < 0.5)
 
     def check(self) -> None:
-        self.checker.check([one.core for one in self.hosts.values()])
+        self.checker.check([host.core for host in self.hosts.values()])
         first = max(self.hosts.values(), key=lambda one: one.core.status().commit_index)
         for index in range(self.committed + 1, first.core.status().commit_index + 1):
             done = first.core.entry(index)
-            holders = [one for one in self.hosts.values() if done is not None and one.disk.holds(done)]
+            holders = [host for host in self.hosts.values() if done is not None and host.disk.holds(done)]
             if done is not None and 2 * len(holders) <= len(self.hosts):
                 raise AssertionError(f"entry {index} is committed, but durable on {len(holders)} only")
         self.committed = max(self.committed, first.core.status().commit_index)

@@ -165,12 +165,12 @@ class Churn(Chaos):
 
     def check_hosts(self, hosts: Iterable[Host]) -> None:
         """Check the safety properties, and that each newly committed entry was durable on a quorum."""
-        self.checker.check([one.core for one in hosts])
+        self.checker.check([host.core for host in hosts])
         first = max(hosts, key=lambda one: one.core.status().commit_index)
         status = first.core.status()
         for index in range(self.committed + 1, status.commit_index + 1):
             done = first.core.entry(index)
-            holders = {one.replica for one in self.hosts.values() if done is not None and one.disk.held_once(done)}
+            holders = {host.replica for host in self.hosts.values() if done is not None and host.disk.held_once(done)}
             if done is not None and not is_quorum(first.core.configuration, holders):
                 raise AssertionError(
                     f"entry {index} is committed in {first.core.configuration}, but durable on {holders} only"

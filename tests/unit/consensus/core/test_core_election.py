@@ -71,7 +71,7 @@ def test_pre_vote_does_not_change_terms() -> None:
     """A pre-vote for term 2 is granted. Both replicas stay in term 1 and write nothing."""
     candidate, voter = follower(1, term=1, replica=1), follower(1, term=1, replica=2)
     requests = of(VoteRequest, candidate.tick(300), to=2)
-    assert [(one.pre, one.term) for one in requests] == [(True, 2)]
+    assert [(request.pre, request.term) for request in requests] == [(True, 2)]
     response = only(VoteResponse, voter.step(*requests))
     assert (response.pre, response.granted, response.term) == (True, True, 2)
     assert (candidate.term, voter.term) == (1, 1)

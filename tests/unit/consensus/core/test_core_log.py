@@ -158,9 +158,11 @@ def test_recovered_entries_may_begin_below_the_snapshot(entries, first, last) ->
 @settings(SEEDED)
 @given(st.lists(st.integers(0, 2), max_size=12), st.integers(0, 9))
 def test_start_of_term_matches_linear_search(steps: list[int], term: int) -> None:
-    found = [1 + sum(steps[: position + 1]) for position in range(len(steps))]
-    log = new_log(log_of(*found), None)
-    expected = next((index + 1 for index, one in enumerate(found) if one >= term), len(found) + 1)
+    entry_terms = [1 + sum(steps[: position + 1]) for position in range(len(steps))]
+    log = new_log(log_of(*entry_terms), None)
+    expected = next(
+        (index + 1 for index, entry_term in enumerate(entry_terms) if entry_term >= term), len(entry_terms) + 1
+    )
     assert log.start_of_term(term) == expected
 
 
@@ -186,8 +188,8 @@ def test_log_matches_disk_up_to_flushed_index(data: st.DataObject) -> None:
             number += 1
             queue.append((number, log.issue(number, bytes_max=ALL)[1]))
         elif move == "durable" and queue:
-            done, entries = queue.pop(0)
+            batch_number, entries = queue.pop(0)
             disk = [one for one in disk if one.index < entries[0].index] + list(entries)
-            log.durable(done)
+            log.durable(batch_number)
         for index in range(1, log.flushed + 1):
             assert disk[index - 1].term == log.term(index)

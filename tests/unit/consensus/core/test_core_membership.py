@@ -554,7 +554,7 @@ def test_replica_stops_permanently_on_removal_notice() -> None:
     with pytest.raises(NotLeader):
         host.core.propose(b"x", 0)
     host.core.read(1)
-    assert [one.refused for one in host.core.ready().reads] == [True]
+    assert [read.refused for read in host.core.ready().reads] == [True]
 
 
 def test_leader_stops_on_removal_notice() -> None:

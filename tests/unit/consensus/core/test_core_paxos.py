@@ -232,7 +232,7 @@ def stalled_at_the_first_donor(*logs: tuple[int, ...]) -> tuple[Host, list[int]]
     while proposer.role is Role.CANDIDATE:
         messages = relay(messages, proposer, *acceptors) + proposer.tick(10)
         donors += [fetch.to for fetch in of(Fetch, messages)]
-        messages = [one for one in messages if not (isinstance(one, Fetch) and one.to == 2)]
+        messages = [message for message in messages if not (isinstance(message, Fetch) and message.to == 2)]
     return proposer, list(dict.fromkeys(donors))
 
 
@@ -304,7 +304,7 @@ def test_acceptors_wait_for_a_long_recovery() -> None:
             messages, suffixes = messages + suffixes, []
         messages = relay(messages, proposer, donor) + proposer.tick(10) + donor.tick(10)
         suffixes += of(Suffix, messages)
-        messages = [one for one in messages if not isinstance(one, Suffix)]
+        messages = [message for message in messages if not isinstance(message, Suffix)]
     assert (proposer.role, proposer.term) == (Role.LEADER, 1001)
 
 

@@ -148,12 +148,12 @@ def test_follower_quiesces_only_with_matching_durable_log() -> None:
 
 
 def test_follower_stays_active_with_pending_read_or_disconnected_leader() -> None:
-    reading, cut = follower(1, term=1), follower(1, term=1)
-    for host in (reading, cut):
+    reading, disconnected = follower(1, term=1), follower(1, term=1)
+    for host in (reading, disconnected):
         host.append(after=(1, 1), commit=1)
     reading.core.read(1)
-    cut.core.connection(1, closed=True)
-    for host in (reading, cut):
+    disconnected.core.connection(1, closed=True)
+    for host in (reading, disconnected):
         host.heartbeat(commit=1, quiesce=True)
         assert not host.core.status().quiesced
 
@@ -178,7 +178,7 @@ def test_read_succeeds_in_quiescent_group(reader: int) -> None:
     cluster = group()
     cluster.hosts[reader].core.read(1)
     cluster.settle()
-    assert [(one.index, one.refused) for one in cluster.hosts[reader].reads] == [(1, False)]
+    assert [(read.index, read.refused) for read in cluster.hosts[reader].reads] == [(1, False)]
     cluster.run(1000)
     assert quiescent_replicas(cluster) == {1, 2, 3}
 
@@ -255,10 +255,10 @@ def test_delayed_messages_do_not_end_quiescence() -> None:
     host.append(entry(1, 3, b"1.3"), after=(1, 2), commit=3)
     host.heartbeat(commit=3, number=6, quiesce=True)
     assert host.core.status().quiesced
-    first = quiescent_leader()
-    first.respond_to_round(2, 1, match=2)
-    first.match(3, 2)
-    assert first.core.status().quiesced
+    leader_host = quiescent_leader()
+    leader_host.respond_to_round(2, 1, match=2)
+    leader_host.match(3, 2)
+    assert leader_host.core.status().quiesced
 
 
 def test_restarted_member_wakes_the_leader() -> None:
@@ -275,14 +275,14 @@ def test_woken_leader_rejects_votes_only_after_quorum_confirms_it() -> None:
     majority responds to a heartbeat (bug: quiesced_leader_protects_itself, etcd 6441).
     """
     host = quiescent_leader()
-    ask = host.message(VoteRequest, sender=3, term=host.term + 1, pre=True, last_term=2, last_index=2)
-    sent = host.step(ask)
+    pre_vote = host.message(VoteRequest, sender=3, term=host.term + 1, pre=True, last_term=2, last_index=2)
+    sent = host.step(pre_vote)
     (number,) = [beat.round for beat in of(Heartbeat, sent, to=2)]
     # The heartbeat is sent before the grant, so a candidate that receives it becomes a follower again.
     assert isinstance(sent[0], Heartbeat)
     assert only(VoteResponse, sent).granted
     host.respond_to_round(2, number, match=2)
-    assert not only(VoteResponse, host.step(ask)).granted
+    assert not only(VoteResponse, host.step(pre_vote)).granted
     term = host.term
     host.step(host.message(VoteRequest, sender=3, term=term + 1, pre=False, last_term=2, last_index=2))
     assert (host.role, host.term) == (Role.LEADER, term)

@@ -64,7 +64,7 @@ def test_round_sent_before_read_does_not_confirm_it() -> None:
     host.respond_to_round(3, before)
     assert host.reads == []
     host.respond_to_round(3, number)
-    assert [one.token for one in host.reads] == [7]
+    assert [read.token for read in host.reads] == [7]
 
 
 def test_round_completed_before_read_does_not_confirm_it() -> None:
@@ -108,9 +108,9 @@ def test_concurrent_reads_share_a_heartbeat_round() -> None:
     assert rounds(start_read(host, 3)) == []
     assert rounds(start_read(host, 4)) == []
     (second,) = rounds(host.respond_to_round(2, first))
-    assert [one.token for one in host.reads] == [1, 2]
+    assert [read.token for read in host.reads] == [1, 2]
     assert rounds(host.respond_to_round(3, second)) == []
-    assert [one.token for one in host.reads] == [1, 2, 3, 4]
+    assert [read.token for read in host.reads] == [1, 2, 3, 4]
 
 
 def test_next_heartbeat_confirms_reads_after_lost_round() -> None:
@@ -119,7 +119,7 @@ def test_next_heartbeat_confirms_reads_after_lost_round() -> None:
     start_read(host, 2)
     (number,) = rounds(host.tick(50))
     host.respond_to_round(3, number)
-    assert [one.token for one in host.reads] == [1, 2]
+    assert [read.token for read in host.reads] == [1, 2]
 
 
 def test_read_waits_until_leader_commits_in_its_term() -> None:
@@ -166,7 +166,7 @@ def test_read_in_joint_configuration_needs_both_majorities() -> None:
     host.respond_to_round(3, number)
     assert host.reads == []
     host.respond_to_round(5, number)
-    assert [one.token for one in host.reads] == [1]
+    assert [read.token for read in host.reads] == [1]
 
 
 def test_learner_does_not_confirm_read() -> None:
@@ -181,7 +181,7 @@ def test_learner_does_not_confirm_read() -> None:
     host.step(host.message(HeartbeatResponse, sender=2, incarnation=2, round=number, match_index=0, forgetful=True))
     assert host.reads == []
     host.respond_to_round(3, number)
-    assert [one.token for one in host.reads] == [1]
+    assert [read.token for read in host.reads] == [1]
 
 
 def test_read_age_counts_from_start_of_round() -> None:
@@ -216,7 +216,7 @@ def test_reads_are_rejected_during_leadership_transfer() -> None:
     for beat in [number, *rounds(host.tick(50))]:
         host.respond_to_round(2, beat)
         host.respond_to_round(3, beat)
-    assert [(one.token, one.refused) for one in host.reads] == [(1, True), (2, True)]
+    assert [(read.token, read.refused) for read in host.reads] == [(1, True), (2, True)]
     assert only(ReadResponse, host.sent, to=3).refused
 
 
@@ -264,8 +264,8 @@ def test_each_read_above_limit_is_rejected() -> None:
     for token in range(1, 6):
         host.core.read(token)
     sent = host.step(host.message(ReadRequest, sender=2, token=8))
-    assert [one.token for one in host.reads] == [3, 4, 5]
-    assert all(one.refused for one in host.reads)
+    assert [read.token for read in host.reads] == [3, 4, 5]
+    assert all(read.refused for read in host.reads)
     assert [(one.to, one.refused) for one in of(ReadResponse, sent)] == [(2, True)]
 
 
@@ -372,4 +372,4 @@ def test_deposed_leader_rejects_reads() -> None:
     first.core.read(2)
     cluster.heal()
     cluster.run(500)
-    assert {(one.token, one.refused) for one in first.reads} == {(1, True), (2, True)}
+    assert {(read.token, read.refused) for read in first.reads} == {(1, True), (2, True)}

@@ -78,7 +78,7 @@ def test_forgetful_replica_rejects_reads() -> None:
     host = forgetful()
     host.heartbeat(sender=1)
     host.core.read(7)
-    assert [(one.token, one.refused) for one in host.core.ready().reads] == [(7, True)]
+    assert [(read.token, read.refused) for read in host.core.ready().reads] == [(7, True)]
 
 
 def test_forgetful_replica_flags_every_response() -> None:
@@ -89,7 +89,7 @@ def test_forgetful_replica_flags_every_response() -> None:
     sent += host.append(entry(3, 9), after=(3, 8), sender=1)
     responses = of(AppendResponse, sent) + of(HeartbeatResponse, sent)
     assert len(responses) == 4
-    assert all(one.forgetful for one in responses)
+    assert all(response.forgetful for response in responses)
 
 
 # --- rejoining ------------------------------------------------------------------------------------------------------

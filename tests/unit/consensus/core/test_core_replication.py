@@ -86,7 +86,7 @@ def test_requests_are_pipelined() -> None:
     for payload in (b"a", b"b", b"c"):
         host.propose(payload)
     requests = of(AppendRequest, host.sent, to=2)
-    assert [(one.previous_index, len(one.entries)) for one in requests] == [(2, 1), (3, 1), (4, 1)]
+    assert [(request.previous_index, len(request.entries)) for request in requests] == [(2, 1), (3, 1), (4, 1)]
 
 
 def test_appends_respect_byte_limit_and_oversized_entry_is_sent_alone() -> None:

@@ -121,7 +121,7 @@ def test_transferee_campaigns_at_once_without_a_pre_vote() -> None:
     sent = host.step(host.message(CampaignNow, sender=1, last_index=2)) + host.persist()
     requests = of(VoteRequest, sent)
     assert (host.role, host.term) == (Role.CANDIDATE, 2)
-    assert [(one.to, one.pre, one.transfer) for one in requests] == [(1, False, True), (3, False, True)]
+    assert [(request.to, request.pre, request.transfer) for request in requests] == [(1, False, True), (3, False, True)]
 
 
 def test_transferee_ignores_campaign_now_until_log_is_durable() -> None:

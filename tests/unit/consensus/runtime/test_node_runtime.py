@@ -228,8 +228,8 @@ def test_log_is_replayed_exactly_once_after_power_failure() -> None:
         cluster.start(node)
     cluster.leader()
     cluster.run(200)
-    wanted = [b"%d" % number for number in range(20)]
-    assert all(node.machine.commands == wanted for node in cluster.nodes.values())
+    expected = [b"%d" % number for number in range(20)]
+    assert all(node.machine.commands == expected for node in cluster.nodes.values())
 
 
 # --- stalls (C1 timing) ----------------------------------------------------------------------------------------------

@@ -223,7 +223,7 @@ def test_node_transfers_one_group_at_a_time() -> None:
     for _ in range(1200):
         cluster.tick()
         for node in cluster.nodes.values():
-            draining = [one for one in node.runtime.groups.values() if one._admin_requests.handover.draining]
+            draining = [group for group in node.runtime.groups.values() if group._admin_requests.handover.draining]
             at_once = max(at_once, len(draining))
     assert at_once == 1
     leaders = {group.leader()[0] for group in cluster.nodes[2].runtime.groups.values()}

@@ -94,10 +94,10 @@ def test_group_recovers_with_all_acknowledged_writes(of: str) -> None:
     outcomes = cluster.propose(b"after")
     cluster.run(500)
     assert isinstance(outcomes[0], Committed)
-    (logs,) = {tuple(node.machine.commands) for node in cluster.nodes.values()}
-    assert logs[:20] == tuple(b"%d" % number for number in range(20))
-    assert logs.count(b"while it broke") <= 1
-    assert logs[-1] == b"after"
+    (commands,) = {tuple(node.machine.commands) for node in cluster.nodes.values()}
+    assert commands[:20] == tuple(b"%d" % number for number in range(20))
+    assert commands.count(b"while it broke") <= 1
+    assert commands[-1] == b"after"
     assert not any(isinstance(outcome, Committed) for outcome in in_flight)
     responses = read(cluster.followers()[0])
     cluster.run(200)

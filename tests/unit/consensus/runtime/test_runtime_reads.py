@@ -52,7 +52,7 @@ def test_reads_succeed_on_every_node_of_quiescent_group() -> None:
     cluster.until(lambda: all(node.handle.asleep for node in cluster.nodes.values()), ms=10_000)
     outcomes = [read(node) for node in cluster.nodes.values()]
     cluster.run(100)
-    assert [type(one[0]) for one in outcomes] == [ReadIndex] * 3
+    assert [type(outcome[0]) for outcome in outcomes] == [ReadIndex] * 3
 
 
 def test_read_at_partitioned_leader_is_rejected_once() -> None:
@@ -82,10 +82,10 @@ def test_pending_reads_are_limited_and_completed_on_stop() -> None:
     cluster = Cluster(options=RuntimeOptions(reads_max=3))
     leader = cluster.leader()
     outcomes = [read(leader) for _ in range(4)]
-    assert [type(one[0]).__name__ if one else "" for one in outcomes] == ["", "", "", "Refused"]
+    assert [type(outcome[0]).__name__ if outcome else "" for outcome in outcomes] == ["", "", "", "Refused"]
     assert outcomes[3][0].busy
     leader.runtime.stop()
-    assert [len(one) for one in outcomes] == [1, 1, 1, 1]
+    assert [len(outcome) for outcome in outcomes] == [1, 1, 1, 1]
     assert [type(outcome) for outcome in read(leader)] == [Refused]
 
 

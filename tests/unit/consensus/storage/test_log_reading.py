@@ -31,10 +31,10 @@ class Reads:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, before: Callable[[], None] = lambda: None) -> None:
         self.count = 0
-        opened = MemoryFileSystem.open
+        original_open = MemoryFileSystem.open
 
         def open_counting(disk: MemoryFileSystem, path: str, *, create: bool = False) -> File:
-            file = opened(disk, path, create=create)
+            file = original_open(disk, path, create=create)
             pread = file.pread
 
             def counting(length: int, offset: int) -> bytes:

@@ -475,11 +475,11 @@ def test_log_reuses_segment_files_after_compaction(disk: MemoryFileSystem, monke
     zeroing them.
     """
     created: list[str] = []
-    make = SegmentPool._create
+    original_create = SegmentPool._create
 
     def create(pool: SegmentPool, capacity: int, path: str) -> File:
         created.append(path)
-        return make(pool, capacity, path)
+        return original_create(pool, capacity, path)
 
     monkeypatch.setattr(SegmentPool, "_create", create)
     options = replace(OPTIONS, retired_segments_max=1)

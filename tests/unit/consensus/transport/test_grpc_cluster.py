@@ -108,8 +108,8 @@ def test_blocked_bulk_connection_causes_no_election(tmp_path: Path, monkeypatch:
     """
     blocker = BulkBlocker(monkeypatch)
     raft = RaftConfig(election_timeout_ms=2000)  # The shared event loop also handles the payloads.
-    latest_ms = raft.election_timeout_ms + raft.election_spread_ms + 2 * raft.place_delay_ms
-    beats = latest_ms // raft.heartbeat_ms + 1
+    longest_timeout_ms = raft.election_timeout_ms + raft.election_spread_ms + 2 * raft.place_delay_ms
+    beats = longest_timeout_ms // raft.heartbeat_ms + 1
     options = replace(PATIENT, raft=raft)
 
     async def main() -> None:

@@ -77,14 +77,14 @@ def test_second_rotation_stays_compatible_with_both_earlier_cas(directories: dic
     dropped.
     """
     old, new = directories["old"], directories["new"]
-    again = Path(shutil.copytree(new, tmp_path / "again"))
-    certificates.create(again, [HOST], days=30, new_ca=True)
+    rotated_twice = Path(shutil.copytree(new, tmp_path / "again"))
+    certificates.create(rotated_twice, [HOST], days=30, new_ca=True)
     for before in (old, new):
-        assert handshake_succeeds(files(before, before, HOST), files(again, again, "client"))
-        assert handshake_succeeds(files(again, again, HOST), files(before, before, "client"))
-        Certificates(files(before, again, HOST))
+        assert handshake_succeeds(files(before, before, HOST), files(rotated_twice, rotated_twice, "client"))
+        assert handshake_succeeds(files(rotated_twice, rotated_twice, HOST), files(before, before, "client"))
+        Certificates(files(before, rotated_twice, HOST))
     # Use a separate directory, because loaded files are rechecked only once per second.
-    alone = Path(shutil.copytree(again, tmp_path / "alone"))
+    alone = Path(shutil.copytree(rotated_twice, tmp_path / "alone"))
     certificates.create(alone, [HOST], days=30, drop_old_ca=True)
     assert not handshake_succeeds(files(alone, alone, HOST), files(new, new, "client"))
 
@@ -93,9 +93,9 @@ def test_rotation_warns_about_omitted_host(
     directories: dict[str, Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     directory = shutil.copytree(directories["old"], tmp_path / "fewer")
-    for hosts, named in (("::1", True), (f"::1,{HOST}", False)):
+    for hosts, warns in (("::1", True), (f"::1,{HOST}", False)):
         assert main(["certs", "create", str(directory), "--hosts", hosts, "--new-ca"]) == 0
-        assert (f"issued by an old CA: {HOST}." in capsys.readouterr().err) is named
+        assert (f"issued by an old CA: {HOST}." in capsys.readouterr().err) is warns
 
 
 def test_ca_expiry_alarm_starts_one_year_ahead(directories: dict[str, Path]) -> None:

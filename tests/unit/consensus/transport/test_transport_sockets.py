@@ -379,23 +379,23 @@ def test_pending_small_frames_are_read_in_one_loop_iteration(monkeypatch: pytest
 @pytest.mark.parametrize("channel", Channel)
 def test_frames_are_reassembled_from_arbitrary_fragments(channel: Channel, seed: int) -> None:
     """A stream of frames and keepalives is split at random points. All messages arrive intact and in order."""
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     sizes = (0, 1, 100, wire.JOIN_BYTES - 1, wire.JOIN_BYTES, 70_000, 3 << 20)
     sent = [
         heartbeat_envelope(0),
-        *(append(10 * at, *(draw.randbytes(draw.choice(sizes)) for _ in range(3))) for at in range(1, 6)),
+        *(append(10 * at, *(rng.randbytes(rng.choice(sizes)) for _ in range(3))) for at in range(1, 6)),
     ]
-    data = b"".join(frame(envelope) + (wire.beat() if draw.random() < 0.5 else b"") for envelope in sent)
+    data = b"".join(frame(envelope) + (wire.beat() if rng.random() < 0.5 else b"") for envelope in sent)
 
     async def main() -> None:
         async with single_node() as one, raw_connection(one) as peer:
             await peer.accepted(replace(GOOD, channel=channel))
             at = 0
             while at < len(data):
-                size = draw.choice((1, 15, 16, 17, 1000, 65536, 1 << 20))
+                size = rng.choice((1, 15, 16, 17, 1000, 65536, 1 << 20))
                 await peer.send_bytes(data[at : at + size])
                 at += size
-                if draw.random() < 0.2:
+                if rng.random() < 0.2:
                     await asyncio.sleep(0)
             await until(lambda: len(one.inbox.envelopes) == len(sent))
             assert [envelope for _, envelope in one.inbox.envelopes] == sent
@@ -405,9 +405,9 @@ def test_frames_are_reassembled_from_arbitrary_fragments(channel: Channel, seed:
 
 
 def test_payloads_from_one_byte_to_20_mib_arrive_intact() -> None:
-    draw = random.Random(3)
-    payloads = [draw.randbytes(size) for size in (1, 1000, 16_384, 300_000, 5 << 20, 20 << 20, 7)]
-    many = [draw.randbytes(20_000) for _ in range(3 * 64 + 1)]
+    rng = random.Random(3)
+    payloads = [rng.randbytes(size) for size in (1, 1000, 16_384, 300_000, 5 << 20, 20 << 20, 7)]
+    many = [rng.randbytes(20_000) for _ in range(3 * 64 + 1)]
     sent = [*(append(at, payload) for at, payload in enumerate(payloads, start=1)), append(100, *many)]
 
     async def main() -> None:

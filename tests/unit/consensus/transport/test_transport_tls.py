@@ -79,7 +79,7 @@ def connected_sockets(tls_directory: Path) -> tuple[socket.socket, socket.socket
 
 def test_tls_socket_is_full_duplex(tls_directory: Path) -> None:
     """Four threads send and receive 8 MiB in both directions at once. Both sides receive the data intact."""
-    endpoints = connected_sockets(tls_directory)
+    socket_pair = connected_sockets(tls_directory)
     data = os.urandom(8 << 20)
     got: dict[int, bytes] = {}
 
@@ -90,12 +90,12 @@ def test_tls_socket_is_full_duplex(tls_directory: Path) -> None:
 
     def receive(number: int) -> None:
         into = bytearray(len(data))
-        assert endpoints[number].recv_into(into, 0, socket.MSG_WAITALL) == len(data)
+        assert socket_pair[number].recv_into(into, 0, socket.MSG_WAITALL) == len(data)
         got[number] = bytes(into)
 
     work: list[tuple[Callable[..., None], object]] = [
-        (send, endpoints[0]),
-        (send, endpoints[1]),
+        (send, socket_pair[0]),
+        (send, socket_pair[1]),
         (receive, 0),
         (receive, 1),
     ]
@@ -105,7 +105,7 @@ def test_tls_socket_is_full_duplex(tls_directory: Path) -> None:
     for thread in threads:
         thread.join(60)
     assert got == {0: data, 1: data}
-    for end in endpoints:
+    for end in socket_pair:
         end.close()
 
 

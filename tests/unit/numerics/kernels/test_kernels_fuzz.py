@@ -60,7 +60,7 @@ def test_every_invalid_argument_is_rejected_before_anything_is_written(native: A
     """
     for draw, size in cases():
         for function, arguments in valid_calls(draw, size):
-            arrays = [one for one in arguments if isinstance(one, np.ndarray)]
+            arrays = [argument for argument in arguments if isinstance(argument, np.ndarray)]
             before = [(array.tobytes(), sys.getrefcount(array)) for array in arrays]
             for at in range(len(arguments) - (arguments[-1] is True)):
                 with pytest.raises((ValueError, TypeError, OverflowError)):

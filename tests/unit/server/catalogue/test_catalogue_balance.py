@@ -101,9 +101,9 @@ def test_equal_sized_groups_are_spread_evenly():
 def test_unequal_groups_are_balanced_by_size():
     """In 200 random clusters, node loads differ by at most 1.25 times the size of the largest group."""
     for seed in range(200):
-        source = random.Random(seed)
-        hosts, layout = random_cluster(source, "")
-        sizes = {group: source.randrange(4 * GB) for group in layout if group}
+        rng = random.Random(seed)
+        hosts, layout = random_cluster(rng, "")
+        sizes = {group: rng.randrange(4 * GB) for group in layout if group}
         final, _ = run(hosts, layout, sizes)
         load = bytes_per_node(final, {group: size + GROUP_BYTES for group, size in sizes.items()})
         loads = [load[node] for node, host in hosts.items() if not host.leaving]
@@ -115,9 +115,9 @@ def test_three_zones_are_enough_for_every_group_to_survive_the_loss_of_one():
     majority without any one zone.
     """
     for seed in range(200):
-        source = random.Random(seed)
-        hosts, layout = random_cluster(source, source.choice(("ab", "abc", "aabc", "abcde")))
-        drain_only = source.random() < 0.3
+        rng = random.Random(seed)
+        hosts, layout = random_cluster(rng, rng.choice(("ab", "abc", "aabc", "abcde")))
+        drain_only = rng.random() < 0.3
         final, _ = run(hosts, layout, {}, drain_only=drain_only)
         assert not any(hosts[node].leaving for voters in final.values() for node in voters), seed
         if not drain_only and len({host.zone for host in hosts.values() if not host.leaving}) >= 3:
@@ -127,15 +127,15 @@ def test_three_zones_are_enough_for_every_group_to_survive_the_loss_of_one():
 def test_resumed_rebalance_respects_memory_limits():
     """A plan is partly applied and then recomputed. No round of the new plan grows a node beyond its memory limit."""
     for seed in range(80):
-        source = random.Random(seed)
-        hosts, layout = random_cluster(source, source.choice(("", "abcd")))
+        rng = random.Random(seed)
+        hosts, layout = random_cluster(rng, rng.choice(("", "abcd")))
         hosts = {
-            node: NodeCapacity(zone=host.zone, leaving=host.leaving, room=source.randrange(30 * GB), leads=node % 5 > 0)
+            node: NodeCapacity(zone=host.zone, leaving=host.leaving, room=rng.randrange(30 * GB), leads=node % 5 > 0)
             for node, host in hosts.items()
         }
-        sizes = {group: source.randrange(3 * GB) for group in layout if group}
-        for changes in rounds(hosts, layout, sizes)[: source.randrange(3)]:
-            layout = layout | {group: voters for group, voters in changes.items() if source.random() < 0.5}
+        sizes = {group: rng.randrange(3 * GB) for group in layout if group}
+        for changes in rounds(hosts, layout, sizes)[: rng.randrange(3)]:
+            layout = layout | {group: voters for group, voters in changes.items() if rng.random() < 0.5}
         used = bytes_per_node(layout, sizes)
         for changes in rounds(hosts, layout, sizes):
             layout = layout | changes

@@ -33,7 +33,7 @@ def test_rounds_continue_after_the_restored_history() -> None:
     late, rejected = set_roster(restored, roster(member(0), member(1)))
     assert (late, rejected.reason) == (restored, Reason.STALE_EPOCH)
     next_round = after(restored, roster(member(0), member(1), round_=3, view=9))
-    assert [one.view for one in next_round.rounds] == [5, 7, 9, 10]
+    assert [round_record.view for round_record in next_round.rounds] == [5, 7, 9, 10]
 
 
 def test_conflicting_or_unordered_history_is_rejected() -> None:

@@ -48,19 +48,19 @@ def test_first_rollback_call_rolls_back_all_parts() -> None:
     """
 
     async def scenario(world: World) -> None:
-        one = await PartPublishers(world).started(1, 2)
-        first, second = one.parts
+        publishers = await PartPublishers(world).started(1, 2)
+        first, second = publishers.parts
         await first.publish(3)
         await second.roll_back(1)
-        assert one.versions() == [[(2, 1)], [(2, 1)], [(2, 1)]]
+        assert publishers.versions() == [[(2, 1)], [(2, 1)], [(2, 1)]]
         assert (await rejection_of(first.publish(4))).reason is Reason.STALE_LEASE
-        assert (await rejection_of(one.whole.publish(4))).reason is Reason.STALE_LEASE
+        assert (await rejection_of(publishers.whole.publish(4))).reason is Reason.STALE_LEASE
         await second.publish(2)
         await first.started()
         assert (await first.roll_back(1)).rollbacks == 1, "this call only acknowledges the rollback"
-        assert one.versions() == [[(2, 1)], [(2, 1)], [(2, 1), (2, 2)]]
+        assert publishers.versions() == [[(2, 1)], [(2, 1)], [(2, 1), (2, 2)]]
         assert (await second.roll_back(1)).rollbacks == 2
-        assert one.versions() == [[(2, 1)], [(2, 1)], [(3, 1)]]
+        assert publishers.versions() == [[(2, 1)], [(2, 1)], [(3, 1)]]
 
     run(scenario)
 
@@ -71,12 +71,12 @@ def test_rollback_to_newest_version_blocks_an_upload_in_progress() -> None:
     """
 
     async def scenario(world: World) -> None:
-        one = await PartPublishers(world).started(1)
-        first, second = one.parts
+        publishers = await PartPublishers(world).started(1)
+        first, second = publishers.parts
         weights = await first.staged(2)
         await second.roll_back(1)
         assert (await rejection_of(first.publish(2, weights=weights))).reason is Reason.STALE_LEASE
-        assert one.versions() == [[(1, 1)]] * 3
+        assert publishers.versions() == [[(1, 1)]] * 3
 
     run(scenario)
 
@@ -87,22 +87,25 @@ def test_combined_version_requires_and_retains_all_its_parts() -> None:
     """
 
     async def scenario(world: World) -> None:
-        one = await PartPublishers(world).started(1, 2)
-        await one.parts[0].publish(3)
-        assert "part 1 of 'p' does not have version 3" in (await rejection_of(one.whole.publish(3, parts=2))).message
+        publishers = await PartPublishers(world).started(1, 2)
+        await publishers.parts[0].publish(3)
+        assert (
+            "part 1 of 'p' does not have version 3"
+            in (await rejection_of(publishers.whole.publish(3, parts=2))).message
+        )
         for version in range(4, 9):
-            await one.parts[0].publish(version)
-        assert one.parts[0].versions() == [(1, 1), (1, 2), (1, 7), (1, 8)], "versions 1 and 2 must stay readable"
+            await publishers.parts[0].publish(version)
+        assert publishers.parts[0].versions() == [(1, 1), (1, 2), (1, 7), (1, 8)], "versions 1 and 2 must stay readable"
 
     run(scenario)
 
 
 def test_parts_roll_back_separately_while_an_older_server_runs() -> None:
     async def scenario(world: World) -> None:
-        one = await PartPublishers(world).started(1, 2)
+        publishers = await PartPublishers(world).started(1, 2)
         world.older = [2]
-        await one.parts[1].roll_back(1)
-        assert one.versions() == [[(1, 1), (1, 2)], [(1, 1), (1, 2)], [(2, 1)]]
+        await publishers.parts[1].roll_back(1)
+        assert publishers.versions() == [[(1, 1), (1, 2)], [(1, 1), (1, 2)], [(2, 1)]]
 
     run(scenario)
 
@@ -132,27 +135,27 @@ def test_parts_that_readers_cannot_see_are_discarded(visible: tuple[int, ...]) -
     """
 
     async def scenario(world: World) -> None:
-        one = await PartPublishers(world).started(*visible)
-        first, second = one.parts
+        publishers = await PartPublishers(world).started(*visible)
+        first, second = publishers.parts
         await first.publish(2)
         await second.publish(2)
         in_flight = await second.staged(3)
         await discard(first)
-        assert one.versions() == [[(epoch, version) for version in visible] for epoch in (1, 2, 2)]
+        assert publishers.versions() == [[(epoch, version) for version in visible] for epoch in (1, 2, 2)]
         assert (await rejection_of(second.publish(3, weights=in_flight))).reason is Reason.STALE_LEASE
         assert (await rejection_of(discard(second))).reason is Reason.STALE_LEASE
         assert (await second.started()).model.rollbacks == 0
-        await one.publish(2)
+        await publishers.publish(2)
 
     run(scenario)
 
 
 def test_nothing_is_discarded_while_an_older_server_runs() -> None:
     async def scenario(world: World) -> None:
-        one = await PartPublishers(world).started(1)
-        await one.parts[1].publish(2)
+        publishers = await PartPublishers(world).started(1)
+        await publishers.parts[1].publish(2)
         world.older = [2]
-        assert "node 2 may be unable to discard parts" in (await rejection_of(discard(one.parts[0]))).message
-        assert one.parts[1].versions() == [(1, 1), (1, 2)]
+        assert "node 2 may be unable to discard parts" in (await rejection_of(discard(publishers.parts[0]))).message
+        assert publishers.parts[1].versions() == [(1, 1), (1, 2)]
 
     run(scenario)

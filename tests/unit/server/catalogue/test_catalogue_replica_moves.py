@@ -245,15 +245,15 @@ def test_placement_stays_consistent_under_random_changes_and_crashes(seed: int) 
     """Nodes are added, drained, replaced and wiped while the leader crashes at random. Every accepted change
     finishes with a consistent placement.
     """
-    source = random.Random(seed)
-    cluster = FakeCluster(source.choice((3, 4, 5)))
+    rng = random.Random(seed)
+    cluster = FakeCluster(rng.choice((3, 4, 5)))
     first = len(cluster.folders)
     incarnations: dict[int, int] = {}
     crashes = 0
 
     def event(what: str) -> None:
         nonlocal crashes
-        if crashes < 40 and source.random() < 0.05:
+        if crashes < 40 and rng.random() < 0.05:
             crashes += 1
             raise Crash
 
@@ -261,8 +261,8 @@ def test_placement_stays_consistent_under_random_changes_and_crashes(seed: int) 
         for number in range(6):
             cluster.before = event
             survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
-            node = source.choice(sorted(survey.up))
-            request = source.choice(("add", "drain", "replace", "wipe"))
+            node = rng.choice(sorted(survey.up))
+            request = rng.choice(("add", "drain", "replace", "wipe"))
             try:
                 if request == "add":
                     plan = planning.PlacementPlan(Reshape("add", (cluster.start(first + 1 + number),)))

@@ -40,7 +40,7 @@ def test_restore_creates_the_non_expiring_admin_token_first() -> None:
                 assert (await service.restore(request(ENDING, READER, ADMIN))).behind == [3]
                 assert list(world.machine.placement.tokens.values()) == [ADMIN, ENDING, READER]
         backup = await service.backup(pb.BackupRequest())
-        assert [protos.to_token(one) for one in backup.tokens] == [ADMIN, ENDING, READER]
+        assert [protos.to_token(token) for token in backup.tokens] == [ADMIN, ENDING, READER]
 
     run(scenario)
 

@@ -120,7 +120,7 @@ def test_each_roster_creates_a_view_and_a_history_record() -> None:
     assert first.view == RankView(2, 0, (1, 0, 3, 0), (10, 0, 30, 0))
     assert first.rounds[0].late == (1,)
     second = after(first, roster(member(0), member(1), round_=1, view=2))
-    assert [(one.round, one.view) for one in second.rounds] == [(0, 2), (1, 3)]
+    assert [(round_record.round, round_record.view) for round_record in second.rounds] == [(0, 2), (1, 3)]
 
 
 def test_roster_must_end_before_it_is_replaced() -> None:
@@ -134,7 +134,7 @@ def test_roster_must_end_before_it_is_replaced() -> None:
     assert (ended.view, ended.rounds) == (RankView(3, 0, (0,) * 4), begun.rounds)
     assert set_roster(ended, roster(view=3))[1].reason is Reason.INVALID
     replaced = after(ended, replace(again, view=3))
-    assert (replaced.view.number, [one.before for one in replaced.rounds]) == (4, [(), ((0, 1),)])
+    assert (replaced.view.number, [round_record.before for round_record in replaced.rounds]) == (4, [(), ((0, 1),)])
     assert after(replaced, roster(member(0), member(2), round_=1, view=4)).rounds[-1].round == 1
 
 

@@ -73,11 +73,11 @@ def test_short_last_block_goes_to_the_shard_with_most_blocks() -> None:
 
 def test_group_loads_stay_within_one_block_for_random_models() -> None:
     """After each of 12 random models is placed, group loads differ by at most the largest block size so far."""
-    source = random.Random(4)
+    rng = random.Random(4)
     for _ in range(100):
-        groups = tuple(range(1, source.choice((1, 2, 3, 5, 16)) + 1))
-        sizes = [source.choice((4096, 8192, 65536)) for _ in range(12)]
-        specs = [spec(source.randint(1, 300_000), block_bytes=size, name=str(i)) for i, size in enumerate(sizes)]
+        groups = tuple(range(1, rng.choice((1, 2, 3, 5, 16)) + 1))
+        sizes = [rng.choice((4096, 8192, 65536)) for _ in range(12)]
+        specs = [spec(rng.randint(1, 300_000), block_bytes=size, name=str(i)) for i, size in enumerate(sizes)]
         models: list[ModelRecord] = []
         for number, what in enumerate(specs, start=1):
             models.append(model(number, what, place(ShardingRule.BY_BYTES, what, number, loads(groups, models))))
@@ -163,8 +163,8 @@ def test_striping_assigns_blocks_round_robin() -> None:
     """
     what, held = spec(7 * BLOCK // 4 + 1), {1: 5 * BLOCK, 2: 0, 3: BLOCK}
     shards = place(ShardingRule.STRIPES, what, 1, held)
-    assert [(one.group, list(one.numbers)) for one in shards] == [(2, [0, 3, 6]), (3, [1, 4, 7]), (1, [2, 5])]
-    assert [shard_bytes(Layout(what), one) for one in shards] == [3 * BLOCK, 2 * BLOCK + 4, 2 * BLOCK]
+    assert [(shard.group, list(shard.numbers)) for shard in shards] == [(2, [0, 3, 6]), (3, [1, 4, 7]), (1, [2, 5])]
+    assert [shard_bytes(Layout(what), shard) for shard in shards] == [3 * BLOCK, 2 * BLOCK + 4, 2 * BLOCK]
     small = spec(3 * BLOCK // 4)
     assert place(ShardingRule.STRIPES, small, 1, held) == place(ShardingRule.BY_BYTES, small, 1, held)
 

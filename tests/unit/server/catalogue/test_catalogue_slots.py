@@ -20,10 +20,10 @@ def test_requested_model_skips_the_queue() -> None:
         await asyncio.sleep(0)
         with slots.wanted(5):
             await asyncio.sleep(0)
-            first = list(order)
+            started_before_release = list(order)
             release.set()
             await asyncio.gather(*tasks)
-        return [len(first), *order]
+        return [len(started_before_release), *order]
 
     assert asyncio.run(scenario()) == [3, 0, 1, 5, 2, 3, 4]
 

@@ -36,7 +36,7 @@ def test_token_changes_are_distributed_and_idempotent() -> None:
     """
     placement = with_both()
     assert placement.directory == Placement().directory + 2
-    assert [protos.to_token(one) for one in protos.from_directory(placement).tokens] == [ADMIN, WORKER]
+    assert [protos.to_token(token) for token in protos.from_directory(placement).tokens] == [ADMIN, WORKER]
     assert change(placement, ADMIN) == (placement, records.CommandResult(ok=True))
     left, result = change(placement, RevokeToken("aa"))
     assert (result.ok, list(left.tokens), left.directory) == (True, ["bb"], placement.directory + 1)

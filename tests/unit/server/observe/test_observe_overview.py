@@ -50,8 +50,8 @@ def overview(unary: Unary, times: int = 1) -> dict[str, Any]:
 
     async def run() -> dict[str, Any]:
         groups: Any = SimpleNamespace(node=1, addresses={1: "a:1", 2: "b:1", 3: "c:1"}, layout={0: None}, nodes={})
-        one = picture.Picture(groups, unary, status, lambda: 1.0)  # type: ignore[arg-type]
-        return (await asyncio.gather(*(one.now() for _ in range(times))))[0]
+        cluster_picture = picture.Picture(groups, unary, status, lambda: 1.0)  # type: ignore[arg-type]
+        return (await asyncio.gather(*(cluster_picture.now() for _ in range(times))))[0]
 
     return asyncio.run(run())
 

@@ -44,7 +44,7 @@ def stored_state():
 def test_a_push_that_is_in_the_log_twice_counts_once():
     machine = kit.machine_with(kit.opening_commands(SPEC))
     results = [machine.apply(kit.as_entry(one)) for one in (push(0, 0), push(1, 0), push(0, 0))]
-    assert [type(one) for one in results] == [Updated, Updated, Duplicate]
+    assert [type(result) for result in results] == [Updated, Updated, Duplicate]
     assert machine.shards[kit.MODEL].published[0].clocks == (1, 1)
 
 

@@ -140,10 +140,10 @@ def test_a_shard_opens_only_with_all_parts_of_one_epoch(optimizer: OptimizerSpec
     spec = source.shards[MODEL].info.create.spec
     machine = machine_with([load_command(spec, STEPS)])
     check = replace(opening(spec)[0], check_only=True)  # type: ignore[type-var]
-    for one in parts(source):
+    for part in parts(source):
         answer = applied(machine, check)
         assert (answer.ok, answer.reason) == (False, RejectReason.NOT_COMPLETE)
-        assert isinstance(applied(machine, one), Stored)
+        assert isinstance(applied(machine, part), Stored)
         machine = restored(machine)  # The upload's progress must survive a snapshot.
     assert applied(machine, check).ok
     assert isinstance(applied(machine, parts(source, epoch=EPOCH + 1)[0]), Stored)
@@ -254,13 +254,13 @@ def test_leader_stores_uploaded_checkpoint_parts() -> None:
     node.lead()
     replies = Replies()
     stream = node.leader.open_initialization(hello(initialization_epoch=EPOCH), replies)
-    for one in parts(source):
-        payload = memoryview(one.values.tobytes())  # type: ignore[union-attr]
+    for part in parts(source):
+        payload = memoryview(part.values.tobytes())  # type: ignore[union-attr]
         frame = PushFrame(
-            block=one.block,
+            block=part.block,
             kind=PushKind.INITIAL,
-            part=one.part,
-            scalars=one.scalars,
+            part=part.part,
+            scalars=part.scalars,
             payload=payload,
             crc=crc32c(payload),
         )

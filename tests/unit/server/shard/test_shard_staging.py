@@ -173,7 +173,7 @@ def test_a_new_view_discards_the_staged_sums():
     release(ranks)
     node.log.add(SetView(model=MODEL, generation=1, view=kit.view_of(SPEC, 2)))
     node.log.commit()
-    assert [one.reason for one in node.apply()[-1].results] == [RejectReason.NOT_STAGED] * 2
+    assert [result.reason for result in node.apply()[-1].results] == [RejectReason.NOT_STAGED] * 2
     assert (node.versions(), node.machine.shards[MODEL].staged, node.alarms) == ([0, 0], [None, None], [])
 
 
@@ -182,7 +182,7 @@ def test_a_repeated_command_applies_nothing():
     release(pushed(node))
     entry = node.log.pending[-1][0]
     node.settle()
-    assert [type(one) for one in node.machine.apply(entry).results] == [Duplicate] * 2
+    assert [type(result) for result in node.machine.apply(entry).results] == [Duplicate] * 2
     assert digests(node.machine) == without_staging()
 
 

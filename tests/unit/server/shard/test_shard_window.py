@@ -159,13 +159,13 @@ def test_all_groups_finish_for_any_window_size(seed: int) -> None:
     """Three groups share a window of 1 byte to 100 blocks, and their ranks push in random order. All get the
     reference weights, with at most one extra block in memory per rank.
     """
-    source = random.Random(seed)
-    sum_window = SumWindow(source.choice((1, BLOCK, 2 * BLOCK, 5 * BLOCK, 100 * BLOCK)))
-    groups = [leading(sum_window, ranks=source.choice((1, 2, 3)), blocks=4) for _ in range(3)]
+    rng = random.Random(seed)
+    sum_window = SumWindow(rng.choice((1, BLOCK, 2 * BLOCK, 5 * BLOCK, 100 * BLOCK)))
+    groups = [leading(sum_window, ranks=rng.choice((1, 2, 3)), blocks=4) for _ in range(3)]
     peak = 0
     for step in range(2):
         turns = [(rank, block) for _, ranks in groups for rank in ranks for block in range(4)]
-        order = sorted(range(len(turns)), key=lambda _: source.random())
+        order = sorted(range(len(turns)), key=lambda _: rng.random())
         queues = {id(rank): [block for one, block in turns if one is rank] for rank, _ in turns}
         for place in order:
             rank, _ = turns[place]
@@ -175,8 +175,8 @@ def test_all_groups_finish_for_any_window_size(seed: int) -> None:
             node.settle()
         for node, _ in groups:  # Space freed by one group may have unblocked another.
             node.settle()
-    lowest_of_all = sum(len(ranks) for _, ranks in groups) * BLOCK
-    assert peak <= sum_window.bytes_max + lowest_of_all
+    extra_bytes_max = sum(len(ranks) for _, ranks in groups) * BLOCK
+    assert peak <= sum_window.bytes_max + extra_bytes_max
     for node, ranks in groups:
         assert node.versions() == [2] * 4
         for block in range(4):

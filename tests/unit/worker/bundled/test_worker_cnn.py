@@ -29,8 +29,8 @@ def test_both_image_sizes_have_the_same_tensors(side: int, padding: str, sizes: 
     assert network.padding == padding
     assert network.shapes() == SHAPES
     tape = network._convolve(network.initial(1), np.zeros((2, side, side), np.float32))
-    assert [one.values.shape[1] for one in tape] == sizes
-    assert [one.outputs.shape[1:] for one in tape][-1] == (1, 1, 128)
+    assert [layer.values.shape[1] for layer in tape] == sizes
+    assert [layer.outputs.shape[1:] for layer in tape][-1] == (1, 1, 128)
 
 
 def test_images_too_small_for_three_poolings_are_rejected() -> None:
@@ -54,12 +54,12 @@ def test_small_cnn_gradient_matches_finite_differences(image: tuple[int, int], p
     step = 1e-6
     for name, values in weights.items():
         for index in np.ndindex(values.shape):
-            kept = values[index]
-            values[index] = kept + step
+            original = values[index]
+            values[index] = original + step
             above = network.loss_and_gradient(weights, images, labels)[0]
-            values[index] = kept - step
+            values[index] = original - step
             below = network.loss_and_gradient(weights, images, labels)[0]
-            values[index] = kept
+            values[index] = original
             assert gradient[name][index] == pytest.approx((above - below) / (2 * step), rel=1e-4, abs=1e-7), name
 
 

@@ -109,11 +109,11 @@ def test_gzip_bomb_is_rejected_before_decompression(data_dir: Path, monkeypatch:
     monkeypatch.undo()
     path.write_bytes(gzip.compress(packed(PIXELS) + bytes(10_000_000)))
     read: list[int] = []
-    plain = gzip.GzipFile.read
+    original = gzip.GzipFile.read
 
     def counted(self: gzip.GzipFile, size: int | None = -1) -> bytes:
         read.append(size or 0)
-        return plain(self, size)
+        return original(self, size)
 
     monkeypatch.setattr(gzip.GzipFile, "read", counted)
     with pytest.raises(InvalidArgument, match="has data after"):

@@ -91,8 +91,8 @@ def test_two_ranks_learn_and_finish_bit_identical(cluster: FakeCluster, tmp_path
     assert [event.step for event in steps if event.accuracy is not None] == [19, 39, 59]
     assert sorted(event.time_s for event in steps) == [event.time_s for event in steps]
     # A busy machine can add Waiting and Resumed events.
-    first = [type(event) for event in events[0] if not isinstance(event, Waiting | Resumed)]
-    assert first[:3] == [DataLoaded, Connected, Started]
+    event_types = [type(event) for event in events[0] if not isinstance(event, Waiting | Resumed)]
+    assert event_types[:3] == [DataLoaded, Connected, Started]
     assert events[0][-1] == Ended(events[0][-1].time_s, 60, results[0].evaluation, results[0].digest, True)
 
 
@@ -216,10 +216,10 @@ def test_mixed_precision_cnn_resumes_bit_identical(cluster: FakeCluster, tmp_pat
     result = train(config(tmp_path, model_name="broken", **cnn_options), events["broken"].append)
     assert (result.first_step, result.digest) == (3, uninterrupted.digest)
     assert result.bit_identical_claimed
-    plain = train(config(tmp_path, model_name="plain", **{**cnn_options, "precision": "fp32"}), events["plain"].append)
-    assert plain.digest != uninterrupted.digest
-    first = [events_of(StepDone, events[name])[0].loss for name in ("plain", "whole")]
-    assert first[0] == pytest.approx(first[1], rel=0.01)
+    fp32 = train(config(tmp_path, model_name="plain", **{**cnn_options, "precision": "fp32"}), events["plain"].append)
+    assert fp32.digest != uninterrupted.digest
+    first_losses = [events_of(StepDone, events[name])[0].loss for name in ("plain", "whole")]
+    assert first_losses[0] == pytest.approx(first_losses[1], rel=0.01)
     assert len(result.evaluation.classes) == 10
     assert not [thread.name for thread in threading.enumerate() if thread.name == "prefetch"]
 
@@ -246,10 +246,10 @@ def test_step_that_overflows_float16_is_skipped(
     cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Infinite gradients advance the version but leave the weights unchanged (S10 whole-gradient-decisions)."""
-    plain = Mlp.loss_and_gradient
+    original = Mlp.loss_and_gradient
 
     def too_large(self: Mlp, weights: Any, images: Any, labels: Any, scale: float = 1.0) -> Any:
-        loss, gradient = plain(self, weights, images, labels, scale)
+        loss, gradient = original(self, weights, images, labels, scale)
         gradient["layer0.bias"][3] = float("inf")
         return loss, gradient
 
@@ -278,8 +278,18 @@ def test_all_configuration_errors_are_reported_together(tmp_path: Path) -> None:
         augmentation=Augmentation(flip=2),
     )
     problems = wrong.validate()
-    args = ("nowhere", "rank 2", "steps", "batch", "device", "block_bytes", "hidden", "precision 'fp8'", "classes 1")
-    for word in (*args, "evaluate_every 0", "augmentation: flip 2"):
+    fragments = (
+        "nowhere",
+        "rank 2",
+        "steps",
+        "batch",
+        "device",
+        "block_bytes",
+        "hidden",
+        "precision 'fp8'",
+        "classes 1",
+    )
+    for word in (*fragments, "evaluate_every 0", "augmentation: flip 2"):
         assert any(word in problem for problem in problems), word
     with pytest.raises(errors.InvalidArgument, match="nowhere"):
         train(wrong)

@@ -25,8 +25,8 @@ def test_encode_kernel_matches_the_cpu_codec(backend: str, codec: Codec, shift: 
     values = hard_floats()
     start, stop = shift, values.size - shift
     result = np.full(values.size, 0xA5A5, np.uint16)
-    addresses = [values.ctypes.data, result.ctypes.data, start, stop]
-    KERNEL[backend](f"encode_{NAMES[codec]}", kernels.blocks(start, stop), THREADS, addresses)
+    arguments = [values.ctypes.data, result.ctypes.data, start, stop]
+    KERNEL[backend](f"encode_{NAMES[codec]}", kernels.blocks(start, stop), THREADS, arguments)
     assert result[start:stop].tobytes() == bytes(encode(codec, values[start:stop].copy()))
     assert (result[:start] == 0xA5A5).all()
     assert (result[stop:] == 0xA5A5).all()
@@ -38,8 +38,8 @@ def test_decode_kernel_matches_the_cpu_codec_for_all_values(backend: str, codec:
     shorts = np.arange(2**16, dtype=np.uint16)
     result = np.empty(2**16, np.float32)
     start, stop = 0, result.size
-    addresses = [shorts.ctypes.data, result.ctypes.data, start, stop]
-    KERNEL[backend](f"decode_{NAMES[codec]}", kernels.blocks(start, stop), THREADS, addresses)
+    arguments = [shorts.ctypes.data, result.ctypes.data, start, stop]
+    KERNEL[backend](f"decode_{NAMES[codec]}", kernels.blocks(start, stop), THREADS, arguments)
     assert result.tobytes() == floats(Encoded(codec, shorts)).tobytes()
 
 
@@ -49,16 +49,16 @@ class Table:
     def __init__(self, tensors: list[np.ndarray]) -> None:
         sizes = [tensor.size for tensor in tensors]
         offsets = np.concatenate([[0], np.cumsum(sizes)[:-1]])
-        of, start = kernels.pieces(sizes)
+        tensor_indexes, start = kernels.pieces(sizes)
         self.arrays = (
             np.array([tensor.ctypes.data for tensor in tensors], np.uint64),
             np.array([kernels.KINDS[tensor.dtype] for tensor in tensors], np.int32),
             offsets.astype(np.uint64),
             np.array(sizes, np.uint64),
-            of,
+            tensor_indexes,
             start,
         )
-        self.blocks, self.elements = len(of), sum(sizes)
+        self.blocks, self.elements = len(tensor_indexes), sum(sizes)
 
     @property
     def addresses(self) -> list[int]:
@@ -80,14 +80,14 @@ def test_gather_matches_numpy(backend: str, factor: float) -> None:
     """Gathering and scaling match NumPy even for denormals, which CuPy's compiler flushes by default. The kernel
     also finds the first value that fp16 cannot represent.
     """
-    given = tensors()
-    table = Table(given)
+    inputs = tensors()
+    table = Table(inputs)
     flat, first = np.empty(table.elements, np.float32), np.array([kernels.NOTHING], np.uint64)
     limit = kernels.LIMITS[Codec.FP16]
-    addresses = [*table.addresses, flat.ctypes.data, factor, limit, first.ctypes.data]
-    KERNEL[backend]("gather", table.blocks, THREADS, addresses)
+    arguments = [*table.addresses, flat.ctypes.data, factor, limit, first.ctypes.data]
+    KERNEL[backend]("gather", table.blocks, THREADS, arguments)
     with np.errstate(all="ignore"):
-        expected = np.concatenate([tensor.astype(np.float32) for tensor in given])
+        expected = np.concatenate([tensor.astype(np.float32) for tensor in inputs])
         expected = expected * np.float32(factor) if factor != 1 else expected
     assert same(flat, expected)
     assert first[0] == first_beyond(Codec.FP16, expected)
@@ -100,13 +100,13 @@ def test_scatter_converts_to_each_tensor_dtype(backend: str) -> None:
     """
     flat = hard_floats()
     kinds = (np.float64, np.float32, np.float16, np.uint16)
-    into = [np.zeros(flat.size, kind) for kind in kinds]
-    table, source = Table(into), np.tile(flat, len(kinds))
+    outputs = [np.zeros(flat.size, kind) for kind in kinds]
+    table, source = Table(outputs), np.tile(flat, len(kinds))
     KERNEL[backend]("scatter", table.blocks, THREADS, [*table.addresses, source.ctypes.data])
     with np.errstate(all="ignore"):
-        for array in into[:3]:
+        for array in outputs[:3]:
             assert same(array, flat.astype(array.dtype))
-    assert into[3].tobytes() == bytes(encode(Codec.BF16, flat))
+    assert outputs[3].tobytes() == bytes(encode(Codec.BF16, flat))
 
 
 @pytest.mark.parametrize("backend", KERNEL)
@@ -114,8 +114,8 @@ def test_gather_widens_every_bfloat16_value_exactly(backend: str) -> None:
     shorts = np.arange(2**16, dtype=np.uint16)
     table = Table([shorts])
     flat, first = np.empty(shorts.size, np.float32), np.array([kernels.NOTHING], np.uint64)
-    addresses = [*table.addresses, flat.ctypes.data, 1.0, kernels.LIMITS[Codec.BF16], first.ctypes.data]
-    KERNEL[backend]("gather", table.blocks, THREADS, addresses)
+    arguments = [*table.addresses, flat.ctypes.data, 1.0, kernels.LIMITS[Codec.BF16], first.ctypes.data]
+    KERNEL[backend]("gather", table.blocks, THREADS, arguments)
     assert flat.tobytes() == floats(Encoded(Codec.BF16, shorts)).tobytes()
 
 
@@ -129,9 +129,9 @@ def test_codec_limit_is_the_smallest_magnitude_that_overflows() -> None:
 def test_kernel_source_matches_python_constants_and_signatures() -> None:
     assert f"#define PIECE {kernels.PIECE}ull" in kernels.SOURCE
     assert set(compiled.SIGNATURES) == set(kernels.NAMES)
-    words = {"P": r"(?:const )?\w+ \*", "U": "u64 ", "u": "u32 ", "f": "float "}
+    type_patterns = {"P": r"(?:const )?\w+ \*", "U": "u64 ", "u": "u32 ", "f": "float "}
     for name in ("gather", "scatter"):
-        parameters = r",\s+".join(rf"{words[letter]}\w+" for letter in compiled.SIGNATURES[name])
+        parameters = r",\s+".join(rf"{type_patterns[letter]}\w+" for letter in compiled.SIGNATURES[name])
         assert re.search(rf"KERNEL void {name}\({parameters}\)", kernels.SOURCE), name
 
 

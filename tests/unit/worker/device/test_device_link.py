@@ -27,9 +27,9 @@ CODECS = [name.name.lower() for name in Codec]
 
 
 def rounded(codec: str, array: np.ndarray) -> np.ndarray:
-    one = Codec[codec.upper()]
+    parsed_codec = Codec[codec.upper()]
     flat = np.ascontiguousarray(array.reshape(-1))
-    return decode(one, bytes(encode(one, flat)), flat.size).reshape(array.shape)
+    return decode(parsed_codec, bytes(encode(parsed_codec, flat)), flat.size).reshape(array.shape)
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -282,7 +282,7 @@ def test_loss_scale_stays_within_its_limits() -> None:
 CALLS = ("pinned", "malloc", "launch gather", "launch encode_bf16", "download", "record", "wait_event", "synchronize")
 
 
-@pytest.mark.parametrize("call", [one for one in CALLS if one not in ("pinned", "malloc")])
+@pytest.mark.parametrize("call", [call for call in CALLS if call not in ("pinned", "malloc")])
 @pytest.mark.parametrize("after", [0, 1])
 def test_out_of_memory_sends_no_part_of_the_step(call: str, after: int) -> None:
     """A CUDA call runs out of memory before anything is sent, and the retried step is

@@ -59,16 +59,16 @@ def test_training_on_mock_cupy_is_bit_identical_to_numpy(
     options: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both devices give the same digest and evaluation. Only the NumPy run claims to be reproducible."""
-    plain, _ = Run(tmp_path, monkeypatch).train("numpy", **options)
+    on_numpy, _ = Run(tmp_path, monkeypatch).train("numpy", **options)
     with device_of("cupy") as (_, world):
-        linked, events = Run(tmp_path, monkeypatch).train("auto", **options)
+        on_cupy, events = Run(tmp_path, monkeypatch).train("auto", **options)
         assert world.counts["launch gather"] >= STEPS
-    assert linked.digest == plain.digest
-    assert linked.evaluation == plain.evaluation
+    assert on_cupy.digest == on_numpy.digest
+    assert on_cupy.evaluation == on_numpy.evaluation
     (connected,) = [event for event in events if isinstance(event, Connected)]
     assert (connected.device, connected.hardware) == ("cupy", "stand-in")
-    assert plain.bit_identical_claimed
-    assert not linked.bit_identical_claimed
+    assert on_numpy.bit_identical_claimed
+    assert not on_cupy.bit_identical_claimed
 
 
 @pytest.mark.parametrize("kind", [np.float16, np.float32])
@@ -89,13 +89,13 @@ def test_step_is_retried_once_after_out_of_memory(tmp_path: Path, monkeypatch: p
     """One allocation fails, so the loop frees the memory pools and retries. The final
     weights are unaffected.
     """
-    plain, _ = Run(tmp_path, monkeypatch).train("numpy")
+    on_numpy, _ = Run(tmp_path, monkeypatch).train("numpy")
     run = Run(tmp_path, monkeypatch)
     with device_of("cupy") as (_, world):
         monkeypatch.setattr(loop.Link, "pull", _failing_after_pull(world, times=1))
-        linked, _ = run.train("cupy")
+        on_cupy, _ = run.train("cupy")
         assert world.counts["free_all_blocks"] == 2
-    assert linked.digest == plain.digest
+    assert on_cupy.digest == on_numpy.digest
 
 
 def test_second_out_of_memory_stops_the_run_before_the_step_is_sent(
@@ -104,7 +104,7 @@ def test_second_out_of_memory_stops_the_run_before_the_step_is_sent(
     """A step and its retry both run out of memory, so nothing is applied. A restart finishes with the
     correct weights.
     """
-    plain, _ = Run(tmp_path, monkeypatch).train("numpy")
+    on_numpy, _ = Run(tmp_path, monkeypatch).train("numpy")
     run = Run(tmp_path, monkeypatch)
     with device_of("cupy") as (_, world), monkeypatch.context() as patch:
         patch.setattr(loop.Link, "pull", _failing_after_pull(world, times=2))
@@ -112,14 +112,14 @@ def test_second_out_of_memory_stops_the_run_before_the_step_is_sent(
             run.train("cupy")
     assert run.cluster.applied == []
     with device_of("cupy"):
-        assert run.train("cupy")[0].digest == plain.digest
+        assert run.train("cupy")[0].digest == on_numpy.digest
 
 
 def test_device_failure_stops_the_run_immediately(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The device fails in the third step, so only two steps are applied. A restart finishes with the correct
     weights.
     """
-    plain, _ = Run(tmp_path, monkeypatch).train("numpy")
+    on_numpy, _ = Run(tmp_path, monkeypatch).train("numpy")
     run = Run(tmp_path, monkeypatch)
     with device_of("cupy") as (_, world):
         world.fail("execute gather", CUDARuntimeError(719), after=2)
@@ -127,15 +127,15 @@ def test_device_failure_stops_the_run_immediately(tmp_path: Path, monkeypatch: p
             run.train("cupy")
     assert {version for _, version in run.cluster.applied} == {1, 2}
     with device_of("cupy"):
-        assert run.train("cupy")[0].digest == plain.digest
+        assert run.train("cupy")[0].digest == on_numpy.digest
 
 
 def _failing_after_pull(world: Any, times: int) -> Any:
     """Return a `Link.pull` that makes the next `times` gradient computations run out of memory midway."""
-    plain = loop.Link.pull
+    original = loop.Link.pull
 
     def pull(self: Any, **options: Any) -> Any:
-        result = plain(self, **options)
+        result = original(self, **options)
         for number in range(times):
             world.fail("malloc", CUDARuntimeError(2), after=10 + 11 * number)
         return result

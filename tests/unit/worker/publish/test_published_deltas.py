@@ -15,9 +15,9 @@ from paramserver.worker.publish.deltas import WORTH, Delta, delta_of
 @pytest.mark.parametrize("elements", [1, 1000, 300_001])
 def test_base_plus_delta_is_bit_identical_to_the_next_version(share: float, elements: int) -> None:
     """A random fraction of the elements changes. A delta may be omitted only for a single element or a 20% change."""
-    source = np.random.default_rng(elements)
-    base = source.integers(0, 2**32, elements, dtype=np.uint32)
-    new = np.where(source.random(elements) < share, source.integers(0, 2**32, elements, dtype=np.uint32), base)
+    rng = np.random.default_rng(elements)
+    base = rng.integers(0, 2**32, elements, dtype=np.uint32)
+    new = np.where(rng.random(elements) < share, rng.integers(0, 2**32, elements, dtype=np.uint32), base)
     found = delta_of(base.view(np.float32), new.astype(np.uint32).view(np.float32))
     if found is None:
         assert elements == 1 or share == 0.2
@@ -42,9 +42,9 @@ def test_delta_encodes_distant_adjacent_and_boundary_changes() -> None:
 
 def test_small_bf16_update_has_a_small_delta() -> None:
     """After an update of 1e-6 per weight, the delta is less than a fifteenth of the full size."""
-    source = np.random.default_rng(1)
-    weights = source.normal(0, 0.02, 1 << 20).astype(np.float32)
-    stepped = weights + np.float32(1e-6) * np.sign(source.normal(size=weights.size)).astype(np.float32)
+    rng = np.random.default_rng(1)
+    weights = rng.normal(0, 0.02, 1 << 20).astype(np.float32)
+    stepped = weights + np.float32(1e-6) * np.sign(rng.normal(size=weights.size)).astype(np.float32)
     base, new = ((one.view(np.uint32) >> 16).astype(np.uint16).view(np.float32) for one in (weights, stepped))
     found = delta_of(base, new)
     assert found is not None

@@ -66,9 +66,9 @@ class Puller:
 
 async def fake_to_thread(function: Callable[[], Any]) -> Any:
     """Call the function and then yield to other tasks, as if it had run on a thread."""
-    found = function()
+    result = function()
     await asyncio.sleep(0)
-    return found
+    return result
 
 
 @pytest.fixture
@@ -140,10 +140,10 @@ def test_version_whose_part_failed_to_download_is_delivered_later(
     """A pull of version 3 fails while reading a part. `follow` still yields version 3 afterwards."""
     monkeypatch.setitem(VERSIONS, 3, packed({PARTS: np.zeros((1, 16), np.uint8)}, None, NonFinite.REJECT))
     reader = Subscriber(client, "w")
-    found = VERSIONS[2]
+    part = VERSIONS[2]
 
     async def exactly(*_: object) -> Weights:
-        return Weights(NamedTensors(found.raw), 3, 1, found.named.hex(), ())
+        return Weights(NamedTensors(part.raw), 3, 1, part.named.hex(), ())
 
     async def broken(*_: object) -> Weights:
         raise Unavailable("a part")
@@ -179,12 +179,12 @@ def test_delta_with_a_wrong_digest_fails_the_pull(
 def test_polling_for_a_missing_model_backs_off(connection: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The model is missing for 20 polls. The interval starts at LOOK_S and grows, so the polls span over 15 s."""
     slept: list[float] = []
-    there, sleep = connection.catalogue.published, asyncio.sleep
+    original_published, sleep = connection.catalogue.published, asyncio.sleep
 
     async def published(*arguments: object) -> Any:
         if len(slept) < 20:
             raise NotFound("no model 'w'")
-        return await there(*arguments)
+        return await original_published(*arguments)
 
     async def sleeping(seconds: float) -> None:
         slept.append(seconds)

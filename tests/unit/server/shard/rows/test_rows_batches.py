@@ -135,14 +135,14 @@ def test_batches_split_at_any_byte_are_reassembled(piece_bytes):
     """Batches of five tables survive any piece size. A missing piece, extra bytes or keys of other buckets are
     rejected.
     """
-    draw = np.random.default_rng(piece_bytes)
+    rng = np.random.default_rng(piece_bytes)
     specs = [spec_of(), spec_of(1, admit_after=2), spec_of(), spec_of(3), spec_of(40, admit_after=3)]
     batches = [
-        drawn(specs[0], draw),
-        drawn(specs[1], draw),
+        drawn(specs[0], rng),
+        drawn(specs[1], rng),
         None,
         RowGradients.empty(specs[3]),
-        drawn(specs[4], draw, 20),
+        drawn(specs[4], rng, 20),
     ]
     pieces, buckets = [one.data for one in frames.cut(frames.pack(batches), piece_bytes)], [range(8)] * len(specs)
     found = frames.unpack_pieces(specs, buckets, pieces)

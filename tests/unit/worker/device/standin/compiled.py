@@ -95,8 +95,8 @@ def library() -> ctypes.CDLL:
     with tempfile.TemporaryDirectory() as directory:
         source, library_path = Path(directory, "kernels.c"), Path(directory, "kernels.so")
         source.write_text(text)
-        ran = subprocess.run(["cc", *OPTIONS, "-o", library_path, source], capture_output=True, text=True)
-        assert ran.returncode == 0, ran.stderr
+        result = subprocess.run(["cc", *OPTIONS, "-o", library_path, source], capture_output=True, text=True)
+        assert result.returncode == 0, result.stderr
         return ctypes.CDLL(str(library_path))
 
 
