@@ -2,7 +2,7 @@
 
     paramserver launch -n 4 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python examples/embed_launch.py
 
-Try killing a worker or a server with `kill -9`: the final weights are bit-identical.
+Try killing a worker or a server with `kill -9`: the final weights are bit-identical to an uninterrupted run.
 
 Two optional arguments set the number of steps and the model's name. The default name includes the number of ranks, so a
 different `-n` trains a new model.

@@ -3,7 +3,9 @@
     paramserver launch -n 4 --local-servers ensemble -- python ensemble.py
 
 The members differ in width, initial weights and bootstrap sample. They are combined by voting, by a weighted average
-of their probabilities, and by stacking. Needs scikit-learn.
+of their probabilities, and by stacking.
+
+This example requires scikit-learn.
 """
 
 import argparse

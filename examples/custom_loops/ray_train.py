@@ -4,7 +4,7 @@
     python examples/ray_train.py --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 --workers 4
 
 Ray schedules the workers on one or more machines, and restarts any that die. The servers store the weights, so a
-restarted worker resumes at the current step, and the final weights are bit-identical.
+restarted worker resumes at the current step, and the final weights are bit-identical to an uninterrupted run.
 
 A restarted worker reclaims its rank immediately if it can read its session file, which requires the same machine or a
 shared --session-dir. Otherwise, it waits for its old lease to expire. TLS certificates and the access token come from

@@ -43,6 +43,7 @@ def loss_and_gradient(weights: dict[str, np.ndarray], text: np.ndarray, starts: 
     probabilities = np.exp(logits - logits.max(1, keepdims=True))
     probabilities /= probabilities.sum(1, keepdims=True)
     loss = float(-np.log(probabilities[rows, targets]).mean())
+    # From here on, `probabilities` holds the gradient of the loss with respect to the logits.
     probabilities[rows, targets] -= 1
     probabilities /= np.float32(len(starts))
     embedding_gradient = np.zeros_like(weights["letters"])

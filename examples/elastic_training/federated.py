@@ -3,7 +3,9 @@
     paramserver launch -n 8 --local-servers federated -- python federated.py [--server adam]
 
 In each round half of the clients train locally and contribute the change of their weights, weighted by their number of
-images. Only that change and that number leave a client. Needs scikit-learn.
+images. Only that change and that number leave a client.
+
+This example requires scikit-learn.
 
 This does not guarantee privacy. The servers see every client's update, which can reveal training data, and the example
 uses neither added noise nor secure aggregation.

@@ -5,7 +5,9 @@
 
 FILE is in the Criteo format. Each line has a label, 13 integers and 26 hexadecimal ids, separated by tabs. Any field
 except the label may be empty. Without a file, the samples are generated. The last tenth is held out. To get click
-probabilities, POST such lines to the serving process, with or without their labels. Needs TorchRec.
+probabilities, POST such lines to the serving process, with or without their labels.
+
+This example requires TorchRec.
 """
 
 import argparse

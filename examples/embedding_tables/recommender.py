@@ -4,7 +4,9 @@
 
 RATINGS is a CSV or TSV file with a user, an item and a rating per row. Users and items may be any numbers or strings.
 Without a header, the columns are user, item, rating and optionally a Unix time, as in MovieLens. Without a file,
-ratings are generated. One fifth of them is held out. Needs PyTorch.
+ratings are generated. One fifth of them is held out.
+
+This example requires PyTorch.
 """
 
 import argparse

@@ -3,7 +3,7 @@
     paramserver launch -n 2 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python examples/embed_torch.py
 
 The lines marked with `# +` turn a single-process script into a distributed one. Try killing a worker or a server with
-`kill -9`: the losses and the final weights are bit-identical.
+`kill -9`: the losses and the final weights are bit-identical to an uninterrupted run.
 
 Two optional arguments set the number of steps and the model's name.
 """

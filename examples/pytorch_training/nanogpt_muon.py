@@ -4,7 +4,9 @@
     paramserver launch -n 2 --local-servers run1 -- python examples/nanogpt_muon.py
 
 The servers do not implement Muon, so the workers run it. You can kill a worker, a server or the whole job and repeat
-the command: the final weights and their average are bit-identical. Muon needs PyTorch 2.9 or later.
+the command: the final weights and their average are bit-identical to an uninterrupted run.
+
+Muon needs PyTorch 2.9 or later.
 """
 
 from __future__ import annotations

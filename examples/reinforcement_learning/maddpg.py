@@ -1,10 +1,10 @@
-"""Multi-agent DDPG (Lowe et al., 2017): two agents learn to cover two landmarks by dividing them up.
+"""Multi-agent DDPG (Lowe et al., 2017): two agents learn to cover two landmarks, one each.
 
     paramserver launch -n 2 --local-servers maddpg -- python maddpg.py
 
 Each agent has an actor, and a critic that also sees the other agent's action. Each process has its own environments and
-replay buffer, and pushes gradients asynchronously. The target networks are a second model, which the servers move
-toward the first. Writes the returns to maddpg.png. Needs matplotlib.
+replay buffer, and pushes gradients asynchronously. The target networks are stored as a second model, which the servers
+gradually move toward the trained weights. The script plots the returns in maddpg.png, so it needs matplotlib.
 """
 
 import argparse
@@ -34,7 +34,7 @@ def initial(seed: int) -> dict[str, np.ndarray]:
 
 
 def forward(weights: Arrays, net: str, x: np.ndarray) -> list[np.ndarray]:
-    """Return the input and the output of each layer."""
+    """Return the network's input, followed by the output of each layer."""
     layers = [x]
     for layer in range(3):
         x = x @ weights[f"{net}.w{layer}"] + weights[f"{net}.b{layer}"]
