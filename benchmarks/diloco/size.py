@@ -1,4 +1,4 @@
-"""The sizes of a full run, and of a quick run that only checks that the parts work."""
+"""Workload sizes for a full run, and for a quick run that only checks that each part of the benchmark works."""
 
 from __future__ import annotations
 
@@ -7,6 +7,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Size:
+    """The size of a run. `kills` counts leader kills, `drills` counts kinds of fault, and `thin_rounds` counts the
+    rounds over low-bandwidth links.
+    """
+
     seeds: int = 5
     steps: int = 3000
     """Steps per worker. Must be a multiple of `member.LOCAL_STEPS`."""

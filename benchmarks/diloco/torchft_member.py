@@ -57,7 +57,7 @@ def worker() -> None:
     net, inner = training.net, training.inner
     outer = torch.optim.SGD(net.parameters(), lr=OUTER_RATE, momentum=OUTER_MOMENTUM, nesterov=True)
     healed: list[bool] = []
-    """Has one item for each time since the last round that a peer's state replaced this worker's state."""
+    """Non-empty if this worker has loaded a peer's state since the last round."""
 
     def load(state: dict[str, Any]) -> None:
         healed.append(True)

@@ -51,8 +51,7 @@ class Size:
     """The size of a run.
 
     `elements` is the model size. The part `faults` publishes `versions` versions of a model with `fault_elements`
-    weights, and kills a process once per `every` versions. `crowds` is the number of reader processes and of readers
-    per process.
+    weights, and kills a process once per `every` versions. `crowds` is (reader processes, readers per process).
     """
 
     elements: int = 32 << 20

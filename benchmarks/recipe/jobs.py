@@ -75,7 +75,7 @@ class Job:
 
 
 def _on_hosts(hosts: Hosts, directory: Path, script: list[str], options: list[str], *, tls: bool) -> list[list[str]]:
-    """One launcher per host, each with a server. Their commands differ only in the node rank and the disk."""
+    """Return one launcher command per host. Each starts a server, and they differ only in node rank and directory."""
     (directory / "secret").write_text(secrets.token_hex(32))
     flags = [*PARAMSERVER, "launch", "--hosts", ",".join(map(hosts.address, range(hosts.count))), *options]
     flags += ["--secret-file", str(directory / "secret")] if tls else ["--no-tls"]
@@ -86,7 +86,7 @@ def _on_hosts(hosts: Hosts, directory: Path, script: list[str], options: list[st
 
 
 def _torchrun(hosts: Hosts | None, directory: Path, script: list[str], workers: int) -> list[str]:
-    """One torchrun supervises the workers of all hosts, which spares DDP the rendezvous between machines."""
+    """Return one torchrun command for the workers of all hosts, so that DDP needs no rendezvous between machines."""
     command = [sys.executable, "-m", "torch.distributed.run", "--nnodes", "1", "--nproc-per-node", str(workers)]
     command += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
     command += ["--max-restarts", "100", "--monitor-interval", "0.1", "--log-dir", str(directory / "torchrun")]

@@ -1,4 +1,4 @@
-"""Loses one of three zones during a rebalance, in the simulator (`paramserver.lab.simulation.zones`)."""
+"""Simulates the loss of one of three zones during a rebalance (`paramserver.lab.simulation.zones`)."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ def page(result: dict[str, Any], ours: dict[str, Any] | None) -> str:
     lines += [
         f"Invalid: {one['peer']}, {one['fault']}, seed {one['seed']}." for one in all_episodes if "invalid" in one
     ]
-    # The other systems' runs execute no paramserver code, so the version that matters is that of our own run.
+    # Report the paramserver version from our own run, because the other systems' runs execute no paramserver code.
     versions = result["versions"] | {"paramserver": (ours or result)["versions"]["paramserver"]}
     return "\n".join([*lines, source(result | {"peers": {}, "versions": versions})])
 
