@@ -1,4 +1,4 @@
-"""Tests that only the listed modules read the wall clock (fault: clocks that jump and drift).
+"""Tests that only the listed modules read the wall clock, which can jump and drift.
 
 All other code measures durations with an injected monotonic clock, and leases expire through log commands.
 """

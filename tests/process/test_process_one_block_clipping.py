@@ -37,6 +37,9 @@ with paramserver.connect(servers, timeout=100) as client, client.model(
 
 
 def test_an_older_and_a_current_worker_clip_identically_on_both_releases(tmp_path):
+    """An old and a current worker train together, first on an old server and then on a current one. Both runs reach
+    the expected weights and are bit-identical.
+    """
     with tarfile.open(Path(__file__).parents[1] / "compat/release-28eff081.tar.xz") as stored:
         stored.extractall(tmp_path, filter="data")
     releases, results = ({"PYTHONPATH": str(tmp_path), "PYTHONSAFEPATH": "1"}, {}), []

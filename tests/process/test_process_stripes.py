@@ -80,7 +80,7 @@ def test_local_update_follows_scheduled_learning_rate(cluster, caplog):
 
 
 def test_weights_from_local_follower_are_correct(cluster, monkeypatch):
-    """One server counts as local. The client fetches weights from its followers, and they match a local update."""
+    """One server counts as local. The client reads from that server's follower replicas and gets correct weights."""
     monkeypatch.setattr(Engine, "nearby_bytes_min", 0)
     monkeypatch.setattr("paramserver.worker.api.client.on_this_host", lambda addresses: frozenset([*addresses][:1]))
     groups, fetch = set(), Engine._fetch_nearby

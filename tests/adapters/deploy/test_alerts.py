@@ -13,11 +13,11 @@ import yaml
 from tests.adapters.deploy.daemons import DEPLOY
 
 UP, DOWN, GONE = "1x40", "1x4 0x35", "1x4 stale"
-"""A target's `up` series over ten minutes. A target that leaves service discovery has none."""
+"""A target's `up` series over ten minutes. After one minute, DOWN stops responding and GONE leaves discovery."""
 
 
 def series(*targets: str) -> list[dict[str, str]]:
-    """Node N leads group N. The series of a node end when it is no longer up."""
+    """Return promtool's input series. Node N leads group N, and a node's metrics end when it is no longer up."""
     all_series = []
     for node, up in enumerate(targets, start=1):
         labels = f'job="paramserver",instance="server-{node}"'
@@ -37,6 +37,7 @@ def promtool(*args: str) -> None:
 
 
 def expect(tmp_path: Path, targets: tuple[str, ...], query: str, samples: list[dict[str, Any]]) -> None:
+    """Assert that the query returns exactly these samples at minute five."""
     check = {"expr": query, "eval_time": "5m", "exp_samples": samples}
     test = {"interval": "15s", "input_series": series(*targets), "promql_expr_test": [check]}
     rules = [str(DEPLOY / "prometheus" / "alerts.yml")]

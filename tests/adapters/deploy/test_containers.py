@@ -44,6 +44,7 @@ def start(podman, name, *arguments):
 
 
 def digests(podman, name):
+    """Wait for the container to exit successfully, and return the weight digests in its log, if any."""
     assert podman("wait", name).split()[-1] == "0", podman("logs", name)
     return re.findall(r"done: .* digest (\w+)", podman("logs", name))
 

@@ -1,4 +1,6 @@
-"""`paramserver.transformers.train`, and `Run` with Accelerate: a job that fails equals the framework's own result."""
+"""With `paramserver.transformers.train`, or `Run` and Accelerate, a job that crashes and resumes gets the same
+result as an uninterrupted job without paramserver.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +38,8 @@ def servers():
 
 
 class Steps(transformers.TrainerCallback):
+    """Counts the steps taken, and raises Crash at the end of step `crash`."""
+
     def __init__(self, crash):
         self.crash, self.count = crash, 0
 
@@ -121,6 +125,7 @@ def with_trainer(directory, name=None, servers=None, crash=None, **settings):
 
 
 def with_accelerate(directory, name=None, servers=None, crash=None):
+    """Return the number of steps taken, and the digest of the weights. Without a name, use only Accelerate."""
     accelerator, count = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2), 0
     accelerate.utils.set_seed(0)
     net, loader = Net(), torch.utils.data.DataLoader(Augmented(20 * accelerator.num_processes), 4, shuffle=True)
@@ -167,7 +172,7 @@ JOBS = {
 
 
 @pytest.mark.parametrize("settings", JOBS.values(), ids=JOBS)
-def test_a_trainer_that_fails_repeatedly_equals_plain_transformers(servers, tmp_path, settings):
+def test_a_trainer_that_crashes_repeatedly_matches_plain_transformers(servers, tmp_path, settings):
     compare_with_framework(with_trainer, str(tmp_path), uuid.uuid4().hex, servers, **settings)
 
 
@@ -184,8 +189,8 @@ def compare_on_rank(directory, servers):
 
 
 def test_two_ranks_resume_exactly_and_the_example_runs(servers, tmp_path):
-    """Accelerate and the Trainer survive repeated crashes on two ranks. The example stores the weights that it
-    saves.
+    """Accelerate and the Trainer survive repeated crashes on two ranks. After the example runs, the weights on the
+    servers equal the weights that it saved to disk.
     """
     letters = tokenizers.models.BPE({letter: at for at, letter in enumerate("?etaoins")}, [], unk_token="?")
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizers.Tokenizer(letters))

@@ -46,8 +46,8 @@ def test_host_memory_is_page_locked_and_copies_do_not_wait_for_the_null_stream()
     pinned = backend.pinned(1 << 20, np.float32)
     attributes = cupy.cuda.runtime.pointerGetAttributes(pinned.ctypes.data)
     assert attributes.type == 1  # cudaMemoryTypeHost
-    # Allocate and compile first, because CUDA may synchronize the device for both. The backend's streams are non-
-    # blocking, so they must not wait for the 400 ms kernel.
+    # Allocate and compile first, because CUDA may synchronize the device for both. The backend uses non-blocking
+    # streams, so they must not wait for the 400 ms kernel.
     spin = cupy.RawKernel(SPIN, "spin")
     spin((1,), (1,), (np.int64(1),))
     array = backend.zeros(1 << 20, np.float32)

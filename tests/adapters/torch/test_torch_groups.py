@@ -34,6 +34,7 @@ def processes(tmp_path_factory):
 
 @pytest.fixture
 def run(servers, request):
+    """Return the keyword arguments that give this test its own training run."""
     return {"servers": servers, "name": request.node.name}
 
 
@@ -99,6 +100,7 @@ def train_diloco(layout, kind, rounds=10, pass_inner_module=False, **options):
 
 @pytest.fixture(scope="module")
 def of_single_workers(processes, servers):
+    """Return the reference weights, which two single-process workers reach with DiLoCo."""
     return processes.run(train_diloco, layout=SINGLES, kind="plain", servers=servers, name="singles")[0]["weights"]
 
 
@@ -123,7 +125,7 @@ def test_groups_train_like_single_workers_and_send_the_model_once(processes, run
     assert sizes[0] == sizes[1]
 
 
-def test_a_group_returns_with_another_size_and_kind(processes, run, of_single_workers, tmp_path):
+def test_a_run_resumes_with_groups_of_another_size_and_kind(processes, run, of_single_workers, tmp_path):
     """Two DDP pairs train four rounds. An FSDP2 group of three and a single worker finish with the expected weights."""
     processes.run(train_diloco, layout=PAIRS, kind="ddp", rounds=4, pass_inner_module=True, **run)
     results = processes.run(train_diloco, layout=UNEVEN, kind="fsdp", **run)
@@ -276,7 +278,7 @@ def train_with_short_patience(**options):
         return train_diloco(**options)
 
 
-def test_a_script_whose_minimum_counts_ddp_processes_still_finishes(processes, run):
+def test_a_script_that_counts_ddp_processes_in_min_workers_still_finishes(processes, run):
     """One DDP pair sets `min_workers=2`. It completes three rounds, each with two members."""
     options = {"layout": ONE_PAIR, "kind": "ddp", "rounds": 3, "servers": run["servers"]}
     results = processes.run(train_with_short_patience, min_workers=2, grace=0, name=run["name"], **options)
@@ -357,6 +359,7 @@ def train_steps(layout, kind, until=6, stop=None, dropout=0.0, scaled=False, cli
 
 
 def in_one_process(workers=2, skipped=None):
+    """Train with plain PyTorch, and return the reference weights and the last gradient norm."""
     net = Net()
     optimizer = recipe(net)
     for step in range(6):
@@ -424,7 +427,10 @@ def frozen_net():
 
 
 def train_with_frozen_layer(kind, **options):
-    """A stored frozen layer is changed by hand in step 2. Returns the weights, and what the last step broadcast."""
+    """Return the final weights and the number of tensors that the last step broadcast.
+
+    If the servers store the frozen layer, the loop modifies it manually in step 2.
+    """
     worker, group = own_group(PAIRS)
     net, _ = frozen_net()
     outer = wrapped(net, kind, group)

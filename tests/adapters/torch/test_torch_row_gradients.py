@@ -22,6 +22,7 @@ from paramserver.worker.adapters.pytorch.embeddings import read_with
 )
 @pytest.mark.parametrize("dtype", [torch.int32, torch.int64])
 def test_outputs_and_gradients_equal_those_of_pytorch(kind, shape, options, dtype):
+    """Our embedding module and PyTorch's look up the same random rows. Outputs and gradients are exactly equal."""
     torch.manual_seed(0)
     theirs, ours = (getattr(library, kind)(30, 19, **options) for library in (torch.nn, paramserver.torch))
 

@@ -1,4 +1,4 @@
-"""A loop with several optimizers resumes exactly wherever it is interrupted, or names the cause."""
+"""A loop with several optimizers resumes exactly after any interruption, or raises an error that explains why not."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ class Killed(Exception):
 
 
 def layers(rank, *sizes):
+    """Return a two-layer network with seeded random weights."""
     net = nn.Sequential(nn.Linear(*sizes[:2]), nn.BatchNorm1d(sizes[1]), nn.Tanh(), nn.Linear(*sizes[1:]))
     rng = torch.Generator().manual_seed(rank)
     for parameter in net.parameters():
@@ -29,8 +30,10 @@ def layers(rank, *sizes):
 
 
 def gan(jobs, tracked, loop, losses, kill=None, critic_steps=1, rank=0):
-    """Train a GAN. `tracked` lists the optimizers that call track(), and `kill` is an (iteration, place) to crash
-    at.
+    """Train a GAN, and return its networks. `tracked` lists the optimizers that call track().
+
+    `kill` is the (iteration, place) of a crash. The place is the index of a critic step, or "end" for the generator's
+    step.
     """
     nets = {"generator": layers(0, 4, 64, 32), "critic": layers(1, 32, 64, 1)}
     generator, critic = nets.values()

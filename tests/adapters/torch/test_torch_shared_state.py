@@ -172,6 +172,7 @@ def test_readers_get_only_the_weights_of_each_step(servers, tmp_path, caplog):
     ("size", "message"), [(0, "has different values"), (10**6, r"is float32 \(\d+,\) and float32")]
 )
 def test_large_state_that_differs_between_ranks_is_rejected(servers, size, message):
+    """Two ranks track a large tensor with different values or shapes. Both raise an error that names the tensor."""
     job = Job(servers, 2)
 
     def train(rank):

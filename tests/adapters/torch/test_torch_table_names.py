@@ -15,6 +15,9 @@ def collection(*names):
 
 
 def test_errors_name_the_tables_of_a_collection(servers):
+    """An unsupported optimizer, an infinite or modified gradient, and mismatched tables each raise an error that
+    contains the user's table names.
+    """
     with paramserver.connect(servers, timeout=100) as client:
 
         def distributed(net, kind=torch.optim.Adagrad):

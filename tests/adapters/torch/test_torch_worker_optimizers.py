@@ -1,4 +1,6 @@
-"""Optimizers that run on the workers compute what DDP does, and bad input gets an error that names its cause."""
+"""Optimizers that run on the workers give the same results as DDP. Invalid input raises an error that names the
+cause.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +31,7 @@ def servers():
 
 
 def only(kind, **options):
+    """Return a factory that builds a list with a single optimizer of this class."""
     return lambda groups, lr: [kind(groups, lr=lr, **options)]
 
 
@@ -219,7 +222,7 @@ def test_a_non_finite_gradient_is_rejected_and_leaves_no_trace(servers):
     compare(servers, loop)
 
 
-def test_weights_that_are_loaded_after_the_constructor_are_only_the_initial_ones(servers):
+def test_weights_loaded_after_the_constructor_apply_only_to_a_new_run(servers):
     """The script loads the same weights at every start. A restart continues from the trained weights instead."""
     job, theirs = Job(servers), Net(seed=5)
     plain = Lion(theirs.parameters(), 0.01)
@@ -336,7 +339,7 @@ def test_the_original_optimizer_and_a_second_tracked_one_are_rejected(servers):
 
 
 class Remembering(torch.optim.Optimizer):
-    """Keeps state without tensors in attributes, alongside constants that refer to the parameters."""
+    """Keeps its state in plain attributes instead of `self.state`, alongside constants that refer to the parameters."""
 
     def __init__(self, groups, lr):
         super().__init__(groups, {"lr": lr})
@@ -368,7 +371,7 @@ def test_lists_and_other_plain_attributes_survive_a_restart_of_all_ranks(servers
 
 
 @pytest.mark.parametrize(("key", "one"), [(lambda one: one, 1), (id, 1), (id, torch.ones(()))])
-def test_an_attribute_with_state_by_parameter_is_rejected(servers, key, one):
+def test_per_parameter_state_in_an_attribute_is_rejected(servers, key, one):
     class Counting(Lion):
         def step(self, closure=None):
             self.counts = {key(parameter): one for parameter in self.param_groups[0]["params"]}

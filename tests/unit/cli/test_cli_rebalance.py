@@ -16,8 +16,9 @@ SILENT = RequestRejected("node 5 does not respond", "start it", code="FAILED_PRE
 
 @pytest.fixture
 def run(monkeypatch, capsys):
-    """Returns a function that runs a command against scripted rounds and gives (exit code, stdout, stderr,
-    requests).
+    """Return a function that runs a command against scripted rounds. The last round repeats indefinitely.
+
+    The function returns (exit code, stdout, stderr, requests).
     """
 
     def run(args, *rounds):
@@ -80,6 +81,7 @@ def test_invalid_nodes_are_rejected(run, args):
 
 
 def planned(capsys, args, code=codes.OK):
+    """Run `paramserver plan`, check its exit code, and return its JSON output."""
     assert entry.run(["plan", "--json", *args.split()]) == code
     return json.loads(capsys.readouterr().out)
 

@@ -59,7 +59,7 @@ def test_corrupt_replica_is_shown_with_its_cause() -> None:
 
 
 def test_a_full_disk_is_shown_while_it_is_full() -> None:
-    """Fault: a full disk. The text and JSON both flag it, because heartbeats and reads continue and would hide it."""
+    """The text and JSON both flag a full disk, because heartbeats and reads continue and would hide it."""
     full = replace(FOLLOWER, disk_full=True)
     assert "up, DISK FULL" in "\n".join(command.lines((NODE, full)))
     assert "DISK FULL" not in "\n".join(command.lines((NODE, FOLLOWER)))

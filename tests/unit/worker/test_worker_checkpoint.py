@@ -1,4 +1,4 @@
-"""Tests that checkpoint files round-trip exactly and that corrupt or invalid files are rejected (bad input)."""
+"""Tests that checkpoint files round-trip exactly and that corrupt or invalid files are rejected."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ def test_client_reports_cluster_nodes_leaders_and_unreachable_nodes() -> None:
     ],
 )
 def test_invalid_server_address_is_rejected(servers: str | list[str]) -> None:
-    """bad input: a malformed address raises InvalidArgument, which shows the expected `host:port` form."""
+    """A malformed address raises InvalidArgument, which shows the expected `host:port` form."""
     with pytest.raises(errors.InvalidArgument, match="host:port"):
         parse_servers(servers)
 
@@ -186,7 +186,7 @@ def test_open_without_initial_values_waits_for_another_client() -> None:
 
 
 def test_another_spec_under_the_same_name_is_a_mismatch() -> None:
-    """bad input: reopening a model with another rank count or optimizer raises SpecMismatch with a hint to delete
+    """Reopening a model with another rank count or optimizer raises SpecMismatch with a hint to delete
     the model.
     """
     cluster = FakeCluster()
@@ -267,7 +267,7 @@ def test_invalid_gradients_are_rejected_before_sending() -> None:
 
 
 def test_non_finite_gradient_is_rejected_by_default() -> None:
-    """bad input: an infinite value in the last block raises NonFinite before the first frame is sent
+    """An infinite value in the last block raises NonFinite before the first frame is sent
     (S10 whole-gradient-decisions).
     """
     cluster = FakeCluster()
@@ -303,7 +303,7 @@ def test_skip_policy_skips_the_step_in_every_block() -> None:
 
 
 def test_claiming_a_held_rank_reports_its_holder_and_lease() -> None:
-    """bad input: a second client claims rank 0 and gets RankTaken. It can still claim rank 1."""
+    """A second client claims rank 0 and gets RankTaken. It can still claim rank 1."""
     cluster = FakeCluster()
     with client_of(cluster) as one, client_of(cluster) as other:
         model_of(one, rank=0, ranks=2)

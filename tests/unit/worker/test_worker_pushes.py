@@ -27,7 +27,7 @@ def test_push_does_not_request_weights() -> None:
 
 
 def test_push_of_a_completed_step_is_a_duplicate() -> None:
-    """bad input: step 0 is pushed again at version 2. The result is marked as a duplicate, and nothing is sent."""
+    """Step 0 is pushed again at version 2. The result is marked as a duplicate, and nothing is sent."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -136,7 +136,7 @@ def test_overflow_during_accumulation_names_the_tensor() -> None:
 
 
 def test_gradient_with_a_large_norm_is_clipped_or_rejected() -> None:
-    """bad input: a norm above `clip_norm` is scaled down, and one above `reject_norm` raises before any frame is
+    """A norm above `clip_norm` is scaled down, and one above `reject_norm` raises before any frame is
     sent (S10 whole-gradient-decisions). Invalid limits are rejected.
     """
     elements = 5001

@@ -114,14 +114,14 @@ def test_time_budget_limits_each_attempt_and_then_expires() -> None:
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), float("inf"), 10 * 365 * 86_400])
 def test_non_positive_or_excessive_timeout_is_rejected(timeout: float) -> None:
-    """bad input: zero, negative, NaN, infinite and ten-year timeouts raise InvalidArgument."""
+    """Zero, negative, NaN, infinite and ten-year timeouts raise InvalidArgument."""
     with pytest.raises(InvalidArgument, match="timeout"):
         Budget(timeout, "a call")
 
 
 def test_retry_budget_allows_a_burst_and_then_limits_the_rate() -> None:
-    """Fault: a storm of retries after an outage. The client's shared budget allows three immediate retries and then
-    ten per second.
+    """The client's shared budget allows three immediate retries and then ten per second. This prevents a retry storm
+    after an outage.
     """
     now = [0.0]
     budget = RetryBudget(per_s=10, at_once=3, clock=lambda: now[0])

@@ -253,7 +253,7 @@ def test_nan_in_the_last_tensor_skips_every_block() -> None:
 
 
 def test_non_finite_tensor_is_rejected_and_can_be_put_again() -> None:
-    """bad input: `put` rejects an infinite value after an earlier tensor was accepted. The step finishes with a
+    """`put` rejects an infinite value after an earlier tensor was accepted. The step finishes with a
     corrected tensor.
     """
     cluster = FakeCluster()

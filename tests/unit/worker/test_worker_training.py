@@ -241,9 +241,7 @@ def test_step_reports_a_lost_quorum_and_resumes_automatically() -> None:
 @pytest.mark.usefixtures("client_time")
 def test_timed_out_step_is_not_retried_until_wait_is_called() -> None:
     """A step times out while group 3 has no leader. Even after an election, nothing is resent until the caller calls
-    `wait`.
-
-    bug: retry_for_ever; bad input: versions that never come.
+    `wait` (bug: retry_for_ever).
     """
     cluster = FakeCluster()
     with client_of(cluster) as client:

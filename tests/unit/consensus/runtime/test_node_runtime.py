@@ -286,7 +286,7 @@ def test_election_starts_even_if_every_tick_is_late() -> None:
     assert any(node.handle.status().core.term > 0 for node in cluster.nodes.values())
 
 
-# --- unknown senders (bad input: messages of strangers) -------------------------------------------------------------
+# --- unknown senders ------------------------------------------------------------------------------------------------
 
 
 def test_message_for_unknown_group_or_from_wrong_node_is_dropped() -> None:
@@ -322,9 +322,7 @@ def test_invalid_vote_request_changes_nothing(change: dict[str, int]) -> None:
 
 
 def test_follower_notes_reach_leader_with_responses() -> None:
-    """A note is application data attached to a follower's responses. The leader's listener receives each follower's
-    note.
-    """
+    """The leader's listener receives each follower's note, which is application data attached to its responses."""
     cluster = Cluster()
     leader = cluster.leader()
     for node in cluster.followers():

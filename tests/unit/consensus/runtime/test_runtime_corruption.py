@@ -1,4 +1,4 @@
-"""Recovery from disk corruption (Fault: a flipped bit in the log, a flipped bit in a snapshot).
+"""Recovery from disk corruption, such as a flipped bit in the log or in a snapshot.
 
 A replica that lost data is marked forgetful, and counts toward no quorum until its leader has resynchronized it
 (W7 forgetful-replicas).

@@ -1,4 +1,4 @@
-"""Losing and regaining a majority (fault: a majority killed).
+"""Losing and regaining a majority of the nodes.
 
 Without a majority, writes and reads fail explicitly. The group then recovers automatically and loses no acknowledged
 write.

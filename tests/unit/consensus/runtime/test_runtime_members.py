@@ -434,6 +434,7 @@ def test_requests_from_callback_during_stop_are_rejected() -> None:
 
 
 def test_replica_added_during_disk_stall_is_marked_stalled() -> None:
+    """A group is added to a node whose disk is already stalled. The new replica reports the stall after one tick."""
     cluster = Cluster()
     node = cluster.followers()[0]
     node.writer.held = True

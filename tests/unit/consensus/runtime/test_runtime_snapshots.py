@@ -396,7 +396,7 @@ def test_acknowledgement_of_entire_snapshot_does_not_mark_it_corrupt() -> None:
     assert leader.handle._snapshots.newest == meta
 
 
-# --- incomplete and invalid transfers (bad input: bad snapshot chunks) ----------------------------------------------
+# --- incomplete and invalid transfers -------------------------------------------------------------------------------
 
 
 def test_partial_snapshot_is_removed_when_lease_expires() -> None:

@@ -1,4 +1,4 @@
-"""Resuming snapshot transfers, and handling invalid chunks (Fault: a snapshot transfer that is cut, bad input 18)."""
+"""Resuming interrupted snapshot transfers, and handling invalid chunks."""
 
 import random
 from collections.abc import Callable
@@ -232,6 +232,7 @@ def test_corrupt_chunks_do_not_renew_receive_lease() -> None:
 
 
 def test_response_with_offset_beyond_snapshot_is_dropped() -> None:
+    """The receiver asks for an offset past the end. The leader drops that response, and the transfer completes."""
     cluster, leader, third, wire = start_partial_transfer()
     meta = leader.handle._snapshots.newest
     assert meta is not None

@@ -1,4 +1,4 @@
-"""Snapshot installation survives a fault at any I/O call (Fault: a crash at every IO call; W6 snapshot-order).
+"""Snapshot installation survives a fault at any I/O call (W6 snapshot-order).
 
 After each fault, the log must refer to an intact snapshot file with the right contents, followed by contiguous entries.
 The old snapshot must remain until the new one is recorded.

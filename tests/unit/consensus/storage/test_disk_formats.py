@@ -137,6 +137,7 @@ def test_record_header_matches_documented_layout() -> None:
 
 
 def test_batch_matches_documented_layout() -> None:
+    """Three records from two groups are encoded as 4,096 bytes, with the expected header, index and zero padding."""
     records = [record(1, b"a" * 10), record(2, b"b" * 20), record(9, b"", group=2)]
     raw = b"".join(encode_batch(plan_batch(records), segment=4, offset=8192, batch=6, durable=5))
     data = bytes(8192) + raw

@@ -1,4 +1,4 @@
-"""The log and snapshot files on a full disk (Fault: a full disk, W5 disk-reserve)."""
+"""The log and snapshot files on a full disk (W5 disk-reserve)."""
 
 import contextlib
 import random

@@ -19,6 +19,7 @@ from tests.unit.consensus.storage.logs import IDENTITY, append, indexes, install
 
 @pytest.fixture(params=["os", "direct", "memory"])
 def directory(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[FileSystem, str]:
+    """Return each kind of file system, together with the path of an empty directory in it."""
     if request.param == "os":
         return OsFileSystem(), str(tmp_path)
     if request.param == "direct":
@@ -153,6 +154,7 @@ def test_torn_writes_are_deterministic_per_seed() -> None:
 
 
 def test_a_kill_keeps_the_page_cache() -> None:
+    """An unsynced file survives a process kill, but is lost in a later power cut."""
     disk = MemoryFileSystem()
     disk.open("/x", create=True).pwrite([b"abc"], 0)
     disk.kill()

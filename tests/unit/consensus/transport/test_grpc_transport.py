@@ -200,6 +200,7 @@ def test_heartbeats_do_not_wait_behind_payload(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_bulk_connection_reconnects_without_reporting_peer_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A bulk connection is closed after its handshake. An append still arrives, and no disconnection is reported."""
     real = FrameListener.identified
     broken: list[int] = []
 
@@ -553,6 +554,8 @@ def uuid(node: int) -> bytes:
 
 
 def test_newly_admitted_node_exchanges_messages() -> None:
+    """Two running nodes admit a third. It connects to both, and exchanges heartbeats with node 1."""
+
     async def main() -> None:
         members = addresses(3)
         async with endpoints(2) as (one, two):
@@ -605,7 +608,7 @@ def test_dismissed_node_can_neither_send_nor_receive() -> None:
     asyncio.run(main())
 
 
-# Invalid requests to the Peer service (bad input: random bytes, messages of strangers). For invalid frames, see
+# Invalid requests to the Peer service, such as random bytes or messages from unknown nodes. For invalid frames, see
 # test_transport_sockets.py.
 
 

@@ -496,10 +496,12 @@ def test_connection_is_closed_after_sender_is_replaced() -> None:
     asyncio.run(main())
 
 
-# --- keepalives (fault: a link that swallows everything) ------------------------------------------------------------
+# --- keepalives -----------------------------------------------------------------------------------------------------
 
 
 def test_keepalives_keep_idle_connection_open() -> None:
+    """Two nodes stay idle beyond the keepalive limit. Neither reports a closed or broken connection."""
+
     async def main() -> None:
         members = addresses(2)
         both = [Endpoint(MockIdentity(node), members, options=PATIENT) for node in members]

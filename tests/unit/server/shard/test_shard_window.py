@@ -26,6 +26,7 @@ BLOCK = 4 * ELEMENTS
 
 
 def leading(sum_window: SumWindow, *, ranks: int = 2, blocks: int = 6) -> tuple[Node, list[Rank]]:
+    """Return a new group's leader, which uses `sum_window`, and the ranks of its model."""
     spec = model_spec(ranks=ranks, blocks=blocks)
     log = Log()
     log.add(*opening_commands(spec))
@@ -95,8 +96,8 @@ def test_window_space_is_freed_when_open_sums_are_dropped(ending: str) -> None:
 
 
 def test_open_sums_are_freed_when_all_workers_disconnect() -> None:
-    """When a model's last stream closes, its incomplete sums are dropped and another group proceeds. Abandoned jobs
-    used to slow down all others.
+    """When a model's last stream closes, its incomplete sums are dropped and another group proceeds. Otherwise,
+    abandoned jobs would slow down all others.
     """
     sum_window = SumWindow(4 * BLOCK)
     node, ranks = leading(sum_window, ranks=3)

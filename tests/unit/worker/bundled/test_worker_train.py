@@ -141,9 +141,7 @@ def test_elastic_worker_takes_a_free_rank_after_losing_its_own(cluster: FakeClus
 
 @pytest.mark.usefixtures("training_time")
 def test_worker_reports_when_fewer_than_min_workers_are_present(cluster: FakeCluster, tmp_path: Path) -> None:
-    """bad input: min_workers is 2 with one worker. The waiting message gives both counts instead of listing free
-    ranks.
-    """
+    """One worker runs with `min_workers=2`. The waiting message gives both counts instead of listing free ranks."""
     reasons: list[str] = []
 
     class Seen(BaseException):

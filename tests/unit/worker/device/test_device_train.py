@@ -86,9 +86,7 @@ def test_mock_matrix_product_is_bit_identical_to_numpy(kind: type) -> None:
 
 
 def test_step_is_retried_once_after_out_of_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One allocation fails, so the loop frees the memory pools and retries. The final
-    weights are unaffected.
-    """
+    """One allocation fails, so the loop frees the memory pools and retries. The final weights are unaffected."""
     on_numpy, _ = Run(tmp_path, monkeypatch).train("numpy")
     run = Run(tmp_path, monkeypatch)
     with device_of("cupy") as (_, world):
