@@ -10,12 +10,12 @@ CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_election.py::test_higher_term_and_longer_log_on_different_replicas_still_elect",
 ]
 
-answer = Election.handle_pre_vote_request
+original = Election.handle_pre_vote_request
 
 
 def drop_lower(self: Election, request: VoteRequest) -> None:
     if request.term >= self._state.term:
-        answer(self, request)
+        original(self, request)
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

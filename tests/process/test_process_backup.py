@@ -202,11 +202,7 @@ def test_a_stored_backup_is_restored_with_its_rounds(
             bases = [member.join() for member in members]
             done = [one.contribute(base, weight=1) for one, base in zip(members, bases, strict=True)]
             assert [one.result().round for one in done] == [3, 3]
-            assert [(round_record.round, round_record.view) for round_record in client.rounds("rounds")] == [
-                (0, 2),
-                (1, 3),
-                (2, 4),
-            ]
+            assert [(round_.round, round_.view) for round_ in client.rounds("rounds")] == [(0, 2), (1, 3), (2, 4)]
 
 
 def test_stored_directory_with_cut_can_be_backed_up(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

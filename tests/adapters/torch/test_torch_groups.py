@@ -284,11 +284,7 @@ def test_a_script_that_counts_ddp_processes_in_min_workers_still_finishes(proces
     results = processes.run(train_with_short_patience, min_workers=2, grace=0, name=run["name"], **options)
     assert_close(results[0]["weights"], results[1]["weights"], atol=0)
     with paramserver.connect(run["servers"]) as client:
-        assert {round_record.round: len(round_record.members) for round_record in client.rounds(run["name"])} == {
-            0: 2,
-            1: 2,
-            2: 2,
-        }
+        assert {round_.round: len(round_.members) for round_ in client.rounds(run["name"])} == {0: 2, 1: 2, 2: 2}
 
 
 def die_in_a_round(**options):

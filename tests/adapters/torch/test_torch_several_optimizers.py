@@ -20,10 +20,10 @@ class Killed(Exception):
     pass
 
 
-def layers(rank, *sizes):
+def layers(seed, *sizes):
     """Return a two-layer network with seeded random weights."""
     net = nn.Sequential(nn.Linear(*sizes[:2]), nn.BatchNorm1d(sizes[1]), nn.Tanh(), nn.Linear(*sizes[1:]))
-    rng = torch.Generator().manual_seed(rank)
+    rng = torch.Generator().manual_seed(seed)
     for parameter in net.parameters():
         parameter.data = torch.randn(parameter.shape, generator=rng) / 4
     return net

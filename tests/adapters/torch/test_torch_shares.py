@@ -120,9 +120,9 @@ def test_steps_match_a_single_process(processes, run, kind, options):
     """Four processes get bit-identical weights and norms. Three of them each exchange less than half of the model."""
     expected = single_process_result(train, run, **options)
     results = processes.run(train, kind=kind, **run, **options)
-    for one in results:
-        assert_identical(one["weights"], expected["weights"])
-        assert one["norms"] == expected["norms"]
+    for result in results:
+        assert_identical(result["weights"], expected["weights"])
+        assert result["norms"] == expected["norms"]
     held = [one["held"] for one in results]
     with paramserver.connect(run["servers"]) as client:
         assert sum(held) == client.model(run["name"]).pull().flat.size
@@ -254,8 +254,8 @@ def train_with_single_process_peer(case, **options):
 def test_all_shares_continue_after_a_timeout_or_after_steps_without_them(processes, run, case, step):
     """A group retries a timed-out step, or misses three elastic steps. Every process then matches the other rank."""
     results = processes.run(train_with_single_process_peer, case=case, **run)
-    for one in results:
-        assert_identical(one, [step, results[3][1]])
+    for result in results:
+        assert_identical(result, [step, results[3][1]])
 
 
 def load_after_the_constructor(kind, until, **options):
@@ -288,8 +288,8 @@ def test_the_others_take_the_share_of_a_process_that_cannot_reach_the_servers(pr
     expected = single_process_result(train, run)
     results = processes.run(without_a_route, kind="fsdp", **run)
     assert [bool(one["held"]) for one in results] == [True, False, True, False]
-    for one in results:
-        assert_identical(one["weights"], expected["weights"])
+    for result in results:
+        assert_identical(result["weights"], expected["weights"])
 
 
 def die_in_step_1(server, **options):
