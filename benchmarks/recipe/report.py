@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Iterator
 from typing import Any
 
 from benchmarks.common.markdown import grid, source
@@ -51,22 +53,69 @@ def _finding(name: str, row: dict[str, Any]) -> str:
     return ratios
 
 
-def _section(name: str, row: dict[str, Any] | None) -> list[str]:
-    if row is None:
-        return ["Not measured yet."]
-    cells = [[what, one["samples"], one["median"], one["worst"]] for what, one in row["measurements"].items()]
-    return [
-        _finding(name, row),
-        "",
-        *grid(["Measurement", "Samples", "Median", "Worst"], cells),
-        "",
-        f"- Workload: {row['workload']}.",
-        *(f"- Settings, {side}: {text}." for side, text in row["settings"].items()),
-        "",
-        source(row),
+def _link(name: str) -> str:
+    return f"[`{name}`](#{TITLES[name].lower().replace(' ', '-')})"
+
+
+def _table(measurements: dict[str, Any]) -> list[str]:
+    """Return a row's table. If several labels differ only in their last clause, the rest becomes the heading."""
+    beginnings = {label.rpartition(", ")[0] for label in measurements}
+    shared = beginnings.pop() if len(beginnings) == 1 and len(measurements) > 1 else ""
+    cells = [
+        [label.removeprefix(f"{shared}, "), one["samples"], one["median"], one["worst"]]
+        for label, one in measurements.items()
     ]
+    return grid([shared or "Measurement", "Samples", "Median", "Worst"], cells)
+
+
+def _workload(name: str, rows: dict[str, Any]) -> str:
+    """Describe a workload in full, or by its differences from an earlier one if they share most of their clauses."""
+    clauses = rows[name]["workload"].split("; ")
+    descriptions: list[str] = [rows[name]["workload"]]
+    for earlier in itertools.takewhile(lambda other: other != name, rows):
+        known = rows[earlier]["workload"].split("; ")
+        changed = [clause for clause in clauses if clause not in known]
+        # A list of differences cannot show that a clause of the earlier workload is absent.
+        if len(known) <= len(clauses) and 0 < len(changed) < len(clauses) / 2:
+            descriptions.append(f"as in {_link(earlier)}, with these changes: {'; '.join(changed)}")
+    return min(descriptions, key=len)
+
+
+def _settings(row: dict[str, Any], standard: dict[str, str]) -> Iterator[str]:
+    """Yield a line for each side whose settings are not just the standard ones."""
+    for side, text in row["settings"].items():
+        if text not in standard.values():
+            for common in standard.values():
+                text = text.replace(f"{common};", "standard;")
+            if standard.get("paramserver") in row["settings"].values():
+                text = text.replace("the same;", "standard;")
+            yield f"- Settings, {side}: {text}."
+
+
+def _section(name: str, rows: dict[str, Any], standard: dict[str, str]) -> str:
+    if name not in rows:
+        return "Not measured yet."
+    row = rows[name]
+    method = [f"- Workload: {_workload(name, rows)}.", *_settings(row, standard)]
+    return "\n".join([_finding(name, row), "", *_table(row["measurements"]), "", *method])
+
+
+def _sources(rows: dict[str, Any]) -> str:
+    """List each distinct source once, with the rows that it produced."""
+    links: dict[str, list[str]] = {}
+    for name, row in rows.items():
+        links.setdefault(source(row), []).append(_link(name))
+    return "\n".join(f"- {', '.join(names)}: {line.removeprefix('Source: ')}" for line, names in links.items())
 
 
 def page(result: dict[str, Any]) -> str:
-    sections = ([f"### {title}", "", *_section(name, result["rows"].get(name))] for name, title in TITLES.items())
-    return "\n\n".join("\n".join(lines) for lines in sections)
+    """Return all results. The settings of the row `agreement` are the standard, which is stated only once."""
+    rows = {name: result["rows"][name] for name in TITLES if name in result["rows"]}
+    standard = rows["agreement"]["settings"] if "agreement" in rows else {}
+    parts = []
+    if standard:
+        parts.append("These standard settings apply unless a result lists others:")
+        parts.append("\n".join(f"- {side}: {text}." for side, text in standard.items()))
+    for name, title in TITLES.items():
+        parts += [f"### {title}", _section(name, rows, standard)]
+    return "\n\n".join([*parts, "### Sources", _sources(rows)])
