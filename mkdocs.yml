@@ -77,7 +77,6 @@ nav:
       - examples.md
   - Concepts:
       - concepts.md
-      - guide/consistency.md
       - faults.md
       - Benchmarks:
           - benchmarks.md
@@ -157,7 +156,6 @@ nav:
       - internals/flow-control.md
       - internals/consensus.md
       - internals/paxos.md
-      - internals/rounds.md
       - internals/tables.md
       - internals/publishing.md
       - invariants.md
