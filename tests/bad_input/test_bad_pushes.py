@@ -161,6 +161,9 @@ def test_step_far_ahead_is_rejected(step: int) -> None:
 
 
 def test_push_stream_rejects_second_hello_and_initial_values() -> None:
+    """An open push stream receives a second hello or an INITIAL frame. Each is rejected with INVALID_ARGUMENT, and
+    training continues.
+    """
     for frame in (PushFrame(hello=hello()), PushFrame(kind=PushKind.INITIAL, payload=bytes(4096))):
         node, spec = started()
         rank = Rank(node, spec)

@@ -231,6 +231,7 @@ def test_no_colours_without_a_terminal() -> None:
 
 
 def test_help_is_printed_on_a_terminal() -> None:
+    """With its output on a pseudo-terminal, `--help` lists the commands and exits with 0."""
     ours, theirs = pty.openpty()
     try:
         result = subprocess.run(

@@ -56,6 +56,9 @@ def test_config_file_is_accepted_in_common_encodings(tmp_path: Path, data: bytes
 
 
 def test_flags_override_environment_which_overrides_file(tmp_path: Path) -> None:
+    """PARAMSERVER_NODE overrides the node in the file, and `--node` overrides both. False and empty values also
+    override the file.
+    """
     path = tmp_path / "node.toml"
     path.write_text(VALID_CONFIG)
     assert "node 2 is valid" in check(path, PARAMSERVER_NODE="2").stdout

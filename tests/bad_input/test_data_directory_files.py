@@ -227,6 +227,9 @@ def test_corrupt_identity_file_is_reported(data_dir: str, capsys: pytest.Capture
 
 
 def test_verify_succeeds_and_reports_directory_in_use(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """While the directory is locked, `wal verify` and `snapshot verify` both exit with 0 and report that it is in
+    use.
+    """
     lock = DirectoryLock(data_dir)
     code, out, _ = call(capsys, "wal", "verify", data_dir)
     assert code == 0
@@ -273,6 +276,7 @@ def test_path_that_is_not_a_data_directory_is_rejected(
 
 
 def test_log_without_valid_segment_header_is_reported(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """One bit is flipped in the head record of every segment. `wal verify` exits with 1 and reports the cause."""
     for path in Path(data_dir, "wal").iterdir():
         data = bytearray(path.read_bytes())
         for header in list(find_headers(bytes(data), 0, int(path.stem, 16))):

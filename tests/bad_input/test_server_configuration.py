@@ -159,6 +159,7 @@ def test_server_rejects_directory_of_another_cluster(tmp_path: Path, address: st
 
 
 def test_server_rejects_directory_with_newer_format(tmp_path: Path, address: str) -> None:
+    """The identity file has format 99 and a valid checksum. The server fails to start and names the format."""
     from paramserver.consensus.core.checksum import crc32c
 
     write_identity(tmp_path, address)

@@ -245,6 +245,9 @@ def test_all_spec_problems_are_reported_together(anna: Client) -> None:
 
 
 def test_unknown_model_or_block_is_not_found(anna: Client, model: pb.ModelDescription) -> None:
+    """Describing an unknown model, claiming one of its ranks and pushing a block past the end of a model all fail
+    with NOT_FOUND.
+    """
     for request in (pb.DescribeModelRequest(name="nobody"), pb.DescribeModelRequest(model=999)):
         assert expect_rpc_error(lambda request=request: anna.call("DescribeModel", request)).code() is Code.NOT_FOUND
     unknown = pb.ModelDescription(model=999, generation=1)
@@ -441,6 +444,9 @@ def test_rejected_requests_left_model_unchanged(anna: Client, model: pb.ModelDes
 
 
 def test_internal_execute_rejects_invalid_command_and_wrong_cluster(anna: Client, channel: grpc.Channel) -> None:
+    """Empty or malformed commands fail with INVALID_ARGUMENT. A request with another cluster's ID fails with
+    FAILED_PRECONDITION.
+    """
     stub: Any = services.InternalStub(channel)
     for command in (b"", b"\x01\x01" + bytes(200), b"\x10\x02"):
         request = pb.ExecuteRequest(cluster=anna.cluster_id, group=1, command=command)

@@ -55,6 +55,9 @@ def test_measurement_window_waits_for_first_response() -> None:
 
 
 def test_all_nodes_apply_acknowledged_commands(tmp_path: Path) -> None:
+    """After a short benchmark run, every node has applied at least as many commands as were acknowledged, and the
+    counts converge.
+    """
     with Servers(tmp_path, groups=2) as servers:
         servers.await_leaders(2)
         found = commit.measured(servers, "stream", 100, 8, 0.3)
@@ -78,6 +81,9 @@ def test_only_unary_calls_are_compared_with_etcd() -> None:
 
 
 def test_command_encoding_round_trips() -> None:
+    """Three payloads, one of them empty, are encoded starting at number 7. They decode with consecutive numbers and
+    their checksums.
+    """
     payloads = [b"one", b"", b"three"]
     data = wire.encode_commands(7, payloads, [1, 2, 3])
     assert [(number, bytes(one), crc) for number, one, crc in wire.decode_commands(data)] == [

@@ -54,6 +54,7 @@ def test_child_can_be_started_terminated_restarted_and_killed(tmp_path: Path) ->
 
 
 def test_a_paused_process_can_be_terminated(tmp_path: Path) -> None:
+    """A child is paused while it waits for SIGTERM. After `terminate()`, it still exits with its own code, 7."""
     process = child(tmp_path, WAIT_FOR_SIGTERM)
     process.start()
     process.await_line("ready", 60)
@@ -91,6 +92,7 @@ def test_early_exit_raises_with_code_and_last_output(tmp_path: Path) -> None:
 
 
 def test_waiting_for_silent_child_times_out(tmp_path: Path) -> None:
+    """A child neither prints nor exits. Waiting for a line and waiting for its exit both raise NotReady."""
     process = child(tmp_path, "import signal; signal.pause()")
     process.start()
     with pytest.raises(NotReady):

@@ -97,6 +97,9 @@ def places() -> Iterator[list[str]]:
 
 
 def test_cluster_works_after_all_nodes_move_and_two_swap_addresses(moving: Moving, places: list[str]) -> None:
+    """All three nodes start at new addresses, and then nodes 1 and 2 restart with each other's address. The cluster
+    works after each change.
+    """
     there = dict(enumerate(places, start=1))
     moving.start(dict.fromkeys(there, there))
     moving.check()

@@ -63,6 +63,10 @@ def test_command_runs_in_its_hosts_namespace():
 
 
 def test_missing_privileges_are_explained(monkeypatch):
+    """Setting up a host fails with a permission error. HostsUnavailable gives the cause and recommends running as
+    root.
+    """
+
     def denied(*_):
         raise PermissionError(1, "Operation not permitted")
 

@@ -74,6 +74,7 @@ def output_of(directory, servers, script):
 
 
 def test_script_that_spawns_ranks_gets_hint_to_remove_spawn(tmp_path, servers):
+    """A launched worker connects, then spawns a child that also connects. The output recommends removing `mp.spawn`."""
     script = """
 if __name__ == "__main__":
     with paramserver.connect():

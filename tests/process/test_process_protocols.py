@@ -115,6 +115,7 @@ def test_a_mixed_first_start_fails_and_can_be_corrected(other: dict[str, str]) -
 
 
 def test_a_stored_paxos_directory_opens(tmp_path: Path) -> None:
+    """A server starts on the Paxos data directory stored in tests/compat and serves the weights that it contains."""
     with tarfile.open(COMPAT / "folder-paxos.tar.xz") as stored:
         stored.extractall(tmp_path, filter="data")
     with (

@@ -124,6 +124,7 @@ def test_stalled_reader_does_not_block_others(cluster: Cluster, monkeypatch: pyt
 
 
 def test_unreachable_lane_port_falls_back_to_grpc(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every attempt to open a data connection (lane) fails. The subscriber still receives the published weights."""
     weights = published(cluster, "shut")
 
     def fail_to_connect(host: str, offer: LaneOffer, *, timeout_s: float, certificates: None = None) -> Lane:

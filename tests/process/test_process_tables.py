@@ -272,6 +272,10 @@ def test_a_full_table_raises_an_alarm_and_keeps_training(cluster, client):
 
 
 def test_asyncio_client_pushes_and_looks_up_rows(cluster):
+    """The asyncio client pushes row gradients in two steps, one with its own table rate. Both lookup methods return
+    the updated rows.
+    """
+
     async def train():
         async with aio.connect(cluster.endpoints, timeout=100) as client:
             model = await opened(client, "awaited")

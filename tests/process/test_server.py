@@ -151,6 +151,9 @@ def test_reclaiming_rank_ends_streams_of_old_view(anna: Client, bert: Client) ->
 
 
 def test_claim_of_held_rank_reports_holder_and_lease_expiry(anna: Client, bert: Client) -> None:
+    """A second client claims a rank that is already held. The RANK_TAKEN error names the holder and the time left on
+    its lease.
+    """
     model = anna.create(spec("held"))
     anna.claim_rank(model, 0)
     with pytest.raises(grpc.RpcError) as caught:

@@ -290,6 +290,7 @@ def test_restore_of_older_snapshot_is_detected() -> None:
 
 
 def test_missing_and_duplicate_request_outcomes_are_detected() -> None:
+    """A proposal is listed as open until it has an outcome. A second outcome is a violation."""
     requests = Requests()
     done: Callable[[object], None] = requests.begin(1, "proposal", lambda _: None)
     assert requests.open() == ["node 1 owes the outcome of a proposal"]
@@ -328,6 +329,9 @@ def test_lost_moved_duplicated_and_reordered_commands_are_detected() -> None:
 
 
 def test_quorum_predicates_accept_and_reject_correctly() -> None:
+    """A joint configuration overlaps both of its voter sets and needs a majority of each. One of three voters is a
+    minority, and two are not.
+    """
     joint = Configuration((3, 4, 5), outgoing=(1, 2, 3))
     assert quorums_overlap(THREE, joint)
     assert quorums_overlap(joint, Configuration((3, 4, 5)))
@@ -347,6 +351,7 @@ def test_quorum_predicates_accept_and_reject_correctly() -> None:
     ],
 )
 def test_memory_above_limit_is_detected(what: str, bound: str) -> None:
+    """A replica exceeds a memory limit by more than the largest proposal. The checker reports the size."""
     from paramserver.consensus.core.raft import RaftCore
     from paramserver.consensus.simulation.bounds import problem_of
 

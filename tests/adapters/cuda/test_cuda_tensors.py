@@ -115,6 +115,7 @@ def test_model_split_across_devices_matches_plain_sgd(servers, local_update):
 
 
 def test_training_without_cuda_streams_matches_plain_sgd(servers, monkeypatch):
+    """The device reports no current stream. Three steps still give the weights of plain SGD."""
     monkeypatch.setattr(staging, "current_stream", lambda device: None)
     net, reference = Net(norm=True), Net(norm=True)
     with Job(servers).wrap(torch.optim.SGD(net.parameters(), 0.1), net) as optimizer:

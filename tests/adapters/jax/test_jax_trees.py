@@ -380,6 +380,9 @@ def test_state_of_the_wrong_step_or_type_is_rejected(opt: Optimizer) -> None:
 
 
 def test_update_rejects_missing_or_misshapen_params(opt: Optimizer) -> None:
+    """`update()` is called without params, then with a leaf of the wrong shape. Both calls raise, and the model
+    stays at step 0.
+    """
     state = opt.init(params_of())
     with pytest.raises(errors.InvalidArgument, match=r"update\(\) without params; expected the weights"):
         opt.update(params_of(1), state)

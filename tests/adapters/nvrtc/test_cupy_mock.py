@@ -70,6 +70,9 @@ def walk(path: str, mock: Any, real: Any, seen: list[str]) -> Iterator[str]:
 
 
 def test_mock_names_and_signatures_match_cupy() -> None:
+    """A recursive comparison of the mock with the real CuPy finds no difference. It covers the methods of arrays,
+    streams and memory pointers.
+    """
     seen: list[str] = []
     with installed():
         mock = sys.modules["cupy"]

@@ -176,6 +176,10 @@ def test_a_worker_that_may_not_delete_stops_keeping_means(one_server, monkeypatc
 
 
 def test_ranks_with_different_numbers_of_backward_passes_raise(one_server):
+    """Rank 1 runs one more backward pass per step than rank 0. The error reports that the ranks are at different
+    steps.
+    """
+
     def uneven(net, optimizer, step, rank, _):
         if rank:
             backward(net, step, rank)

@@ -133,6 +133,7 @@ def test_gradients_sent_early_are_withdrawn_if_the_step_changes(servers, form, f
 @both_forms
 @pytest.mark.cuda
 def test_standard_gradscaler_loop_matches_pytorch(servers, form):
+    """Five steps use a loss scale that grows every two steps. The weights match those of plain SGD in the same loop."""
     net, reference = Net(), Net()
     with Job(servers).wrap(*form(net)) as ours:
         for module, optimizer in ((net, ours), (reference, torch.optim.SGD(reference.parameters(), 0.1))):
@@ -193,6 +194,9 @@ def test_a_replaced_parameter_raises(servers):
 
 
 def test_a_parameter_that_a_local_optimizer_trains_raises(servers):
+    """A second, unwrapped optimizer updates a layer of the wrapped network. The next step raises and names the
+    changed parameter.
+    """
     net = Net()
     local = torch.optim.SGD(net.branch.parameters(), 0.1)
     with Job(servers).wrap(torch.optim.SGD(net.first.parameters(), 0.1), net) as optimizer:
@@ -231,6 +235,9 @@ def test_weights_loaded_after_wrapping_become_the_initial_weights(servers, form,
 
 
 def test_ranks_that_load_different_weights_raise(servers):
+    """Two ranks load different state dicts after wrapping their optimizers. Rank 0 begins its step first, so rank 1
+    gets the error.
+    """
     job, nets = Job(servers, 2), [Net(), Net()]
     optimizers = [job.wrap(torch.optim.SGD(net.parameters(), 0.1), net, rank) for rank, net in enumerate(nets)]
     with optimizers[0], optimizers[1]:

@@ -192,6 +192,8 @@ def test_backend_requires_the_launcher_and_leaves_gloo_rendezvous_unchanged(laun
 
 
 def test_collective_timeout_names_the_missing_rank(launch):
+    """Only rank 0 calls `all_reduce`. The call times out, and the error reports that rank 1 sent no value."""
+
     def script(rank):
         exchange = dist.group.WORLD.exchange
         exchange._model(None)
@@ -406,6 +408,10 @@ def test_chunks_from_before_and_after_a_restart_are_not_mixed(launch, monkeypatc
 
 
 def test_a_call_after_a_round_of_diloco_raises(launch, servers):
+    """A script calls `all_reduce` after a DiLoCo round. The call raises, because a restarted rank could not identify
+    it.
+    """
+
     def script(rank):
         net = torch.nn.Linear(2, 1)
         inner = torch.optim.SGD(net.parameters(), lr=0.1)
@@ -441,6 +447,9 @@ def test_sync_batchnorm_raises_without_a_process_group(servers, options):
 
 
 def test_sync_batchnorm_raises_with_the_backend(launch):
+    """Training with SyncBatchNorm raises. A direct call of the autograd function that it uses on a GPU is rejected
+    as unsupported.
+    """
     with pytest.raises((FailedPrecondition, ValueError), match="SyncBatchNorm"):  # on a CPU, PyTorch itself rejects it
         launch.process(lambda rank: train_with_sync_batchnorm(launch, rank), 0)
 
@@ -482,6 +491,10 @@ def test_a_differentiable_all_gather_sums_the_gradients(launch):
 
 
 def test_calls_and_groups_have_their_own_timeouts(launch):
+    """Only rank 0 enters a barrier, with a 0.2 s timeout set on the call or on the group. Both errors report that
+    timeout.
+    """
+
     def script(rank):
         short = timedelta(seconds=0.2)
         assert dist.all_reduce(torch.ones(1), async_op=True).wait(short)

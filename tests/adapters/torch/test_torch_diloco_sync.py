@@ -131,6 +131,9 @@ def frozen(seed=0):
 
 @pytest.mark.parametrize("by", ["inner", "another optimizer"])
 def test_a_layer_that_is_unfrozen_later_is_rejected(run, by):
+    """A layer that was frozen when the run was created is unfrozen after one step. The next step raises and names
+    its parameter.
+    """
     net = frozen()
     inner = sgd(net if by == "inner" else torch.nn.ModuleList([net.first, net.norm, net.last]))
     with DiLoCo(net, inner, sync_every=1, **run):

@@ -46,6 +46,9 @@ def scores(output, system):
 
 
 def test_hexadecimal_and_empty_fields_are_read(example):
+    """Hexadecimal fields become keys, and an empty field gives no key. A missing field, a bad label or a bad digit
+    raises with the line number.
+    """
     samples = example["Samples"]([LINE + "\r\n"] * 10 + ["\n"], 1000)
     features = samples.sparse([0])
     assert [features[name].values().tolist() for name in ("C1", "C2", "C3")] == [[295], [], [10]]

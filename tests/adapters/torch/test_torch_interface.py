@@ -174,6 +174,9 @@ def test_optimizer_list_rejects_repeated_closure_calls(one_server):
 
 @pytest.mark.parametrize("place", ["servers", "workers"])
 def test_torch_compile_does_not_trace_the_client(one_server, place):
+    """A compiled function runs the backward pass and the optimizer step. Dynamo sees fewer than 15 frames in two
+    steps.
+    """
     net = Net()
     torch.compiler.reset()
     counters.clear()

@@ -41,6 +41,7 @@ def test_deleting_a_model_deletes_its_internal_models(servers):
 
 
 def test_deleting_a_model_keeps_a_users_model_with_an_internal_name(servers):
+    """A user creates the models NAME, NAME.epochs and NAME.buffers. Deleting NAME keeps the other two."""
     name = Job(servers).name
     with paramserver.connect(servers) as client:
         client.model(name, ZEROS, optimizer=paramserver.sgd(1.0), initial=ZEROS).close()

@@ -108,6 +108,10 @@ def test_grad_holds_the_mean_after_every_backward_pass(servers, backward):
 
 @pytest.mark.cuda
 def test_no_sync_and_a_gather_before_the_step_do_not_change_the_result(servers, caplog):
+    """Each step accumulates a gradient under `no_sync()` and gathers a value before `step()`. The result matches a
+    run without overlap.
+    """
+
     def accumulated(net, optimizer, step, rank):
         with optimizer.no_sync():
             loss_of(net, step + 50, rank).backward()
@@ -194,6 +198,10 @@ def test_a_timeout_in_backward_names_a_gather_before_the_step_as_a_cause(servers
 
 @pytest.mark.cuda
 def test_ranks_may_run_their_layers_in_different_orders(servers):
+    """The ranks run three layers in opposite orders and swap orders at every step. The result matches a run without
+    overlap.
+    """
+
     def reordered(net, optimizer, step, rank):
         x = torch.randn(8, 40, generator=torch.Generator().manual_seed(100 * step + rank))
         layers = [net.first, net.norm, net.branch][:: 1 if (step + rank) % 2 else -1]

@@ -34,6 +34,7 @@ def test_an_existing_model_keeps_its_names(servers, monkeypatch, frozen):
 @pytest.mark.parametrize("store", [False, True])
 @pytest.mark.parametrize("place", ["servers", "workers"])
 def test_the_optimizer_may_contain_a_quantized_parameter(servers, place, store):
+    """AdamW is given a frozen uint8 parameter along with the trainable ones. One step matches plain PyTorch."""
     net, expected = Net(), Net()
     for module in (net, expected):
         module.base = torch.nn.Parameter(torch.arange(8, dtype=torch.uint8), requires_grad=False)

@@ -101,6 +101,7 @@ def test_a_trial_in_a_later_process_is_rejected_and_a_restart_is_not(run, loop, 
 
 @pytest.mark.parametrize("loop", [counted, plain, tracked, rounds])
 def test_different_command_line_is_rejected_unless_resume_is_forced(run, loop, monkeypatch):
+    """A run started with `--fold 0` is restarted with `--fold 1`. It raises, but resumes with PARAMSERVER_RESUME=1."""
     new_process(monkeypatch, "--fold", "0")
     loop(run)
     new_process(monkeypatch, "--fold", "1")
@@ -136,6 +137,9 @@ def test_a_module_that_has_the_weights_of_the_run_may_open_it_again(run):
 
 
 def test_deleted_or_loaded_model_accepts_new_hyperparameters(run, client, tmp_path):
+    """A script can use a different learning rate after its model is deleted, and again after the model is loaded
+    from a checkpoint.
+    """
     counted(run)
     client.save(run["name"], tmp_path / "run.npz")
     client.delete(run["name"])

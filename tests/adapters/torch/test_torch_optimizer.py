@@ -108,6 +108,8 @@ def test_manual_clipping_requires_overlap_to_be_disabled() -> None:
 
 
 def test_clip_norm_option_matches_pytorch() -> None:
+    """Three steps with `clip_norm=0.01` match a plain loop that calls `clip_grad_norm_` with the same limit."""
+
     def clipped(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
         optimizer.zero_grad()
         loss_of(net, step).backward()
@@ -140,6 +142,8 @@ def test_modified_gradient_is_rejected_in_the_first_and_later_steps() -> None:
 
 
 def test_bfloat16_autocast_matches_pytorch() -> None:
+    """The forward pass runs under bfloat16 autocast on the CPU. Three steps match plain PyTorch."""
+
     def mixed(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
         optimizer.zero_grad()
         with torch.autocast("cpu", torch.bfloat16):
@@ -185,6 +189,10 @@ def test_step_skipped_by_the_scaler_does_not_advance_the_model() -> None:
 
 
 def test_gradient_accumulation_with_no_sync_matches_pytorch() -> None:
+    """Each step has two micro-batches, the first under `no_sync()`. The result matches PyTorch with and without
+    overlap.
+    """
+
     def accumulating(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
         optimizer.zero_grad()
         if isinstance(optimizer, DistributedOptimizer):
@@ -200,6 +208,8 @@ def test_gradient_accumulation_with_no_sync_matches_pytorch() -> None:
 
 
 def test_a_second_backward_pass_accumulates() -> None:
+    """Each step calls `backward()` twice without `no_sync()`. The result matches plain PyTorch."""
+
     def twice(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
         optimizer.zero_grad()
         loss_of(net, 2 * step).backward()
@@ -236,6 +246,7 @@ def fails_half_way(net: torch.nn.Sequential) -> None:
 
 @pytest.mark.parametrize(("steps", "options"), [(0, {}), (0, {"clip_norm": 1.0}), (2, {"clip_norm": 1.0})])
 def test_training_continues_after_backward_fails_before_sending(steps: int, options: dict[str, Any]) -> None:
+    """A backward pass fails halfway through. The next step succeeds, and the failed pass does not count as a step."""
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net, **options) as optimizer:
         for step in range(steps):
@@ -262,6 +273,10 @@ def test_partly_sent_gradient_is_withdrawn_when_backward_fails(servers: str) -> 
 
 
 def test_step_with_a_closure_matches_pytorch() -> None:
+    """The forward and backward passes run in a closure. `step()` returns the loss, and three steps match plain
+    PyTorch.
+    """
+
     def with_closure(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
         def closure() -> torch.Tensor:
             optimizer.zero_grad()

@@ -54,6 +54,8 @@ def assert_matches_plain_sgd(mine: torch.nn.Module, theirs: torch.nn.Module) -> 
 
 
 def test_tied_parameter_matches_pytorch() -> None:
+    """A module registers one layer under two names and applies it twice. Training matches plain SGD."""
+
     class Tied(torch.nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -68,6 +70,8 @@ def test_tied_parameter_matches_pytorch() -> None:
 
 
 def test_scalar_parameter_matches_pytorch() -> None:
+    """The only parameter is a zero-dimensional tensor. Training changes it and matches plain SGD."""
+
     class Scaled(torch.nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -178,6 +182,7 @@ def test_a_rank_that_is_taken_names_its_holder() -> None:
 
 
 def test_sparse_gradient_is_rejected() -> None:
+    """The backward pass of `Embedding(sparse=True)` raises and names the tensor. The model stays at step 0."""
     net = torch.nn.Embedding(10, 4, sparse=True)
     with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
         with pytest.raises(

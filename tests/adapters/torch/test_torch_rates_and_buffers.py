@@ -47,6 +47,7 @@ def test_rank_0_sends_each_new_learning_rate_with_its_first_step(monkeypatch: py
 
 
 def test_only_rank_0_sends_the_learning_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both ranks change their learning rate to 0.25. Only rank 0 calls `set_learning_rate`."""
     cluster = FakeCluster()
     rate_calls: list[int] = []
     with client_of(cluster) as client, client_of(cluster) as second:
@@ -100,6 +101,9 @@ def test_buffer_that_float32_cannot_represent_is_rejected() -> None:
 
 
 def test_close_removes_the_hooks_and_keeps_the_callers_client_open() -> None:
+    """After the optimizer is closed, `backward()` still works and `step()` raises Closed. The client that was passed
+    in remains usable.
+    """
     net = net_of()
     with client_of(FakeCluster()) as client:
         with optimizer_of(client, net) as optimizer:

@@ -109,6 +109,9 @@ def test_scheduler_attached_before_wrapping_still_works(servers, recwarn):
 
 
 def test_paramservers_own_optimizer_takes_groups_and_max_grad_norm(servers):
+    """`paramserver.adamw` is given groups of named parameters and a norm limit of 0.5. It matches PyTorch's AdamW
+    with clipping.
+    """
     net, reference = Net(), Net()
     groups = [{**one, "params": [(n, p) for n, p in net.named_parameters() if any(p is q for q in one["params"])]}
               for one in groups_of(net)]  # fmt: skip
@@ -247,6 +250,9 @@ def test_update_on_servers_rejects_unsupported_optimizers(servers, make, pattern
 
 @pytest.mark.parametrize("rate", [-0.1, math.nan, 1e300])
 def test_a_rate_that_is_not_valid_is_rejected_and_nothing_is_applied(servers, rate):
+    """The second parameter group gets an invalid rate. The step raises and names the group, then succeeds once the
+    rate is corrected.
+    """
     net = Net()
     with Job(servers).wrap(torch.optim.SGD(groups_of(net), 0.1), net) as optimizer:
         step_once(net, optimizer, 0)
@@ -297,6 +303,9 @@ def test_rank_with_different_parameter_groups_is_rejected(servers):
 
 
 def test_a_checkpoint_of_another_step_is_rejected(servers):
+    """The model is at step 1. Loading an optimizer state from step 0 or step 9 raises and reports that it is older
+    or newer.
+    """
     net = Net()
     with Job(servers).wrap(torch.optim.SGD(net.parameters(), 0.1), net) as optimizer:
         saved = optimizer.state_dict()
@@ -309,6 +318,9 @@ def test_a_checkpoint_of_another_step_is_rejected(servers):
 
 @pytest.mark.parametrize("same", [True, False])
 def test_ranks_that_use_the_same_batches_are_warned(servers, caplog, same):
+    """Two ranks train for two steps. Identical batches produce two warnings in total, and different batches produce
+    none.
+    """
     job = Job(servers, 2)
 
     def run(rank):

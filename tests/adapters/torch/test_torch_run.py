@@ -329,6 +329,7 @@ def test_state_that_the_servers_cannot_hold_is_an_error(servers, name, monkeypat
 
 
 def test_runs_and_published_weights_do_not_replace_each_other(servers, name):
+    """A publisher opens the name of a run, and a run opens the name of published weights. Both raise SpecMismatch."""
     complete_run(name, servers, linear())
     with paramserver.connect(servers) as client:
         with pytest.raises(errors.SpecMismatch, match="is a run"):

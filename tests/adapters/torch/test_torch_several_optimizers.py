@@ -191,6 +191,7 @@ def test_gradients_that_a_restart_would_lose_are_reported(servers, caplog):
 
 
 def test_separately_tracked_optimizers_cannot_alternate(servers):
+    """Two optimizers each call `track()` and take a step. Stepping the first optimizer again raises."""
     net, optimizer = build(Job(servers))
     with optimizer:
         optimizer.track()
@@ -210,6 +211,9 @@ def test_elastic_training_is_rejected(servers):
 
 
 def test_the_original_optimizer_cannot_be_stepped_while_it_is_wrapped(servers):
+    """Stepping the original SGD optimizer raises and leaves the weights unchanged. It works again after the wrapper
+    is closed.
+    """
     net = Net()
     original = torch.optim.SGD(net.parameters(), 0.1)
     with Job(servers).wrap(original, net):

@@ -59,6 +59,9 @@ def test_gradient_above_reject_norm_is_rejected() -> None:
 
 @pytest.mark.parametrize("overlap", [True, False])
 def test_training_continues_after_a_rejected_norm(overlap: bool) -> None:
+    """A loss scaled by a million exceeds `reject_norm`, so the step raises. Repeating the step with the normal loss
+    succeeds.
+    """
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net, reject_norm=10.0, overlap=overlap) as optimizer:
         standard_step(net, optimizer, 0)
@@ -71,6 +74,9 @@ def test_training_continues_after_a_rejected_norm(overlap: bool) -> None:
 
 
 def test_nan_learning_rate_is_rejected_and_the_step_can_be_retried() -> None:
+    """The learning rate becomes NaN after the first step, so the second step raises. It succeeds once the rate is
+    restored.
+    """
     net = net_of()
     with client_of(FakeCluster()) as client, optimizer_of(client, net) as optimizer:
         standard_step(net, optimizer, 0)

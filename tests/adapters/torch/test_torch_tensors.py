@@ -18,6 +18,9 @@ RATE = float(LEARNING_RATE)
 
 @pytest.mark.parametrize("kind", [torch.bfloat16, torch.float16, torch.float32, torch.float64], ids=str)
 def test_any_float_dtype_works_as_initial_value_gradient_and_output(kind: torch.dtype) -> None:
+    """One tensor serves as both initial value and gradient. The update is computed in float32, and `out` receives it
+    in the tensor's dtype.
+    """
     tensor = VALUES.to(kind)
     with client_of(FakeCluster()) as client:
         model = client.model("m", {"w": (64,)}, optimizer=paramserver.sgd(RATE), rank=0, initial={"w": tensor})

@@ -210,6 +210,10 @@ def test_a_checkpoint_contains_the_tracked_state(servers, tmp_path):
 
 
 def test_a_loop_that_starts_at_epoch_0_again_is_rejected(servers):
+    """A script that loops over `range(EPOCHS)` is killed in epoch 1. After the restart, the error recommends
+    `optimizer.epochs`.
+    """
+
     def unmodified(optimizer, loader, _):
         for epoch in range(EPOCHS):
             loader.sampler.set_epoch(epoch)
@@ -237,6 +241,9 @@ def build(job, rank=0, **options):
 
 
 def test_untracked_scheduler_raises_after_a_restart(servers):
+    """A job with an untracked scheduler restarts after one step. Its next step raises and recommends tracking the
+    scheduler.
+    """
     job = Job(servers)
     net, optimizer, _ = build(job)
     with optimizer:
@@ -265,6 +272,7 @@ def test_a_worker_that_joins_elastic_training_takes_over_the_schedule(servers):
 
 
 def test_tracking_different_objects_after_a_restart_raises(servers):
+    """A job tracks a scheduler, restarts and tracks a different object instead. The error names both objects."""
     job = Job(servers)
     net, optimizer, scheduler = build(job)
     with optimizer:

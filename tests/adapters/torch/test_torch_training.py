@@ -210,6 +210,9 @@ class Data(torch.utils.data.Dataset):  # type: ignore[type-arg]
 
 
 def test_compiled_network_trains_with_forked_loader_workers(cluster: Cluster) -> None:
+    """A compiled network trains for two epochs, and each epoch forks two loader workers while the client is open.
+    All eight steps complete.
+    """
     net = net_of()
     compiled = torch.compile(net, backend="aot_eager")
     with DistributedOptimizer(

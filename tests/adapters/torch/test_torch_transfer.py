@@ -109,6 +109,9 @@ def large(monkeypatch):
 @pytest.mark.parametrize("options", [{}, {"store_frozen": False}, {"overlap": False}, {"mode": paramserver.asp()}])
 @pytest.mark.cuda
 def test_a_step_transfers_only_the_trained_parameters(servers, traffic, everything, options):
+    """A partly frozen network trains for four steps. Only the trainable bytes are sent and received, and the result
+    matches PyTorch.
+    """
     net, expected = Tuned(), Tuned()
     with Job(servers).wrap(adamw(net, everything), net, **options) as optimizer:
         traffic.clear()
@@ -242,6 +245,9 @@ def test_a_model_in_the_released_order_resumes_and_skips_its_frozen_blocks(serve
 
 
 def test_servers_that_report_no_checksum_give_the_same_result(servers, monkeypatch):
+    """Responses without a payload carry a zero checksum. The scenario that unfreezes a parameter across a restart
+    still passes.
+    """
     original_handle_answer = GroupStep.handle_answer
     monkeypatch.setattr(
         GroupStep,
@@ -275,6 +281,9 @@ def test_checkpoints_and_subscribers_have_the_stored_tensors(servers, tmp_path, 
 
 
 def test_a_worker_whose_unstored_parameters_differ_is_rejected(servers):
+    """With `store_frozen=False`, rank 1 joins with a slightly different frozen weight, then with a missing frozen
+    bias. Both attempts raise.
+    """
     job, net, other, fewer = Job(servers, 2), Tuned(), Tuned(), Tuned()
     other.above.weight.data[3, 3] += 1e-6
     fewer.below.bias = None
@@ -288,6 +297,9 @@ def test_a_worker_whose_unstored_parameters_differ_is_rejected(servers):
 @pytest.mark.parametrize("what", ["changed", "unfrozen"])
 @pytest.mark.cuda
 def test_an_unstored_parameter_must_stay_frozen(servers, large, what):
+    """With `store_frozen=False`, a frozen weight is modified or unfrozen after two steps. The third step raises and
+    is not applied.
+    """
     net = Tuned()
     with Job(servers).wrap(adamw(net, everything=True), net, store_frozen=False) as optimizer:
         train(net, optimizer, range(2))
@@ -304,6 +316,10 @@ def test_model_without_any_stored_parameter_is_rejected(servers):
 
 
 def test_two_optimizers_with_alternately_frozen_layers_match_pytorch(servers, large):
+    """AdamW and SGD take turns on one network, and only the active optimizer's layer is unfrozen. Four rounds match
+    plain PyTorch.
+    """
+
     def loop(net, first, second):
         for step in range(4):
             for optimizer, layer in ((first, net.adapter), (second, net.above)):
@@ -369,6 +385,9 @@ BUFFERS, HALF = 4 * 65, 2 * 9 * 1024
 )
 @pytest.mark.cuda
 def test_half_precision_halves_the_traffic_with_bit_identical_results(servers, traffic, dtype, options):
+    """Two ranks train a half-precision network with 16-bit and with float32 transfers. The weights are identical,
+    and the 16-bit run receives half the parameter bytes.
+    """
     nets, stored, counts = run_half(Job(servers, 2), half(dtype), traffic, **options)
     expected, expected_stored, full = run_half(Job(servers, 2), half(dtype), traffic, **options, **FP32)
     assert stored == expected_stored
@@ -380,6 +399,9 @@ def test_half_precision_halves_the_traffic_with_bit_identical_results(servers, t
 
 @pytest.mark.cuda
 def test_mixed_dtypes_are_each_transferred_at_their_own_width(servers, traffic, monkeypatch):
+    """A network mixes bfloat16 and float32 parameters. The byte counts reflect each dtype, and the weights equal
+    those of a run with float32 transfers.
+    """
     monkeypatch.setattr(transfer, "MIXED_BYTES_MIN", 4096)
     nets, stored, counts = run_half(Job(servers), half(torch.bfloat16, mixed=True), traffic)
     expected, expected_stored, _ = run_half(Job(servers), half(torch.bfloat16, mixed=True), traffic, **FP32)

@@ -104,6 +104,8 @@ def test_a_backward_pass_after_the_last_step_is_not_used_by_the_next_run(servers
 
 
 def test_reentrant_checkpointing_with_tied_weights_matches_pytorch(servers):
+    """A tied weight is used both inside and outside a reentrant checkpoint. Training matches plain PyTorch."""
+
     def loop(net, optimizer, step):
         optimizer.zero_grad()
         x = torch.full((2, 40), 1.0 + step, device=net.first.weight.device)
@@ -114,6 +116,10 @@ def test_reentrant_checkpointing_with_tied_weights_matches_pytorch(servers):
 
 
 def test_manually_assigned_gradients_match_pytorch(servers):
+    """The loop assigns the results of `torch.autograd.grad` to `.grad` and never calls `backward()`. Training
+    matches plain PyTorch.
+    """
+
     def loop(net, optimizer, step):
         gradients = torch.autograd.grad(loss_of(net, step), list(net.parameters()))
         for parameter, gradient in zip(net.parameters(), gradients, strict=True):
@@ -212,6 +218,10 @@ def test_an_overflow_on_one_rank_skips_the_step_on_all(servers, how):
 
 
 def test_a_non_finite_gradient_is_rejected_and_leaves_no_trace(servers):
+    """A step with a NaN gradient precedes every normal step and raises. The result matches PyTorch running only the
+    normal steps.
+    """
+
     def loop(net, optimizer, step):
         if isinstance(optimizer, DistributedOptimizer):
             loss_of(net, 55).add(net.first.bias.sum() * torch.nan).backward()
@@ -299,6 +309,7 @@ def test_an_optimizer_that_hides_other_optimizers_is_rejected(servers):
 
 
 def test_a_run_resumes_only_with_its_own_optimizer(servers):
+    """A run trained with Lion is reopened with Lamb, then with Adam. Both attempts raise."""
     job, net = Job(servers), Net()
     with job.wrap(Lion(net.parameters(), 0.1), net) as optimizer:
         step_once(net, optimizer, 0)
@@ -329,6 +340,9 @@ def test_unsupported_option_is_rejected_with_its_name(servers, options, message)
 
 
 def test_the_original_optimizer_and_a_second_tracked_one_are_rejected(servers):
+    """Stepping a wrapped Lion optimizer directly raises. After `track()`, wrapping another optimizer raises and
+    recommends a list of optimizers.
+    """
     net, other = Net(), Net()
     with Job(servers).wrap(lion := Lion(net.parameters(), 0.1), net) as optimizer:
         with pytest.raises(errors.FailedPrecondition, match="original Lion"):
@@ -372,6 +386,10 @@ def test_lists_and_other_plain_attributes_survive_a_restart_of_all_ranks(servers
 
 @pytest.mark.parametrize(("key", "one"), [(lambda one: one, 1), (id, 1), (id, torch.ones(()))])
 def test_per_parameter_state_in_an_attribute_is_rejected(servers, key, one):
+    """An optimizer keeps per-parameter values in `self.counts` instead of `self.state`. Training raises and names
+    the attribute.
+    """
+
     class Counting(Lion):
         def step(self, closure=None):
             self.counts = {key(parameter): one for parameter in self.param_groups[0]["params"]}

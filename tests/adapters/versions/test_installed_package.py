@@ -21,6 +21,9 @@ def test_the_demo_passes(tmp_path):
 
 
 def test_a_pytorch_worker_restarts_warm(tmp_path):
+    """A worker that imports `paramserver.torch` is killed once its standby is ready. The launcher reports a warm
+    restart and no preload failure.
+    """
     (tmp_path / "train.py").write_text(
         "import os, signal, paramserver.torch\nprint('pid', os.getpid())\nsignal.pause()"
     )

@@ -36,6 +36,9 @@ def train(net, optimizer, scheduler, steps):
 
 
 def test_a_resumed_job_with_tracked_state_equals_plain_pytorch(servers):
+    """A job with a tracked StepLR scheduler stops at step 3 and resumes until step 6. It matches six uninterrupted
+    PyTorch steps.
+    """
     expected, adamw = build()
     train(expected, adamw, torch.optim.lr_scheduler.StepLR(adamw, 2), range(6))
     for steps in (3, 6):
@@ -47,6 +50,9 @@ def test_a_resumed_job_with_tracked_state_equals_plain_pytorch(servers):
 
 
 def test_an_embedding_table_trains_like_pytorchs(servers):
+    """A table and an `nn.Embedding` start from the same rows. They still match after an SGD step with a repeated
+    key.
+    """
     rows, keys = torch.randn(5, 3), torch.tensor([1, 3, 1])
     plain, table = (kind.Embedding.from_pretrained(rows.clone(), freeze=False) for kind in (nn, paramserver.torch))
     net, options = nn.Sequential(table), {"name": "table", "servers": servers, "rank": 0, "ranks": 1}

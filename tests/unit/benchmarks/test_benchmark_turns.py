@@ -151,6 +151,7 @@ def test_invalid_flags_exit_with_status_2(flags: list[str]) -> None:
 
 
 def test_a_table_has_one_line_per_system() -> None:
+    """Results for three replicas, one replica and gloo become three table rows, each with its own label and figure."""
     systems = [turns("paramserver", [100.0], 3), turns("paramserver", [200.0], 1), turns("gloo", [300.0], 1)]
     _, _, *lines = report.figures({"rows": [rows.row(one) for one in systems]})
     assert [line.strip("| ").split(" | ")[:3] for line in lines] == [

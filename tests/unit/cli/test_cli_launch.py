@@ -252,6 +252,9 @@ def test_signal_is_forwarded_to_all_workers(number: signal.Signals) -> None:
 
 
 def test_workers_that_ignore_sigterm_are_killed_after_the_grace_period() -> None:
+    """The launcher receives SIGTERM, which both workers ignore. It kills them, reports their ranks and exits with
+    143.
+    """
     with start_launcher("-n", "2", "--grace", "0.2", *python(IGNORES_SIGNALS)) as process:
         pids = wait_for_pids(process, 2)
         process.send_signal(signal.SIGTERM)
@@ -284,6 +287,7 @@ def test_child_of_an_exited_worker_is_killed() -> None:
 
 
 def test_no_worker_outlives_a_killed_launcher() -> None:
+    """The launcher is killed with SIGKILL. Both workers exit, although they ignore termination signals."""
     with start_launcher("-n", "2", *python(IGNORES_SIGNALS)) as process:
         watched = [os.pidfd_open(pid) for pid in wait_for_pids(process, 2)]
         process.kill()

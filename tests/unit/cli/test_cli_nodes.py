@@ -41,6 +41,7 @@ def test_list_shows_up_down_and_removed_nodes(admin: ScriptedAdmin, capsys: pyte
 
 
 def test_list_json_contains_nodes_and_moves(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+    """While a replica moves to node 4, `node list --json` reports three active nodes and the move's destination."""
     admin.views = (replace(HEALTHY, moves=(move(7, 1, 3, 4),)),)
     assert command("node", "list", "--json") == codes.OK
     shown = json.loads(capsys.readouterr().out)

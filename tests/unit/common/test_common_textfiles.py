@@ -31,6 +31,9 @@ def test_invalid_utf8_is_reported_with_line_and_column(tmp_path: Path) -> None:
 
 
 def test_directory_missing_file_and_oversized_file_are_rejected(tmp_path: Path) -> None:
+    """Reading a directory, a missing file or five bytes with a four-byte limit raises TextFileError with the
+    specific cause.
+    """
     with pytest.raises(TextFileError, match="is a directory, not a file"):
         read_text(tmp_path)
     with pytest.raises(TextFileError, match="No such file"):

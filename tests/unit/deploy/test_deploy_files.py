@@ -23,6 +23,7 @@ KUBERNETES = "1.31"
 
 
 def test_compose_file_is_valid_and_its_mounted_paths_exist() -> None:
+    """`compose.yaml` matches the Compose schema, and every relative path that it mounts exists in deploy/."""
     schema = json.loads((resources.files("check_jsonschema.builtin_schemas.vendor") / "compose-spec.json").read_text())
     compose = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
     jsonschema.validate(compose, schema)

@@ -190,6 +190,9 @@ def test_plan_loads_with_windows_encodings_and_file_names(tmp_path: Path, name: 
 
 
 def test_invalid_encoding_or_curly_quote_error_gives_the_line(tmp_path: Path) -> None:
+    """A plan has a Latin-1 character or curly quotes on line 2. Each error names the line and the offending byte or
+    character.
+    """
     path = tmp_path / "plan.toml"
     path.write_bytes('version = 1\nname = "Zürich"\n'.encode("latin-1"))
     with pytest.raises(PlanError, match=r"plan\.toml: line 2, column 10 .*0xfc is not valid UTF-8"):

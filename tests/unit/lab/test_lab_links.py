@@ -224,6 +224,9 @@ def test_healing_a_black_hole_resets_only_connections_that_lost_data(ends: Ends)
 
 
 def test_reset_fault_resets_existing_and_new_connections(ends: Ends) -> None:
+    """A link is cut in reset mode. Both ends of an open connection are reset, as is a new connection, and dialing
+    works again after healing.
+    """
     near, far = ends.dial()
     ends.links.both(1, 2).cut("reset")
     assert next_event(near) == "reset"
@@ -324,6 +327,9 @@ def test_duplicate_fault_delivers_data_and_resets_the_sender(ends: Ends) -> None
 
 
 def test_link_faults_combine_and_heal_together(ends: Ends) -> None:
+    """A delay and a rate limit are set on one direction of a link. Its condition includes both, and `heal()` clears
+    both.
+    """
     link = ends.links.between(1, 2)
     link.delay(5)
     link.rate_limit(1e6)
@@ -369,6 +375,7 @@ def test_invalid_fault_requests_are_rejected(ends: Ends) -> None:
 
 
 def test_counters_report_delivered_bytes_and_connections(ends: Ends) -> None:
+    """One connection delivers five bytes. The link's counters grow by five bytes and one connection."""
     before = ends.links.counts()[1, 3]
     near, far = ends.dial(1, 3)
     near.sendall(b"12345")

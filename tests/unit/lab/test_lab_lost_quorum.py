@@ -75,6 +75,9 @@ def test_advice_is_to_start_unreachable_nodes_first() -> None:
 
 
 def test_failed_removed_or_replaced_replica_does_not_count_for_quorum() -> None:
+    """Replicas that have failed, were removed or have a different ID are listed as broken. With one healthy voter of
+    three, the group is reported as stopped.
+    """
     broken = node_status(2, problem="its term and vote may be lost", members=())
     other = node_status(3, removed=True)
     assert stopped((node_status(1), broken, other)) == (

@@ -29,6 +29,7 @@ def test_time_waiting_for_a_cpu_does_not_count() -> None:
 
 
 def test_timeout_expires_while_the_process_sleeps() -> None:
+    """A process polls a 0.5 s timeout and sleeps between polls. The timeout expires and stays expired."""
     waiting, polls = Patience(0.5), 0
     while not waiting.over:
         time.sleep(0.01)

@@ -55,6 +55,9 @@ def test_ask_all_returns_reachable_and_unreachable_nodes(address: str) -> None:
 
 
 def test_server_without_the_status_rpc_is_reported_as_unreachable() -> None:
+    """A gRPC server with no services is asked for its status. The result is an unreachable node with the cause
+    UNIMPLEMENTED.
+    """
     with ThreadPoolExecutor(1) as pool:
         server = grpc.server(pool)
         port = server.add_insecure_port("127.0.0.1:0")

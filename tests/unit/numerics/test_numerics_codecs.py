@@ -206,6 +206,9 @@ def test_non_finite_values_are_detected_before_and_after_encoding(codec: Codec, 
 
 
 def test_fp16_encoding_matches_numpy() -> None:
+    """Random float32 bit patterns other than NaN are encoded as FP16. The result is bit-identical to NumPy's
+    conversion.
+    """
     random = np.random.default_rng(1)
     bits = random.integers(0, 1 << 32, 1 << 18, dtype=np.uint64).astype(np.uint32)
     values = bits.view(np.float32)

@@ -132,6 +132,9 @@ def test_oversized_payload_is_rejected_before_decoding(codec: Codec | GradientCo
     ids=["beyond its group", "twice or not ascending", "far beyond", "beyond the end of the block"],
 )
 def test_topk_rejects_out_of_range_or_unordered_indexes(at: int, place: int) -> None:
+    """One index in a valid top-k payload is overwritten with an invalid value. Decoding raises and states which
+    indexes are allowed.
+    """
     elements = GROUP + 3 * ONE_OF
     pairs = np.frombuffer(encode(GradientCodec.TOPK, numbers(elements)), "<u2").copy().reshape(-1, 2)
     if at == 33:

@@ -43,6 +43,9 @@ def test_the_shape_of_the_tree_is_fixed() -> None:
 
 @pytest.mark.parametrize("ranks", range(1, 6))
 def test_sum_is_bit_identical_for_every_arrival_order(ranks: int) -> None:
+    """The ranks contribute in every possible order. The sum completes with the last contribution and always equals
+    `tree_sum`.
+    """
     contributions = [values(rank) for rank in range(ranks)]
     expected = tree_sum(contributions).tobytes()
     for order in itertools.permutations(range(ranks)):
@@ -94,6 +97,7 @@ def test_contributions_are_never_written() -> None:
 
 
 def test_duplicate_or_out_of_range_rank_is_rejected() -> None:
+    """A sum over three ranks raises ValueError for ranks 3 and -1, and for a second contribution from rank 0 or 1."""
     total = TreeSum(3)
     total.add(0, values(0))
     for rank in (0, 3, -1):

@@ -199,6 +199,8 @@ def test_nodes_marked_no_leaders_are_avoided_as_leaders() -> None:
 
 
 def test_node_remembers_that_it_was_removed() -> None:
+    """Node 4 receives a node directory that lists it as removed. It then reports itself as removed."""
+
     async def scenario() -> None:
         harness = Harness()
         node = pb.NodeDescription(node=4, address="h:4", node_uuid=b"u" * 16, state=pb.NODE_REMOVED)

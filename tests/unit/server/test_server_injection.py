@@ -122,6 +122,7 @@ def test_full_disk_fails_only_operations_that_allocate(
 def test_failed_save_keeps_the_previous_node_directory(
     disk: FaultyFileSystem, faults: DiskFaults, tmp_path: Path
 ) -> None:
+    """Saving version 2 fails on a full disk, and version 1 still loads. Version 3 is saved once there is space."""
     directory.save(disk, str(tmp_path), pb.Directory(version=1))
     faults.set(full=True)
     with pytest.raises(StorageFull, match="no space"):
@@ -133,6 +134,7 @@ def test_failed_save_keeps_the_previous_node_directory(
 
 
 def test_injected_sync_error_fails_exactly_one_sync(disk: FaultyFileSystem, faults: DiskFaults, tmp_path: Path) -> None:
+    """One sync error is injected. The first `datasync()` fails with EIO, and the second succeeds."""
     file = disk.open(str(tmp_path / "file"), create=True)
     faults.set(sync_errors=1)
     with pytest.raises(OSError) as caught:
@@ -242,6 +244,9 @@ def test_invalid_fault_request_is_rejected(
 
 
 def test_stale_socket_is_replaced_but_a_regular_file_is_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fault injection starts on the path of a leftover socket and removes it on close. With a regular file at that
+    path, it raises and keeps the file.
+    """
     monkeypatch.setattr(ClockFaults, "install", lambda self: None)
     path = tmp_path / "faults.socket"
     control._listen(str(path)).close()  # a killed process leaves it

@@ -79,6 +79,9 @@ def test_cut_breaks_the_lane_in_the_middle_of_the_next_block(
 
 
 def test_dead_lane_drops_data_in_one_direction_only(faults: LaneFaults, connect: Connect) -> None:
+    """A lane is made to drop data sent to the server. The worker's frame is lost, while the server's frame is
+    delivered.
+    """
     worker, server = active_lane(connect, TO_SERVER)
     faults.set(how=DEAD, direction=TO_SERVER)
     worker.send(b"header", BLOCK)
@@ -89,6 +92,9 @@ def test_dead_lane_drops_data_in_one_direction_only(faults: LaneFaults, connect:
 
 
 def test_healing_closes_only_lanes_that_lost_data(faults: LaneFaults, connect: Connect) -> None:
+    """A fault covers two lanes, but only one sends data during it. Healing closes that lane, and the idle lane keeps
+    working.
+    """
     (server, worker), idle = active_lane(connect, TO_WORKER), active_lane(connect, TO_WORKER)
     assert faults.set(how=DEAD, direction=TO_WORKER) == 2
     server.send(b"header", BLOCK)

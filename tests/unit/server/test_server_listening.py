@@ -39,6 +39,9 @@ def test_with_tls_all_ports_are_on_every_interface() -> None:
 def test_without_tls_the_server_exits_and_names_the_cause(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """The node's name resolves to 127.0.1.1, and TLS is off. The server exits with a configuration error that
+    suggests `--listen`.
+    """
     monkeypatch.setattr(process, "log_to_stderr", lambda: None)
     monkeypatch.setattr(process, "keep_memory", lambda: pytest.fail("the server must not start"))
     monkeypatch.setenv("GRPC_VERBOSITY", "ERROR")

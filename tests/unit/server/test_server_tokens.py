@@ -94,6 +94,9 @@ def test_administrative_call_with_a_node_certificate_is_audited(
 
 
 def test_admin_token_cannot_be_restricted_to_models() -> None:
+    """An admin token with a model pattern is rejected, because it could create unrestricted tokens. A worker token
+    accepts the same pattern.
+    """
     nothing: Any = None
     service = TokensService(nothing, nothing, secured=True)
     new_token = pb.AccessToken(token="3f2a9c01", digest=bytes(32), role=TokenRole.ADMIN, models="run1*")

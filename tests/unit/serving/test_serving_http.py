@@ -66,6 +66,10 @@ def run(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     ],
 )
 def test_each_request_gets_the_expected_status_and_message(request_: bytes, status: int, cause: str) -> None:
+    """Each raw HTTP request is sent on a new connection. The response has the listed status, and its body contains
+    the listed text.
+    """
+
     async def work() -> None:
         async with serving() as (_, port):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -184,6 +188,10 @@ def test_server_logs_once_and_recovers_when_out_of_file_descriptors(
     ],
 )
 def test_errors_are_json_for_clients_that_accept_it(headers: bytes, as_json: bool) -> None:
+    """An oversized request gets status 413 and an error that gives its size. The request's headers determine whether
+    the error is JSON.
+    """
+
     async def work() -> None:
         async with serving() as (_, port):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)

@@ -62,6 +62,9 @@ def test_keyword_arguments_take_precedence():
 
 
 def test_missing_field_invalid_enum_and_unsupported_type_raise():
+    """In conversions between dataclasses and messages, a missing field raises AttributeError, an unknown enum value
+    ValueError, and an unsupported field type TypeError.
+    """
     with pytest.raises(AttributeError):
         build(pb.RateFrom, Pin(3, Stage.FIRST))
     with pytest.raises(AttributeError):

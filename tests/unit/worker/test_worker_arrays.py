@@ -82,6 +82,9 @@ def assert_rejected(change: dict[str, Any], pattern: str, kind: type[Exception] 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
 def test_dlpack_arrays_and_lists_are_accepted_as_gradients(dtype: Any) -> None:
+    """One push combines a strided DLPack array, a contiguous DLPack array and a Python list. Every tensor gets the
+    expected SGD update.
+    """
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         strided = Exported(np.full((80, 50), 2, dtype)[::2])

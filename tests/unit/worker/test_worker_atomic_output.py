@@ -175,6 +175,9 @@ def test_responses_after_a_timeout_do_not_modify_out() -> None:
 
 
 def test_streamed_step_fills_out_when_it_finishes() -> None:
+    """A step begins with `out=` and receives its gradients one tensor at a time. It returns that same object with
+    the updated weights.
+    """
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         out = model.pull()

@@ -170,6 +170,9 @@ def test_nan_in_a_checkpoint_is_rejected_unless_the_model_allows_it() -> None:
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
 def test_file_without_checkpoint_metadata_is_rejected(tmp_path: Path, suffix: str) -> None:
+    """A plain .npz or safetensors file holds only an array. Reading it raises and reports that it is not a
+    paramserver checkpoint.
+    """
     from safetensors.numpy import save_file
 
     path = tmp_path / f"a{suffix}"

@@ -23,6 +23,9 @@ from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, g
 
 
 def test_client_reports_cluster_nodes_leaders_and_unreachable_nodes() -> None:
+    """A client reports the cluster ID, the node addresses and each group's leader. After node 3 is killed, it lists
+    that node as unreachable.
+    """
     cluster = FakeCluster()
     with client_of(cluster, name="trainer") as client:
         assert client.cluster == CLUSTER.hex()

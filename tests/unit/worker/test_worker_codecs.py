@@ -317,6 +317,7 @@ def test_up_to_date_rank_resolves_a_conditional_pull_locally() -> None:
 
 
 def test_invalid_if_newer_than_is_rejected() -> None:
+    """A pull raises InvalidArgument if `if_newer_than` is combined with `version`, is negative or is too large."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)

@@ -107,6 +107,7 @@ def test_invalid_staleness_limit_is_rejected(age_ms: Any) -> None:
     ],
 )
 def test_invalid_consistency_options_are_rejected_before_sending(options: dict[str, Any], pattern: str) -> None:
+    """A pull with invalid consistency options raises InvalidArgument. No request reaches the cluster."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)

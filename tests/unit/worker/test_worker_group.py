@@ -59,6 +59,10 @@ def test_processes_that_take_different_times_collect_all_results(members):
 
 
 def test_an_error_after_a_long_wait_reaches_every_process(members):
+    """The deciding process raises after the others have waited through several collective calls. All three get the
+    error, and their next decision succeeds.
+    """
+
     def time_out():
         raise errors.DeadlineExceeded(after_calls(members[1], 2, "too late"))
 

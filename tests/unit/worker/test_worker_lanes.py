@@ -43,6 +43,9 @@ def test_lane_stays_in_use_after_occasional_failures() -> None:
 
 
 def test_response_that_stalls_mid_frame_breaks_the_lane(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server sends the first two bytes of a frame and then nothing. `receive()` raises LaneBroken after the
+    stall timeout.
+    """
     with socket.create_server(("127.0.0.1", 0)) as listening:
         near = socket.create_connection(listening.getsockname())
         with near, listening.accept()[0] as far:

@@ -75,6 +75,10 @@ def test_initializer_runs_once_even_if_the_lease_is_lost() -> None:
 
 
 def test_system_exit_in_an_initializer_leaves_the_client_usable() -> None:
+    """An initializer raises SystemExit, which reaches the caller as RuntimeError. The same client can then create
+    the model.
+    """
+
     def leaves() -> Any:
         raise SystemExit(3)
 

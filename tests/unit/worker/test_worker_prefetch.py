@@ -66,6 +66,9 @@ def test_producer_error_is_raised_at_its_own_step() -> None:
 
 
 def test_get_is_rejected_out_of_order_or_after_close() -> None:
+    """When step 5 is next, requests for steps 4 and 6 raise, and step 5 is still available. After closing, a request
+    for step 6 raises.
+    """
     with Prefetch(lambda step: step, 5, 10) as ahead:
         for wrong in (4, 6):
             with pytest.raises(ValueError, match="the next is 5"):
@@ -77,6 +80,8 @@ def test_get_is_rejected_out_of_order_or_after_close() -> None:
 
 
 def test_ctrl_c_stops_the_prefetch_thread() -> None:
+    """KeyboardInterrupt is raised inside the `with` block. It propagates, and no prefetch thread remains."""
+
     def interrupted() -> None:
         with Prefetch(lambda step: step, 0, 1000) as ahead:
             ahead.get(0)

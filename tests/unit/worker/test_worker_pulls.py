@@ -95,6 +95,9 @@ def test_a_pull_of_a_model_is_spread_over_all_replicas(policy: str) -> None:
 
 
 def test_the_leader_policy_asks_leaders_only() -> None:
+    """With `pull_policy="leader"`, a large model is pulled correctly, and each group's requests go only to its
+    leader.
+    """
     cluster = FakeCluster()
     with client_of(cluster, pull_policy="leader") as client:
         model = large_model(client)
@@ -217,6 +220,9 @@ def test_failed_pull_is_retried_on_another_replica(failure: str, policy: str) ->
 
 
 def test_next_pull_avoids_a_replica_that_just_failed() -> None:
+    """Node 2 rejects a pull as NOT_READY. The next pull returns the right weights without requesting any block from
+    it.
+    """
     cluster = FakeCluster()
     behaviors: dict[int, Any] = {}
     with client_of(cluster, behaviors) as client:

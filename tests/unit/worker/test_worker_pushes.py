@@ -15,6 +15,7 @@ from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, g
 
 
 def test_push_does_not_request_weights() -> None:
+    """Two steps use `push()`. Each is applied once and returns its new version, and no stream requests weights."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -122,6 +123,9 @@ def test_invalid_accumulation_calls_are_rejected() -> None:
 
 
 def test_overflow_during_accumulation_names_the_tensor() -> None:
+    """Two finite gradients add up to infinity. The push raises with the tensor and element, and the next
+    accumulation starts a new sum.
+    """
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         huge = {name: np.full(shape, 3e38, np.float32) for name, shape in SHAPES.items()}
@@ -245,6 +249,9 @@ def test_callback_may_push_but_not_block() -> None:
 
 
 def test_pull_later_returns_a_future_and_validates_immediately() -> None:
+    """The future resolves to the weights, or to None if nothing is newer. An invalid version raises from the call
+    itself.
+    """
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         assert model.pull_later(["c"]).result().version == 0

@@ -35,6 +35,7 @@ def test_an_announcement_of_the_same_term_clears_suspicion() -> None:
 
 
 def test_suspicion_of_an_older_route_does_not_touch_a_newer_one() -> None:
+    """A route from term 3 is reported as suspect after the leader of term 4 is known. The newer route stays in use."""
     routes = Routes()
     routes.learn(group=1, term=3, address="a:1")
     old = routes.get(1)
@@ -84,6 +85,9 @@ def test_waiters_wake_when_a_new_leader_is_announced() -> None:
 
 
 def test_backoff_doubles_up_to_its_limit_with_jitter() -> None:
+    """Delays double from 10 ms to a limit of 40 ms, and jitter can halve them. A reset starts over, and a requested
+    minimum overrides the limit.
+    """
     low = Backoff(BackoffOptions(first_ms=10, most_ms=40), draw=lambda: 0.0)
     assert [low.next_s() for _ in range(4)] == [0.005, 0.010, 0.020, 0.020]
     high = Backoff(BackoffOptions(first_ms=10, most_ms=40), draw=lambda: 1.0)

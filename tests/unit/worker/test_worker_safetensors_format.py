@@ -29,6 +29,7 @@ def test_the_header_bytes_never_change() -> None:
     ids=str,
 )
 def test_both_readers_reject_an_invalid_entry(tmp_path: Path, change: dict[str, Any]) -> None:
+    """A tensor's header entry is invalid. The in-memory reader and the file reader both raise and name the tensor."""
     text = json.dumps({"w": {"dtype": "F32", "shape": [2], "data_offsets": [0, 8]} | change}).encode()
     path = tmp_path / "w.safetensors"
     path.write_bytes(len(text).to_bytes(8, "little") + text + bytes(8))

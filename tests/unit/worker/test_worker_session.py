@@ -76,6 +76,7 @@ def test_session_path_expands_a_tilde_but_rejects_a_symlink(tmp_path: Path, monk
 
 
 def test_the_mode_does_not_depend_on_the_umask(tmp_path: Path) -> None:
+    """With a umask of 0, the session file and its lock file are still created with mode 0600."""
     before = os.umask(0)
     try:
         SessionFile.open(tmp_path / "a.session", CLUSTER).close()
@@ -163,6 +164,9 @@ def test_repr_hides_the_secret() -> None:
 
 
 def test_default_path_is_unique_per_cluster_model_and_rank(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Sixteen combinations, including similar and very long model names, get distinct paths. All are short file
+    names in the state directory.
+    """
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     paths = {
         default_path(cluster, model, rank)
@@ -208,6 +212,9 @@ def test_session_file_detects_a_recreated_cluster(tmp_path: Path, caplog: pytest
 def test_path_that_is_not_a_regular_file_is_rejected_with_the_cause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, message: str
 ) -> None:
+    """Opening a session at an unusable path raises with the actual cause. The error does not suggest `chmod`, and no
+    lock file appears next to /dev/null.
+    """
     monkeypatch.chdir(tmp_path)
     (tmp_path / "folder").mkdir(mode=0o700)
     (tmp_path / "file").write_text("")

@@ -241,6 +241,9 @@ def test_rejected_norm_abandons_the_step_without_sending() -> None:
 
 
 def test_nan_in_the_last_tensor_skips_every_block() -> None:
+    """Under `NonFinite.SKIP`, only the last tensor of a streamed step contains NaN. The version advances, and every
+    tensor keeps its initial values.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = open_model(cluster, client, non_finite=paramserver.NonFinite.SKIP)

@@ -12,6 +12,9 @@ from tests.unit.worker.device.helpers import KINDS, device_of
 
 
 def test_cupy_keys_and_gradients_are_read_and_rows_return_to_their_device():
+    """CuPy int32 keys and float16 gradients become flat keys and float32 rows. Rows are returned as a CuPy array on
+    the device of the keys.
+    """
     table = paramserver.table(2, paramserver.sgd(1.0), max_rows=10)
     with device_of(KINDS[1]):
         cupy = sys.modules["cupy"]

@@ -33,6 +33,7 @@ def test_push_pull_returns_the_updated_weights() -> None:
 
 
 def test_blocks_of_a_group_go_out_in_ascending_order() -> None:
+    """Over three steps, each group receives each of its blocks once per step, in ascending order."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -344,6 +345,9 @@ def test_full_disk_is_not_reported_as_a_missing_leader() -> None:
 
 
 def test_permanent_rejection_fails_the_step_with_its_reason() -> None:
+    """After a leader change, the server rejects a push as NON_FINITE. The step raises NonFinite with the server's
+    message.
+    """
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)
@@ -388,6 +392,7 @@ def test_expired_lease_is_reclaimed_during_a_step() -> None:
 
 
 def test_a_block_far_beyond_the_step_is_an_error_not_an_acknowledgement() -> None:
+    """A block is already at version 7 when the worker pushes step 0. The push raises StepPassed and names the block."""
     cluster = FakeCluster()
     with client_of(cluster) as client:
         model = model_of(client)

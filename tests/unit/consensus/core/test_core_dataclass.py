@@ -61,6 +61,8 @@ def test_dataclass_behavior_matches_standard_library(
 
 @pytest.mark.parametrize("count", [0, 1])
 def test_equality_and_hash_work_with_zero_or_one_field(count: int) -> None:
+    """Instances with the same field values are equal and hash alike. They do not equal a tuple of those values."""
+
     @dataclass(frozen=True, slots=True)
     class Nothing:
         pass

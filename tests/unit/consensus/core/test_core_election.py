@@ -180,6 +180,7 @@ def test_vote_of_an_earlier_term_does_not_count() -> None:
 
 
 def test_candidate_rejected_by_majority_becomes_follower() -> None:
+    """A replica wins the pre-vote, but both peers reject its real vote request. It becomes a follower again."""
     host = follower(1, term=1, replica=1)
     host.tick(300)
     deliver_vote(host, 2, pre=True)

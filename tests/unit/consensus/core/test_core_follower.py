@@ -92,6 +92,9 @@ def test_conflict_index_stays_above_acknowledged_index() -> None:
 
 
 def test_each_durable_batch_is_acknowledged_separately() -> None:
+    """Entries 2 and 3 are written in separate batches. The follower sends one acknowledgement as each batch becomes
+    durable.
+    """
     host = follower(1, term=1)
     host.append(entry(1, 2), after=(1, 1))
     host.append(entry(1, 3), after=(1, 2))

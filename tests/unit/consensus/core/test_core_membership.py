@@ -445,6 +445,9 @@ def test_empty_learner_catches_up_and_is_promoted() -> None:
 
 
 def test_learner_neither_campaigns_nor_counts_for_commit() -> None:
+    """A learner sends nothing during five seconds without a leader. An entry held only by the leader and a learner
+    stays uncommitted.
+    """
     host = Host(4, LEARNING)
     assert host.tick(5000) == []
     host = serving_leader()

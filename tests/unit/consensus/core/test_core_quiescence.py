@@ -148,6 +148,9 @@ def test_follower_quiesces_only_with_matching_durable_log() -> None:
 
 
 def test_follower_stays_active_with_pending_read_or_disconnected_leader() -> None:
+    """One follower has a pending read, and another has lost its connection to the leader. Neither quiesces when a
+    heartbeat asks it to.
+    """
     reading, disconnected = follower(1, term=1), follower(1, term=1)
     for host in (reading, disconnected):
         host.append(after=(1, 1), commit=1)

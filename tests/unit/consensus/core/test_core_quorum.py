@@ -102,6 +102,7 @@ def test_joint_quorum_needs_old_and_new_majorities(configuration: Configuration,
 def test_committed_index_is_the_highest_that_a_quorum_holds(
     configuration: Configuration, matches: dict[int, int]
 ) -> None:
+    """For generated configurations and match indexes, `committed_index` agrees with a brute-force search."""
     naive = max(
         index
         for index in range(13)

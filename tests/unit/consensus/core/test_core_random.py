@@ -104,6 +104,7 @@ def test_checker_detects_two_committed_entries_at_one_index() -> None:
 
 
 def test_checker_allows_restarts() -> None:
+    """Each of three replicas restarts in turn after an election. The safety checker reports no violation."""
     checker = SafetyChecker()
     cluster = Cluster.of_size(3)
     cluster.elect()

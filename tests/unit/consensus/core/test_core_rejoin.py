@@ -264,6 +264,7 @@ def test_forgetful_replica_does_not_count_for_check_quorum() -> None:
 
 
 def test_a_forgetful_learner_is_not_promoted() -> None:
+    """Learner 4 reports that it may have lost entries. The leader rejects a change that would make it a voter."""
     host = Host(1, Configuration((1, 2, 3), learners=(4,), next_replica=5)).lead()
     for peer in (2, 3):
         deliver_heartbeat_response(host, peer, 1, forgetful=False)

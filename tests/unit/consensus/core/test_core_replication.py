@@ -259,6 +259,9 @@ def test_peer_restart_resets_match_index() -> None:
 
 
 def test_learner_receives_entries_but_does_not_count_for_commit() -> None:
+    """The learner's acknowledgement commits nothing, while a voter's commits index 2. The next proposal is also sent
+    to the learner.
+    """
     configuration = Configuration((1, 2, 3), (4,))
     host = follower(1, replica=1, configuration=configuration).lead()
     host.match(4, 2)
@@ -409,6 +412,9 @@ def test_peer_that_suspects_leader_gets_heartbeats_until_it_responds(cause: str)
 
 
 def test_heartbeat_is_not_skipped_while_read_is_pending() -> None:
+    """Both followers have just acknowledged an append, but a read awaits confirmation. The next heartbeat still goes
+    to both.
+    """
     host = confirmed_leader()
     host.core.read(7)
     host.drain()
@@ -483,6 +489,7 @@ def test_peer_behind_the_log_gets_a_snapshot() -> None:
 
 
 def test_failed_snapshot_is_retried_after_heartbeat_response() -> None:
+    """Sending a snapshot to replica 3 fails. The leader tries again only after that replica responds to a heartbeat."""
     host = replicating_leader(1)
     host.core.compact(meta(2, 2), keep_from=3)
     host.step(host.message(HeartbeatResponse, sender=3, incarnation=2, round=1, match_index=0))

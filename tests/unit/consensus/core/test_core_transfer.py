@@ -49,6 +49,9 @@ def test_transfer_to_ineligible_replica_is_rejected_with_reason(to: int, expecte
 
 
 def test_transfer_to_unresponsive_replica_is_rejected() -> None:
+    """For 300 ms, only replica 3 responds. A transfer to replica 2 is rejected, and a transfer to replica 3 is
+    accepted.
+    """
     host = leader(1)
     for _ in range(6):
         host.tick(50)
@@ -147,6 +150,7 @@ def test_transferee_with_unverified_log_ignores_campaign_now() -> None:
 
 
 def test_learner_and_stalled_replica_ignore_campaign_now() -> None:
+    """A learner and a voter with a stalled disk each receive CampaignNow. Both remain followers."""
     learner = Host(4, LEARNING, disk=Disk())
     stalled = follower(1)
     stalled.core.storage(stalled=True)
@@ -319,6 +323,7 @@ def test_group_replaces_leader_with_stalled_disk() -> None:
 
 
 def test_stalled_leader_steps_down_when_transfer_times_out() -> None:
+    """The leader's disk stalls, and its peers keep responding but never take over. After 400 ms, it is a follower."""
     host = settled(leader(1))
     host.core.storage(stalled=True)
     for _ in range(40):

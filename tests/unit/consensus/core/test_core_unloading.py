@@ -154,6 +154,9 @@ def test_follower_catches_up_from_unloaded_entries() -> None:
 
 
 def test_configuration_entries_are_not_unloaded() -> None:
+    """A follower commits a configuration entry and a normal entry. Only the configuration entry keeps its payload in
+    memory.
+    """
     host = follower(1, term=1)
     host.append(configuration_entry(1, 2, THREE), entry(1, 3, TEN), after=(1, 1), commit=3)
     host.persist()

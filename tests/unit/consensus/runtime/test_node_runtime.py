@@ -59,6 +59,9 @@ def test_follower_rejects_proposal_with_leader_hint() -> None:
 
 
 def test_proposal_above_pending_limit_is_rejected_as_busy() -> None:
+    """With a limit of two pending proposals, the third is rejected immediately. Each of the three gets exactly one
+    outcome.
+    """
     cluster = Cluster(options=RuntimeOptions(proposals_max=2))
     leader = cluster.leader()
     outcomes = [cluster.propose(b"x", at=leader) for _ in range(3)]
@@ -168,6 +171,7 @@ def test_committed_entries_are_applied_in_one_job() -> None:
 
 
 def test_batched_proposals_cause_one_send_per_peer() -> None:
+    """Ten proposals are made in one input batch. The leader sends to each follower once, on the bulk channel."""
     cluster = Cluster()
     leader = cluster.leader()
     sent = []
@@ -334,6 +338,7 @@ def test_follower_notes_reach_leader_with_responses() -> None:
 
 
 def test_oversized_note_is_dropped_and_counted() -> None:
+    """A follower offers a 5,000-byte note. It is counted as too long and never reaches the leader."""
     cluster = Cluster()
     leader = cluster.leader()
     follower = cluster.followers()[0]

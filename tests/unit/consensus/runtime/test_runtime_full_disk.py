@@ -68,6 +68,7 @@ def test_leaders_are_elected_on_full_disks() -> None:
 
 
 def test_commands_commit_again_when_space_is_freed() -> None:
+    """Every disk fills up and then regains space. A new proposal commits, and all nodes have the same commands."""
     cluster = Cluster()
     leader = cluster.leader()
     fill_disks(cluster, *cluster.nodes.values())

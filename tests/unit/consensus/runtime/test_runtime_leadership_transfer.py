@@ -93,6 +93,9 @@ def test_transfer_fails_when_target_dies_while_draining() -> None:
 
 @pytest.mark.parametrize(("to", "reason"), [(9, "not a member"), (2, "not connected")])
 def test_invalid_transfer_is_rejected_without_draining(to: int, reason: str) -> None:
+    """A transfer to an ineligible replica is rejected with the reason. The leader's listener is never notified of a
+    transfer.
+    """
     cluster = Cluster(options=NO_PREFERENCE)
     first = cluster.leader()
     cluster.kill(2)

@@ -76,6 +76,9 @@ def test_post_without_wake_waits_for_next_batch() -> None:
 
 
 def test_callback_exception_does_not_drop_later_callbacks() -> None:
+    """The first of two posted callbacks raises. The exception propagates, and the second callback has run after the
+    next iteration.
+    """
     host = Host()
 
     def bad() -> None:
@@ -90,6 +93,8 @@ def test_callback_exception_does_not_drop_later_callbacks() -> None:
 
 
 def test_every_post_raises_after_loop_closes() -> None:
+    """Waking the event loop fails because it is closed. The second `post()` raises just as the first does."""
+
     def closed_loop(_: Callable[[], None]) -> None:
         raise RuntimeError("Event loop is closed")
 

@@ -46,6 +46,9 @@ def test_new_learner_catches_up_and_replaces_voter() -> None:
 
 
 def test_learner_serves_up_to_date_read() -> None:
+    """A learner requests a read index after a third command commits. It receives the index and has applied all three
+    commands.
+    """
     cluster, joined = with_a_learner()
     cluster.commit(b"three")
     outcomes: list[Any] = []
@@ -77,6 +80,9 @@ def test_on_configuration_reports_each_step_of_a_change() -> None:
 
 
 def test_repeated_membership_change_returns_same_outcome() -> None:
+    """The same promotion is requested twice at once, and again after it commits. All three requests get the same
+    Committed outcome.
+    """
     cluster, _ = with_a_learner()
     first = change(cluster, (1, 2, 3, LATER))
     again = change(cluster, (1, 2, 3, LATER))
@@ -179,6 +185,9 @@ def test_replica_starts_only_once_its_creation_is_durable() -> None:
 
 
 def test_created_replica_survives_crash() -> None:
+    """The node of a newly created learner crashes and restarts. The learner keeps its replica ID and applies both
+    old and new commands.
+    """
     cluster, _ = with_a_learner()
     cluster.crash(4)
     again = cluster.restart(4)
@@ -230,6 +239,9 @@ def test_creation_with_invalid_configuration_is_rejected(
 
 
 def test_node_rejects_second_replica_of_same_group() -> None:
+    """Node 1 already hosts a replica of group 1. A request to create a learner of that group there is rejected with
+    the reason.
+    """
     cluster = Cluster()
     listener = Listener()
     outcomes: list[Any] = []
@@ -382,6 +394,9 @@ def test_stop_rejects_pending_deletion() -> None:
 
 
 def test_stop_rejects_pending_creation() -> None:
+    """The runtime stops while a replica's creation waits for the disk. The request is rejected, and the late write
+    adds no second outcome.
+    """
     cluster = Cluster()
     node = cluster.join(4)
     node.writer.held = True
@@ -478,6 +493,7 @@ def test_response_to_unknown_leader_goes_to_sending_node() -> None:
 
 
 def test_message_from_known_replica_on_wrong_node_is_dropped() -> None:
+    """Three heartbeats arrive from nodes that do not host their senders. Each is dropped and counted."""
     cluster, joined = with_a_learner()
     node = cluster.nodes[2]
     for sender, at in ((1, 3), (LATER, 1), (3, 9)):

@@ -138,6 +138,9 @@ def test_transfer_to_current_leader_succeeds_immediately() -> None:
 
 @pytest.mark.parametrize(("replica", "expected_text"), [(9, "not a member"), (2, "not connected")])
 def test_transfer_to_ineligible_replica_is_rejected_with_reason(replica: int, expected_text: str) -> None:
+    """A transfer to a replica that cannot take over is rejected immediately with the reason. The leader does not
+    change.
+    """
     cluster = Cluster()
     leader = cluster.leader()
     cluster.kill(2)
@@ -155,6 +158,9 @@ def test_follower_rejects_transfer_with_leader_hint() -> None:
 
 
 def test_transfer_to_partitioned_target_fails_and_leader_stays() -> None:
+    """The link to the target is cut just before a transfer. The transfer fails, and the leader keeps its role and
+    can still commit.
+    """
     cluster = Cluster()
     leader, target = cluster.leader(), cluster.followers()[0]
     cluster.network.cut(leader.runtime.node, target.runtime.node)

@@ -162,6 +162,9 @@ def test_distrusted_replica_still_acknowledges_and_votes() -> None:
 
 
 def test_isolated_distrusted_replica_stays_follower() -> None:
+    """A diverged follower is distrusted, and both of its peers are killed. Five seconds later, it is still a
+    follower in the same term.
+    """
     cluster = Cluster(options=MANUAL_SNAPSHOTS)
     cluster.commit(*numbered(20))
     node = diverged_follower(cluster)

@@ -182,6 +182,9 @@ def test_a_full_disk_postpones_the_snapshot() -> None:
 
 
 def test_a_peer_that_fell_behind_catches_up_by_snapshot() -> None:
+    """A follower restarts after the leader has compacted its log. It restores one snapshot and then applies new
+    commands.
+    """
     cluster, leader, third = behind()
     started = cluster.restart(third)
     cluster.until(lambda: agree(cluster), ms=5000)
@@ -212,6 +215,7 @@ def test_snapshot_larger_than_window_is_sent_without_duplicates() -> None:
 
 
 def test_empty_snapshot_is_transferred() -> None:
+    """The state machines produce snapshots with no data. A follower that missed 100 commands still restores one."""
     cluster = Cluster(options=SMALL)
     cluster.run(100)
     leader = cluster.leader()
@@ -292,6 +296,9 @@ def test_corrupt_chunk_is_dropped_and_resent() -> None:
 
 
 def test_transfer_restarts_if_receiver_dies_before_first_write() -> None:
+    """A follower is killed while its first snapshot write is blocked. After it restarts, the leader sends the
+    snapshot again, and it catches up.
+    """
     cluster, leader, third = behind(count=200, size=30_000)
     started = cluster.restart(third)
     started.threads.held.add("files")
@@ -321,6 +328,9 @@ def test_slow_installation_does_not_restart_transfer() -> None:
 
 
 def test_stalled_transfer_times_out_and_is_retried() -> None:
+    """The bulk channel to a lagging follower is blocked until the transfer times out. The follower catches up once
+    the channel is released.
+    """
     cluster, leader, third = behind()
     cluster.network.held.add((third, Channel.BULK))
     cluster.restart(third)
@@ -350,6 +360,7 @@ def test_leader_keeps_log_after_snapshot_being_sent() -> None:
 
 
 def test_follower_catches_up_when_leader_dies_during_transfer() -> None:
+    """The leader is killed while a follower is receiving its snapshot. The two remaining nodes reach the same state."""
     cluster, leader, third = behind(count=200, size=30_000)
     started = cluster.restart(third)
     started.threads.held.add("files")

@@ -60,6 +60,10 @@ def test_transfer_resumes_after_receiver_is_killed() -> None:
 
 
 def test_transfer_resumes_after_clean_receiver_restart() -> None:
+    """The receiver shuts down cleanly in the middle of a transfer. After its restart, only the last three of six
+    chunks are sent.
+    """
+
     def stop(cluster: Cluster, third: int) -> None:
         cluster.nodes[third].runtime.stop()
         cluster.quiet()
@@ -186,6 +190,9 @@ def test_log_kept_for_absent_receiver_is_released_after_timeout() -> None:
 
 
 def test_transfer_survives_duplicated_and_reordered_chunks() -> None:
+    """The network randomly delays, reorders and duplicates snapshot chunks. The follower still restores the snapshot
+    and catches up.
+    """
     cluster, _, third = behind(count=200, size=30_000)
     started = cluster.restart(third)
     wire = Wire(cluster, started)

@@ -131,6 +131,9 @@ def test_deferred_sync_completes_entries_early_but_not_new_terms() -> None:
 
 
 def test_deferred_sync_runs_after_time_limit() -> None:
+    """With syncs deferred by at most 1 ms, each of two small appends is followed by a sync without any further
+    request.
+    """
     log, loop = Log(), Loop()
     writer = ThreadLogWriter(log, loop.post, deferred_sync=DeferredSync(ms_max=1), idle_ms=30_000)
     writer.submit(append(1, 100), lambda: None)
@@ -144,6 +147,9 @@ def test_deferred_sync_runs_after_time_limit() -> None:
 
 
 def test_flush_respects_byte_limit_and_oversized_append_is_written_alone() -> None:
+    """Appends of 60, 40, 60, 500 and 1 bytes queue up under a 100-byte flush limit. Only the first two share a
+    write.
+    """
     log, loop = Log(), Loop()
     log.gate.clear()
     writer = ThreadLogWriter(log, loop.post, flush_bytes_max=100, idle_ms=NEVER_MS)
@@ -176,6 +182,7 @@ def test_vote_overtakes_other_groups_but_not_its_own() -> None:
 
 
 def test_idle_is_called_once_after_last_sync() -> None:
+    """One append is synced, and no more arrive. The writer then calls the log's `idle()` exactly once."""
     log, loop = Log(), Loop()
     writer = ThreadLogWriter(log, loop.post, idle_ms=5)
     writer.submit(append(1), lambda: None)
@@ -190,6 +197,7 @@ def test_idle_is_called_once_after_last_sync() -> None:
 
 
 def test_release_runs_after_earlier_appends() -> None:
+    """A release is requested while an append is pending. The log sees the write and its sync before the release."""
     log, loop = Log(), Loop()
     log.gate.clear()
     writer = ThreadLogWriter(log, loop.post, idle_ms=NEVER_MS)
@@ -306,6 +314,9 @@ def test_failed_sync_is_fatal_and_never_retried() -> None:
 def test_fatal_error_prints_cause_and_exits_with_documented_code(
     error: Exception, code: int, expected_text: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """`end_process` exits with the code for the given error. The first line on stderr starts with "fatal: " and
+    includes the error's text.
+    """
     codes: list[int] = []
     monkeypatch.setattr("os._exit", codes.append)
     end_process(error)
@@ -349,6 +360,9 @@ def test_jobs_run_in_order_on_named_thread_and_complete_on_loop() -> None:
 
 
 def test_job_exception_is_fatal_and_posts_no_result() -> None:
+    """A job divides by zero on its thread. The fatal handler receives the exception, and nothing is posted to the
+    event loop.
+    """
     loop, seen, ended = Loop(), [], threading.Event()
 
     def fatal(error: BaseException) -> None:

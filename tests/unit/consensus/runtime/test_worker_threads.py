@@ -12,6 +12,9 @@ from paramserver.consensus.runtime.threads import NamedThreads
 
 
 def test_a_job_without_a_result_is_reported_without_a_wake_up() -> None:
+    """One job returns None and another returns 7. Only the second result uses the callback that wakes the event
+    loop, and both are delivered.
+    """
     posted: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
     left: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
     threads = NamedThreads(posted.put, leave=left.put)

@@ -71,6 +71,7 @@ def test_power_cut_marks_group_forgetful() -> None:
 
 
 def test_power_cut_with_empty_log_marks_no_group() -> None:
+    """Power is lost before any group has written to the log. Recovery finds no groups, and the log accepts writes."""
     disk = MemoryFileSystem()
     open_directory(disk)
     cut_power(disk)
@@ -81,6 +82,9 @@ def test_power_cut_with_empty_log_marks_no_group() -> None:
 
 
 def test_power_cut_after_clean_shutdown_loses_nothing() -> None:
+    """Power is lost after a clean shutdown. All five entries are recovered, and the group is not marked as
+    forgetful.
+    """
     disk = MemoryFileSystem()
     wal = write_unsynced_entries(disk)
     wal.close()
@@ -111,6 +115,9 @@ def test_switch_to_fsync_still_detects_earlier_power_cut() -> None:
 
 
 def test_failed_sync_marks_group_forgetful_without_reboot() -> None:
+    """A sync fails, and the process restarts without a reboot. Recovery marks the group as forgetful and names the
+    disk failure.
+    """
     disk = MemoryFileSystem()
     wal = write_unsynced_entries(disk)
     disk.faults.fail_syncs = 1
@@ -134,6 +141,9 @@ def test_fsync_durability_writes_no_marker_file() -> None:
 
 @pytest.mark.parametrize("boot", ["", "boot 7"])
 def test_corrupt_marker_counts_as_crash_and_newer_format_is_rejected(boot: str) -> None:
+    """A marker with a flipped bit is treated as possible data loss. An intact marker with format 9 raises
+    UnknownFormat.
+    """
     disk = MemoryFileSystem()
     write_unsynced_entries(disk)
     clean_shutdown._write(disk, DATA_DIRECTORY, boot)

@@ -126,6 +126,9 @@ def test_oversized_snapshot_meta_is_rejected() -> None:
 
 
 def test_record_header_matches_documented_layout() -> None:
+    """An encoded header has 64 bytes, with each field at its documented offset. Both checksums match a reference
+    implementation.
+    """
     raw = encode_header(record(7, b"abc"), segment=5, offset=4096, batch=9)
     assert len(raw) == HEADER_BYTES == 64
     assert raw[0:8] == b"PSWL" + bytes([2, 5, 1, 0])
@@ -182,6 +185,7 @@ def test_batch_round_trips(parts: list[tuple[int, int, int]], block: int, number
 
 
 def test_bit_flip_in_any_byte_of_batch_is_detected() -> None:
+    """One bit is flipped in each byte of a two-record batch in turn. Every read raises BadBatch."""
     raw = b"".join(
         encode_batch(plan_batch([record(1, b"a" * 10), record(2, b"")]), segment=1, offset=0, batch=1, durable=0)
     )

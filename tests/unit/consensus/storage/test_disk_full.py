@@ -45,6 +45,7 @@ def test_full_log_rejects_commands_but_accepts_votes() -> None:
 
 
 def test_failing_to_allocate_extra_spare_does_not_mark_log_full() -> None:
+    """The disk has no room for another spare segment. The allocation fails, but the log still accepts writes."""
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     disk.faults.capacity_bytes = disk.used_bytes()
@@ -98,6 +99,7 @@ def test_failed_allocation_leaves_no_partial_segment() -> None:
 
 
 def test_a_node_starts_on_a_full_disk() -> None:
+    """The disk fills up after three entries are synced. Two successive restarts both recover them."""
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 3)])

@@ -80,6 +80,9 @@ def test_retried_write_on_full_disk_is_stored_once() -> None:
 
 
 def test_log_is_kept_if_snapshot_record_cannot_be_written() -> None:
+    """The disk is too full for a snapshot record, but the entries it covers are released anyway. All 200 entries are
+    still recovered.
+    """
     disk, wal = copy_on_write_log()
     wal.write([append(1, 1, 200, size=900)])
     wal.sync()
@@ -177,6 +180,9 @@ def test_files_for_recycling_are_deleted_when_the_state_shrinks() -> None:
 
 
 def test_recovery_skips_retired_segments_and_reads_others_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """More than ten segment files exist after compaction. Recovery finds the snapshot while loading at most six of
+    them, each once.
+    """
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 1000, size=900), install(1, 1000)])

@@ -63,6 +63,7 @@ def test_basic_file_and_directory_operations(directory: tuple[FileSystem, str]) 
 
 
 def test_pwrite_accepts_more_buffers_than_one_system_call(directory: tuple[FileSystem, str]) -> None:
+    """One `pwrite` call is given 3,000 buffers, some of them empty. Reading the file returns their concatenation."""
     disk, root = directory
     parts = [bytes([number % 256]) * (number % 7) for number in range(3000)]
     file = disk.open(f"{root}/many", create=True)

@@ -22,6 +22,9 @@ def load(disk: MemoryFileSystem, cluster: bytes = CLUSTER, node: int = 1, seed: 
 
 
 def test_identity_is_created_once_and_survives_power_cut() -> None:
+    """The identity is created, power is lost, and it is loaded with a different random seed. The node keeps its
+    UUID.
+    """
     disk = MemoryFileSystem()
     created = load(disk, seed=1)
     assert len(created.uuid) == 16
@@ -32,6 +35,7 @@ def test_identity_is_created_once_and_survives_power_cut() -> None:
 
 
 def test_peers_and_activation_are_durable() -> None:
+    """A node records two peers and its activation, repeating some of the calls. All of it survives a power cut."""
     disk = MemoryFileSystem()
     identity = load(disk)
     identity.remember_peer(2, b"2" * 16)
@@ -64,6 +68,9 @@ def test_peer_is_not_remembered_if_write_fails(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_conflicting_or_malformed_peer_uuid_is_rejected() -> None:
+    """A different UUID for a known peer or for the node itself is rejected, as is a three-byte UUID. The recorded
+    peers do not change.
+    """
     identity = load(MemoryFileSystem())
     identity.remember_peer(2, b"2" * 16)
     with pytest.raises(IdentityMismatch, match="it was wiped or replaced"):
@@ -85,6 +92,9 @@ def test_directory_of_another_node_or_cluster_is_rejected() -> None:
 
 
 def test_corrupt_identity_file_is_rejected_not_replaced() -> None:
+    """One bit is flipped in each byte of the identity file in turn, and every load raises. The file loads again once
+    it is restored.
+    """
     disk = MemoryFileSystem()
     load(disk).remember_peer(2, b"2" * 16)
     size = len(disk.read("/data/identity"))
@@ -97,6 +107,9 @@ def test_corrupt_identity_file_is_rejected_not_replaced() -> None:
 
 
 def test_log_without_identity_file_is_rejected() -> None:
+    """The directory has a log segment, but its identity file was deleted. Loading raises instead of creating a new
+    identity.
+    """
     disk = MemoryFileSystem()
     load(disk)
     disk.mkdir("/data/wal")

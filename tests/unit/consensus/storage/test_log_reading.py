@@ -55,6 +55,9 @@ def disk() -> MemoryFileSystem:
 
 
 def test_load_returns_entries_across_batches_and_segments(disk: MemoryFileSystem) -> None:
+    """Two groups interleave 40 entries each over several segments. `load` restores every payload and passes through
+    entries that were not unloaded.
+    """
     wal, _ = open_log(disk)
     for index in range(1, 41, 2):
         wal.write([append(1, index, index + 1, size=5000), append(2, index, index + 1, size=10)])
@@ -186,6 +189,10 @@ def test_loading_corrupt_entry_raises(disk: MemoryFileSystem) -> None:
 
 
 def test_read_error_during_load_raises_storage_failed(disk: MemoryFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The disk returns an I/O error while entries are read back. `load` raises StorageFailed with the system's
+    message.
+    """
+
     def fail() -> None:
         raise OSError(5, "Input/output error")
 

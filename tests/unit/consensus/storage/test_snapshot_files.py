@@ -38,6 +38,9 @@ def content(files: SnapshotFiles, index: int, group: int = 1) -> bytes:
 
 @pytest.mark.parametrize("sizes", [(), (0,), (5,), (CHUNK_BYTES,), (CHUNK_BYTES + 1, 7), (3, 3 * CHUNK_BYTES, 9)])
 def test_snapshot_round_trips_in_fixed_size_chunks(files: SnapshotFiles, sizes: tuple[int, ...]) -> None:
+    """A snapshot is written in parts of various sizes. It reads back intact, and every chunk except the last has the
+    full chunk size.
+    """
     parts = [random.Random(size).randbytes(size) for size in sizes]
     write(files, 5, *parts)
     chunks = list(files.read(1, snapshot(5).snapshot_id))
@@ -118,6 +121,9 @@ def test_resumed_transfer_always_needs_last_chunk(files: SnapshotFiles) -> None:
 
 
 def test_sweep_removes_partial_files_except_named_one(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+    """Three snapshots are partly received, and one is complete. A sweep keeps only the complete file and the partial
+    file that it is asked to keep.
+    """
     files.sweep(1, "")
     for index in (5, 6, 7):
         files.receive(1, snapshot(index)).write(bytes(CHUNK_BYTES))
@@ -140,6 +146,9 @@ def test_partial_file_longer_than_snapshot_is_rejected_and_removed(
 
 
 def test_bit_flip_in_any_byte_of_snapshot_is_detected(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+    """One bit is flipped in each byte of a snapshot file in turn, and verification always fails. The restored file
+    passes.
+    """
     write(files, 5, bytes(range(256)) * 4)
     path = snapshot_path(SNAPSHOT_DIRECTORY, 1, snapshot(5).snapshot_id)
     for offset in range(len(disk.read(path))):
@@ -151,6 +160,7 @@ def test_bit_flip_in_any_byte_of_snapshot_is_detected(disk: MemoryFileSystem, fi
 
 
 def test_swapped_chunks_are_detected(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+    """Two chunks with identical data swap places, together with their headers. Reading fails at chunk 0."""
     write(files, 5, bytes(2 * CHUNK_BYTES))
     path = snapshot_path(SNAPSHOT_DIRECTORY, 1, snapshot(5).snapshot_id)
     data = disk.read(path)
@@ -191,6 +201,9 @@ def test_unsafe_snapshot_id_is_rejected(files: SnapshotFiles, name: str) -> None
 
 
 def test_uncommitted_local_snapshot_is_removed_at_startup(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+    """The process is killed while it writes snapshot 6. Startup removes the partial file and keeps snapshot 5
+    intact.
+    """
     write(files, 5, b"five")
     files.create(1, snapshot(6)).write(bytes(CHUNK_BYTES))
     disk.kill()
@@ -201,6 +214,7 @@ def test_uncommitted_local_snapshot_is_removed_at_startup(disk: MemoryFileSystem
 
 
 def test_abort_removes_file_and_prevents_commit(disk: MemoryFileSystem, files: SnapshotFiles) -> None:
+    """A snapshot writer is aborted twice. No file remains, and a later `commit()` raises."""
     writer = files.create(1, snapshot(6))
     writer.write(b"x")
     writer.abort()

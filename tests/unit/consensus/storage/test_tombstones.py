@@ -47,6 +47,9 @@ def log_of_created_replica(disk: MemoryFileSystem) -> Wal:
 
 
 def test_unrelated_tombstone_does_not_hide_corrupt_vote() -> None:
+    """A group has a corrupt vote record and a tombstone for a different replica. Two successive recoveries both
+    report the vote as lost.
+    """
     disk = MemoryFileSystem()
     wal = log_of_bootstrap_replica(disk)
     wal.write([GroupAppend(group=1, tombstone=CREATED_ID)])
@@ -70,6 +73,9 @@ def test_entries_survive_corrupt_old_vote_and_unrelated_tombstone() -> None:
 
 
 def test_segment_head_restores_corrupt_vote_despite_unrelated_tombstone() -> None:
+    """A restart copies the vote into a new segment head before the original record is corrupted. Recovery finds the
+    group intact despite another replica's tombstone.
+    """
     disk = MemoryFileSystem()
     wal = log_of_bootstrap_replica(disk)
     wal.write([GroupAppend(group=1, tombstone=CREATED_ID)])
@@ -96,6 +102,9 @@ def test_unrelated_tombstone_keeps_lost_vote_flag() -> None:
 
 
 def test_unrelated_tombstone_keeps_log_with_corrupt_creation_record() -> None:
+    """A replica's creation record is corrupt, and the log has a tombstone for an earlier replica. Recovery keeps the
+    group and reports its hard state as lost.
+    """
     disk = MemoryFileSystem()
     wal = log_of_created_replica(disk)
     wal.write([GroupAppend(group=7, tombstone=CREATED_ID - 1)])
@@ -107,6 +116,7 @@ def test_unrelated_tombstone_keeps_log_with_corrupt_creation_record() -> None:
 
 
 def test_own_tombstone_deletes_log_with_corrupt_creation_record() -> None:
+    """A replica is deleted, and its creation record is then corrupted. Recovery returns only the tombstone."""
     disk = MemoryFileSystem()
     wal = log_of_created_replica(disk)
     wal.write([GroupAppend(group=7, tombstone=CREATED_ID)])

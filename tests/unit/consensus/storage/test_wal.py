@@ -69,6 +69,7 @@ def test_activated_node_rejects_empty_log(disk: MemoryFileSystem) -> None:
 
 
 def test_interleaved_writes_of_several_groups_are_recovered(disk: MemoryFileSystem) -> None:
+    """Three groups mix entries and votes in two batches. Recovery returns each group's own entries and hard state."""
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 3), vote(1, 7, 2, 1), append(2, 1, 2, term=4), vote(3, 9, 3)])
     wal.write([append(1, 4, 5), append(2, 3, 3, term=5)])
@@ -83,6 +84,9 @@ def test_interleaved_writes_of_several_groups_are_recovered(disk: MemoryFileSyst
 
 
 def test_all_entry_kinds_and_sizes_are_recovered(disk: MemoryFileSystem) -> None:
+    """No-op, configuration and normal entries range from empty to larger than a segment. Two successive recoveries
+    return them unchanged.
+    """
     wal, _ = open_log(disk)
     written = (
         entry(1, size=0, kind=EntryKind.NOOP),
@@ -98,6 +102,9 @@ def test_all_entry_kinds_and_sizes_are_recovered(disk: MemoryFileSystem) -> None
 
 
 def test_overwriting_entry_truncates_only_its_groups_log(disk: MemoryFileSystem) -> None:
+    """Two groups hold entries 1 to 10, and group 1 rewrites 5 and 6 in term 2. Its recovered log ends at 6, while
+    group 2 keeps all ten.
+    """
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 10), append(2, 1, 10)])
     wal.write([append(1, 5, 6, term=2)])
@@ -108,6 +115,7 @@ def test_overwriting_entry_truncates_only_its_groups_log(disk: MemoryFileSystem)
 
 
 def test_snapshot_matching_log_keeps_later_entries(disk: MemoryFileSystem) -> None:
+    """A snapshot at index 6 matches a log of ten entries. Recovery returns the snapshot and entries 7 to 10."""
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 10)])
     wal.write([install(1, 6)])
@@ -118,6 +126,9 @@ def test_snapshot_matching_log_keeps_later_entries(disk: MemoryFileSystem) -> No
 
 
 def test_snapshot_conflicting_with_log_discards_old_entries(disk: MemoryFileSystem) -> None:
+    """A snapshot at index 6 has a newer term than the ten logged entries. Recovery returns only the snapshot and the
+    two entries written with it.
+    """
     wal, _ = open_log(disk)
     wal.write([append(1, 1, 10)])
     wal.write([GroupAppend(group=1, install=snapshot(6, 3), hard_state=HardState(3), entries=entries(7, 8, 3))])
@@ -456,6 +467,9 @@ def test_large_payloads_are_written_without_copying(disk: MemoryFileSystem) -> N
 
 
 def test_closed_log_rejects_writes(disk: MemoryFileSystem) -> None:
+    """After `close()`, writing, syncing and `idle()` raise StorageFailed. A second `close()` and `prepare()` are
+    harmless.
+    """
     wal, _ = open_log(disk)
     wal.close()
     wal.close()

@@ -86,6 +86,9 @@ def test_torn_last_batch_is_discarded() -> None:
 
 
 def test_torn_last_batch_followed_by_random_bytes_is_discarded() -> None:
+    """The last of three batches is overwritten with random bytes from various offsets. Recovery always returns the
+    state after the second batch.
+    """
     disk, path, ends = three_batches()
     rng = random.Random(1)
     for cut in range(0, ends[3] - ends[2], 97):
@@ -399,6 +402,9 @@ def test_bit_flip_in_segment_head_loses_no_vote() -> None:
 
 
 def test_log_without_readable_head_is_rejected_unmodified() -> None:
+    """The first 4 KiB of the segment are zeroed. Opening the log raises, recommends replacing the node and leaves
+    the file unchanged.
+    """
     disk, path, _ = three_batches()
     disk.overwrite(path, bytes(4096))
     disk.kill()
@@ -428,6 +434,9 @@ def test_losing_newest_segment_head_loses_every_groups_vote() -> None:
 
 
 def test_missing_segment_affects_only_groups_with_entries_in_it() -> None:
+    """A segment in the middle of the log is deleted. Group 1 had entries in it and is reported as corrupt, while
+    group 2 keeps its latest vote.
+    """
     disk = MemoryFileSystem()
     wal, _ = open_log(disk)
     for first in range(1, 200, 10):
@@ -490,6 +499,7 @@ def test_stale_records_in_recycled_segment_are_ignored() -> None:
 
 
 def test_newer_record_format_is_rejected_unmodified(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log was written with record format 9. Opening it raises UnknownFormat and changes no segment."""
     disk = MemoryFileSystem()
     monkeypatch.setattr("paramserver.consensus.storage.wal.records.FORMAT_VERSION", 9)
     open_log(disk)[0].close()

@@ -162,6 +162,9 @@ def test_many_messages_share_a_frame_in_order() -> None:
 
 
 def test_payloads_are_views_into_the_received_bytes() -> None:
+    """An append request is decoded from a buffer. Every non-empty payload is a memoryview of that buffer, not a
+    copy.
+    """
     header, payloads = encode([Envelope(1, ENTRIES)])
     data = b"".join(payloads)
     request = decode(header, memoryview(data), INCARNATION)[0].message

@@ -55,6 +55,10 @@ def append(index: int) -> Envelope:
 
 
 def test_messages_arrive_in_order_on_both_channels() -> None:
+    """Node 1 sends 500 heartbeats on the control channel and five appends on the bulk channel. Node 2 receives each
+    sequence in order.
+    """
+
     async def main() -> None:
         async with endpoints(2) as (one, two):
             for number in range(500):
@@ -117,6 +121,10 @@ def test_messages_stay_ordered_after_partial_socket_write(
 
 
 def test_send_to_unknown_or_disconnected_peer_is_dropped_and_counted() -> None:
+    """Heartbeats are sent to a member that is not running and to a node that is not a member. Each drop is counted
+    under its own reason.
+    """
+
     async def main() -> None:
         members = addresses(2)
         one = Endpoint(MockIdentity(1), members)
@@ -594,6 +602,8 @@ def test_admitting_replacement_disconnects_old_node() -> None:
 
 
 def test_dismissed_node_can_neither_send_nor_receive() -> None:
+    """Node 1 dismisses node 2. It then drops messages from and to that node, and rejects its introduction."""
+
     async def main() -> None:
         async with endpoints(2) as (one, two):
             await one.transport.dismiss(2)

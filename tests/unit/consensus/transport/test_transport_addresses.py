@@ -44,6 +44,10 @@ def test_an_address_that_is_listed_twice_is_bound_once(names: dict[str, list[str
 
 
 def test_data_listener_accepts_trailing_dot_and_skips_non_local_address(names: dict[str, list[str]]) -> None:
+    """The name "host." resolves to a non-local address and to loopback. The listener starts and accepts a connection
+    on loopback.
+    """
+
     async def main() -> None:
         listener = LaneListener(lanes_max=1, stall_ms=1000, counters=Counters())
         listener.listen("host.:0")

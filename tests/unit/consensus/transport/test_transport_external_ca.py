@@ -170,6 +170,9 @@ def test_invalid_certificate_chain_error_names_cause(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("in_ca_file", [True, False])
 def test_an_intermediate_that_expires_before_the_root_raises_an_alarm(tmp_path: Path, in_ca_file: bool) -> None:
+    """An intermediate CA has one day left. It raises one alarm, whether it is in the CA file or in the node's
+    certificate chain.
+    """
     root = authority("company")
     ours = authority("cluster", root, days=30)
     files = (

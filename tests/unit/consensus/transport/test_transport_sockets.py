@@ -159,6 +159,10 @@ def test_invalid_hello_is_rejected_with_reason(channel: Channel, data: bytes, ex
 
 
 def test_connection_without_hello_times_out() -> None:
+    """Silent connections take every slot for unidentified peers. All of them time out, and a further connection gets
+    a slot and times out too.
+    """
+
     async def main() -> None:
         async with single_node(replace(QUICK, introduce_ms=200)) as one, AsyncExitStack() as stack:
             waiting = [await stack.enter_async_context(raw_connection(one)) for _ in range(UNKNOWN_MAX)]
@@ -171,6 +175,8 @@ def test_connection_without_hello_times_out() -> None:
 
 
 def test_oldest_unidentified_connections_are_closed_above_limit() -> None:
+    """Silent connections exceed the limit by five. The five oldest are closed and counted."""
+
     async def main() -> None:
         async with single_node(replace(FAST, introduce_ms=3_600_000)) as one, AsyncExitStack() as stack:
             silent = [await stack.enter_async_context(raw_connection(one)) for _ in range(UNKNOWN_MAX + 5)]
@@ -217,6 +223,8 @@ def test_all_addresses_of_a_host_are_tried(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_hello_sent_byte_by_byte_is_accepted() -> None:
+    """A peer sends its hello one byte at a time. The node accepts it and delivers the heartbeat that follows."""
+
     async def main() -> None:
         async with single_node() as one, raw_connection(one) as peer:
             for byte in wire.encode_hello(GOOD):
@@ -405,6 +413,9 @@ def test_frames_are_reassembled_from_arbitrary_fragments(channel: Channel, seed:
 
 
 def test_payloads_from_one_byte_to_20_mib_arrive_intact() -> None:
+    """Seven appends of very different sizes and one with 193 entries are sent together. All arrive unchanged and in
+    order.
+    """
     rng = random.Random(3)
     payloads = [rng.randbytes(size) for size in (1, 1000, 16_384, 300_000, 5 << 20, 20 << 20, 7)]
     many = [rng.randbytes(20_000) for _ in range(3 * 64 + 1)]
@@ -445,6 +456,10 @@ def test_large_payloads_are_sent_without_copying() -> None:
 
 
 def test_corrupt_payload_is_dropped_without_closing_connection() -> None:
+    """The second of two appends in a frame has a corrupt byte. Only that append is dropped; the first and a later
+    heartbeat arrive.
+    """
+
     async def main() -> None:
         async with single_node() as one, raw_connection(one) as peer:
             await peer.accepted()

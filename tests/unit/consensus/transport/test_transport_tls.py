@@ -182,6 +182,7 @@ def test_data_received_with_handshake_is_reported_as_pending(tls_directory: Path
 
 
 def test_shutdown_wakes_blocked_reader_with_eof(tls_directory: Path) -> None:
+    """One thread reads from a TLS socket while another shuts it down. The read returns empty bytes."""
     client, server = connected_sockets(tls_directory)
     got: list[bytes] = []
     reader = threading.Thread(target=lambda: got.append(server.recv(100)))
@@ -287,6 +288,9 @@ def saved_as(tls_directory: Path, copies: Path, encoding: str) -> Tls:
 
 
 def test_grpc_accepts_files_with_byte_order_mark(tls_directory: Path, tmp_path: Path) -> None:
+    """The certificate files are saved as UTF-8 with a byte order mark. A gRPC server can open a secure port with
+    them.
+    """
     loaded = Certificates(saved_as(tls_directory, tmp_path, "utf-8-sig")).current()
     credentials = grpc.ssl_server_credentials([(loaded.key, loaded.cert)], loaded.ca, require_client_auth=True)
     with ThreadPoolExecutor(1) as pool:
@@ -356,6 +360,9 @@ def test_expiring_certificate_raises_alarm_until_renewed(tmp_path: Path, monkeyp
 
 
 def test_shared_name_is_added_to_every_node_certificate(tmp_path: Path) -> None:
+    """Certificates for two nodes are created with an additional shared name. Each lists its node's name, the shared
+    name and localhost.
+    """
     certificates.create(tmp_path, ["ps-1", "ps-2"], days=1, also=["ps.example.org"])
     for name in ("ps-1", "ps-2"):
         presented = Certificates(files(tmp_path, name)).current().cert

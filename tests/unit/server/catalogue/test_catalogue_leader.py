@@ -20,6 +20,10 @@ from tests.unit.server.catalogue.leader_helpers import SECRET, SPEC, World, reje
 
 
 def test_create_returns_when_every_group_has_the_shard_and_the_first_view() -> None:
+    """When creation returns, the model is complete and all three groups have view 1. A group receives CreateShard
+    before SetView.
+    """
+
     async def scenario(world: World) -> None:
         model = await world.model()
         assert model.complete
@@ -283,6 +287,10 @@ def test_the_members_are_registered() -> None:
 
 
 def test_a_mismatch_shows_both_specs() -> None:
+    """A model is created again with a different spec. The SPEC_MISMATCH error shows the stored shape and the
+    requested shape.
+    """
+
     async def scenario(world: World) -> None:
         await world.model()
         other = ModelSpec("m", (TensorSpec("w", (9,)),), Sgd(0.2), 2, block_bytes=4096)

@@ -146,6 +146,7 @@ async def test_an_expiry_that_was_rejected_is_proposed_again(locks: LockClient) 
 
 @with_lock_client
 async def test_a_leader_without_a_quorum_renews_nothing(locks: LockClient) -> None:
+    """The leader cannot confirm its quorum after granting a lock. The holder's renewal is rejected as UNCONFIRMED."""
     token = await locks.acquire()
 
     async def cut_off() -> None:

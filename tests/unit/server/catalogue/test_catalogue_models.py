@@ -224,6 +224,10 @@ def test_loaded_model_keeps_checkpoint_step_and_learning_rates() -> None:
 
 
 def test_load_with_different_spec_fails_and_names_the_tensor() -> None:
+    """A checkpoint with a 5-element tensor is loaded over a model with 3,072 elements. The error names the tensor
+    and both shapes.
+    """
+
     async def scenario(world: World) -> None:
         await world.opened()
         other = replace(SPEC, tensors=(TensorSpec("w", (5,)),))
@@ -253,6 +257,10 @@ def test_concurrent_load_of_the_same_name_is_rejected() -> None:
 
 
 def test_retried_load_creates_only_one_model() -> None:
+    """A load request is sent twice with the same sequence number. Both calls return the same model, and no other
+    model exists.
+    """
+
     async def scenario(world: World) -> None:
         caller = world.caller()
         first = await world.leader.lifecycle.load_model(caller, SPEC, FILE)
@@ -315,6 +323,10 @@ def test_only_the_loader_can_abort_a_load_before_it_opens() -> None:
 
 
 def test_initialization_claim_is_rejected_during_a_load() -> None:
+    """A client asks to initialize a model that is being loaded from a checkpoint. The claim is rejected with
+    CONFLICT.
+    """
+
     async def scenario(world: World) -> None:
         model = await load(world)
         refusal = await rejection_of(

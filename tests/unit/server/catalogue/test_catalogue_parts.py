@@ -101,6 +101,10 @@ def test_combined_version_requires_and_retains_all_its_parts() -> None:
 
 
 def test_parts_roll_back_separately_while_an_older_server_runs() -> None:
+    """Node 2 runs an older release, and one of two parts rolls back to version 1. The other part and the combined
+    model keep both versions.
+    """
+
     async def scenario(world: World) -> None:
         publishers = await PartPublishers(world).started(1, 2)
         world.older = [2]
@@ -151,6 +155,10 @@ def test_parts_that_readers_cannot_see_are_discarded(visible: tuple[int, ...]) -
 
 
 def test_nothing_is_discarded_while_an_older_server_runs() -> None:
+    """One part is a version ahead while node 2 runs an older release. A discard request is rejected with the node's
+    number, and the version remains.
+    """
+
     async def scenario(world: World) -> None:
         publishers = await PartPublishers(world).started(1)
         await publishers.parts[1].publish(2)

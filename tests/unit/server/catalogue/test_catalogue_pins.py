@@ -197,6 +197,8 @@ def test_pin_commands_round_trip(command: PinModel | PinAdvanced | ReleasePin) -
 
 
 def test_a_snapshot_holds_the_pin() -> None:
+    """A model at step 5 is pinned at step 7. A snapshot of the catalogue contains the same pin record."""
+
     async def scenario(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 5, 2: 5, 3: 5})

@@ -105,6 +105,8 @@ def test_past_step_is_rejected_with_the_earliest_possible_step() -> None:
 
 @pytest.mark.parametrize("value", [math.nan, -0.1, math.inf, 1e39])
 def test_invalid_rate_is_rejected_before_it_is_logged(value: float) -> None:
+    """An invalid learning rate is rejected with an error that names the field. The log index does not advance."""
+
     async def scenario(world: World) -> None:
         model = await world.opened()
         before = world.index
@@ -116,6 +118,10 @@ def test_invalid_rate_is_rejected_before_it_is_logged(value: float) -> None:
 
 
 def test_unknown_model_or_generation_is_rejected() -> None:
+    """A rate change for an unknown model fails with NOT_FOUND. A change for the wrong generation fails with a
+    non-retryable FAILED_PRECONDITION.
+    """
+
     async def scenario(world: World) -> None:
         model = await world.opened()
         unknown = await rejection_of(world.leader.changes.set_learning_rate(world.caller(), 99, 1, 0.1, 9))
@@ -231,6 +237,8 @@ def test_rate_commands_round_trip(command: ChangeRate | RateAdvanced) -> None:
 
 
 def test_a_snapshot_holds_the_changes() -> None:
+    """A learning rate change is scheduled for step 3. A snapshot of the catalogue contains it."""
+
     async def scenario(world: World) -> None:
         model = await world.opened()
         Groups(world, {1: 0, 2: 0, 3: 0})

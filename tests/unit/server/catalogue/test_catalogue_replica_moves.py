@@ -230,6 +230,7 @@ def test_wiped_node_rejoins_with_same_id_and_new_replicas() -> None:
 
 
 def test_every_node_is_notified_of_a_membership_change() -> None:
+    """A fourth node is added. All four nodes receive the current version of the node directory."""
     cluster = FakeCluster()
     cluster.reshape(Reshape("add", (cluster.start(4),)))
 

@@ -27,6 +27,9 @@ def test_a_round_closes_at_once_when_all_are_ready() -> None:
 
 
 def test_round_closes_a_grace_period_after_min_workers_are_ready() -> None:
+    """The second of three workers becomes ready at 5,000 ms, which starts the grace period. At 6,000 ms, the round
+    is due without the third.
+    """
     readiness = RoundReadiness()
     readiness.ready(MODEL, 0, member(0), 0)
     assert readiness.standing(MODEL, 5000).closes_in_ms is None, "one worker cannot close a round"

@@ -98,6 +98,9 @@ def create(rule: int) -> bytes:
 
 
 def test_sharding_rule_round_trips_and_unknown_rule_is_rejected() -> None:
+    """Rules 0 and 1 decode as EVEN and BY_BYTES, and rule 3 raises BadCommand. Every defined rule survives encoding
+    and decoding.
+    """
     assert commands.decode(create(0)).command == CreateModel(spec(10 * BLOCK // 4), ShardingRule.EVEN)
     assert commands.decode(create(1)).command == CreateModel(spec(10 * BLOCK // 4), ShardingRule.BY_BYTES)
     with pytest.raises(BadCommand):

@@ -42,6 +42,9 @@ def test_waiting_time_is_attributed_to_the_straggler() -> None:
 
 
 def test_staleness_is_reported_for_each_rank_that_has_pushed() -> None:
+    """Rank 2 pushes with staleness 4 and 1, and rank 1 never pushes. The metrics give rank 2's count, sum and lag,
+    and omit rank 1.
+    """
     steps = StepFigures(Clock())
     for staleness in (4, 1):
         steps.applied_late(7, 2, staleness)

@@ -16,6 +16,9 @@ def groups() -> Groups:
 
 
 def test_new_address_overrides_the_record_until_it_is_updated() -> None:
+    """Node 2 has moved, but the directory lists its old address. The new address takes precedence until the
+    directory lists it too.
+    """
     here = groups()
     here.adopt_directory(5, [OLD], {})
     assert (here.nodes[2], here.addresses[2]) == (NEW, "new:1")

@@ -60,6 +60,9 @@ def test_remote_group_redirects_to_its_latest_announced_leader() -> None:
 
 
 def test_subscriber_gets_current_and_new_leaderships() -> None:
+    """A client subscribes after the node has won groups 1 and 3 and lost group 3. It is notified of group 1, and
+    later of a newly won group.
+    """
     board = LeadershipBoard()
     board.leading(1, 2)
     board.leading(3, 2)
@@ -137,6 +140,8 @@ def test_loop_lag_reports_percentiles_and_a_cumulative_histogram() -> None:
 
 
 def test_loop_lag_is_measured() -> None:
+    """The lag monitor runs until it has a sample. Its gauge then reports a positive maximum lag."""
+
     async def busy() -> LoopLag:
         lag = LoopLag()
         measuring = asyncio.create_task(lag.run())

@@ -75,6 +75,9 @@ def test_thread_count_is_limited_for_many_lanes():
 
 
 def test_stalled_clients_do_not_block_other_clients():
+    """As many clients as there are polling threads stop in the middle of a frame and read nothing. A further client
+    still exchanges frames.
+    """
     with serving() as serve:
         for _ in range(POLLERS):
             stalled = serve(connected(room=4096))
@@ -109,6 +112,9 @@ def test_frames_pass_under_tls(tmp_path):
     ],
 )
 def test_the_end_of_a_lane_is_reported_with_its_reason(data, finish, expected_text):
+    """A client closes or stalls after sending the given bytes. A clean close reports no problem, and any other end
+    reports LaneBroken with the cause.
+    """
     with serving() as serve:
         served = serve(connected(stall_ms=0 if finish else 50))
         served.client.connection.sendall(data)

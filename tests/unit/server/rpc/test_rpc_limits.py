@@ -107,6 +107,7 @@ def test_first_queued_reply_keeps_its_weights_when_budget_is_full() -> None:
 
 
 def test_frames_are_not_read_while_many_replies_wait() -> None:
+    """The outbox reports no room once REPLIES_MAX replies are queued. Writing one reply makes room again."""
     outbox = StreamOutbox(RetainedBuffers(BLOCK), Limits())
     for block in range(REPLIES_MAX):
         assert outbox.room.is_set()
@@ -233,6 +234,8 @@ def test_pull_is_rejected_when_the_wait_queue_is_full() -> None:
 
 
 def test_block_larger_than_the_budget_is_still_written() -> None:
+    """The write budget is a single byte. A pull still writes its block and completes."""
+
     async def scenario() -> None:
         pull = Pull(WritingRoom(1, timeout_ms=5000, patience_ms=5000))
         await run_pending_tasks()
@@ -264,6 +267,8 @@ def test_stalled_reader_times_out_when_another_pull_waits() -> None:
 
 
 def test_stalled_reader_times_out_without_contention() -> None:
+    """The only reader never accepts its block. Its pull ends as too slow and returns its bytes to the budget."""
+
     async def scenario() -> None:
         room = WritingRoom(BLOCK, timeout_ms=20, patience_ms=20)
         stalled = Pull(room)

@@ -39,6 +39,9 @@ def test_rate_of_a_new_group_is_measured_from_zero() -> None:
 
 
 def test_published_versions_do_not_evict_an_active_models_counters() -> None:
+    """One model keeps pushing while twice MODELS_MAX other models are each pulled once. Its byte count stays
+    complete, and the table stays at its limit.
+    """
     load = Load()
     training = load.stream(1, 7)
     for version in range(2 * MODELS_MAX):

@@ -110,6 +110,10 @@ def run(scenario: Callable[[ServedPullLanes, Client], Awaitable[None]]) -> None:
 
 
 def test_lane_is_reused_only_after_its_pull_has_finished() -> None:
+    """Requesting a busy lane by its key opens a second lane. After the first is returned, the same request reuses
+    it.
+    """
+
     async def scenario(served: ServedPullLanes, client: Client) -> None:
         lane = await served.take(b"", client)
         assert lane is not None

@@ -65,6 +65,8 @@ def test_a_linearizable_pull_serves_nothing_before_it_is_confirmed() -> None:
 
 
 def test_each_linearizable_pull_needs_exactly_one_confirmation() -> None:
+    """Three linearizable pulls read two blocks each. The replica makes three read index requests in total."""
+
     async def scenario(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=0)
         for _ in range(3):
@@ -96,6 +98,8 @@ def test_linearizable_pull_does_not_reuse_an_earlier_confirmation() -> None:
 
 
 def test_pull_times_out_and_ignores_a_late_confirmation() -> None:
+    """A linearizable pull reaches its deadline before its read index arrives. The late response triggers no read."""
+
     async def scenario(world: World) -> None:
         refusal = await world.refusal(linearizable=True, time_left_s=0.01)
         assert refusal.reason is Reason.DEADLINE
@@ -164,6 +168,10 @@ def test_bounded_pull_fails_if_the_replica_was_never_confirmed() -> None:
 
 
 def test_confirmation_older_than_the_staleness_limit_is_rejected() -> None:
+    """A pull allows 20 ms of staleness, but the confirmation is 50 ms old. The UNCONFIRMED error suggests allowing
+    more staleness.
+    """
+
     async def scenario(world: World) -> None:
         world.handle.answer = ReadIndex(10, age_ms=50)
         refusal = await world.refusal(bounded_ms=20)
@@ -243,6 +251,8 @@ def test_a_replica_that_is_being_deleted_redirects_a_pull() -> None:
 
 
 def test_distrusted_replica_rejects_pulls() -> None:
+    """A replica is distrusted because of its digest. A pull fails with DAMAGED and includes that reason."""
+
     async def scenario(world: World) -> None:
         world.handle.current.distrusted = "its digest is odd"
         refusal = await world.refusal()
@@ -253,6 +263,8 @@ def test_distrusted_replica_rejects_pulls() -> None:
 
 
 def test_replica_that_may_have_lost_entries_rejects_pulls() -> None:
+    """A replica is marked as forgetful. A pull fails with DAMAGED and explains that entries may be lost."""
+
     async def scenario(world: World) -> None:
         world.handle.current.core = Core(forgetful=True)
         refusal = await world.refusal()
@@ -290,6 +302,10 @@ def test_conditional_pull_sends_weights_only_if_they_are_newer() -> None:
 
 
 def test_blocks_are_returned_in_the_requested_codec() -> None:
+    """A one-element block is pulled as FP32, BF16 and FP16. Each frame has the codec's size, and the 16-bit frames
+    carry the checksum of the encoded bytes.
+    """
+
     async def scenario(world: World) -> None:
         for codec, size in ((Codec.FP32, 4), (Codec.BF16, 2), (Codec.FP16, 2)):
             frame = decode_block(encode_block(await world.frame(codec=codec)))

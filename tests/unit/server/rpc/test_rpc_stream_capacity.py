@@ -72,6 +72,9 @@ def test_elastic_model_rejects_only_the_worker_that_exceeds_the_limit():
 
 
 def test_a_drain_must_leave_enough_streams_for_the_ranks_of_each_identity():
+    """Shrinking from three nodes to two is allowed while one identity holds ten ranks. With eleven, it is rejected
+    with the required and available stream counts.
+    """
     checks, elastic = capacity(nodes=3), model(ranks=64, mode=Mode.ELASTIC)
     for rank in range(10):
         claim(checks, elastic, rank, "job")

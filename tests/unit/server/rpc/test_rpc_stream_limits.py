@@ -194,6 +194,9 @@ def test_stream_above_the_limit_is_rejected_until_another_ends(method: str, expe
 
 
 def test_stream_without_a_hello_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client opens a push stream and sends nothing. The stream fails with DEADLINE_EXCEEDED and names the missing
+    hello.
+    """
     monkeypatch.setattr(data_module, "HELLO_TIMEOUT_MS", 10)
 
     async def scenario(world: World) -> None:
@@ -230,6 +233,8 @@ def test_unread_push_stream_times_out_and_frees_its_replies() -> None:
 
 
 def test_replies_are_freed_when_the_worker_disconnects() -> None:
+    """A worker disconnects with one block of weights unread. The gauge of queued reply bytes returns to zero."""
+
     async def scenario(world: World) -> None:
         task = world.push(Call(reads=False))
         await run_pending_tasks()

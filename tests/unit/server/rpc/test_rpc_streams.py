@@ -225,6 +225,10 @@ def test_queued_replies_are_sent_before_the_error_status() -> None:
 
 
 def test_rejected_hello_ends_the_stream() -> None:
+    """The leader rejects a hello because the model is not open yet. The stream ends with UNAVAILABLE and the
+    leader's message.
+    """
+
     async def scenario(world: World) -> None:
         world.leader.refusal = Refusal(Reason.NOT_OPEN, "no values yet")
         world.hello()
@@ -251,6 +255,8 @@ def test_internal_error_is_logged_but_hidden_from_the_client(caplog: pytest.LogC
 
 
 def test_malformed_frame_ends_the_stream() -> None:
+    """Two invalid bytes follow an accepted hello. The stream ends with INVALID_ARGUMENT."""
+
     async def scenario(world: World) -> None:
         world.hello()
         await world.until(lambda: world.call.received)

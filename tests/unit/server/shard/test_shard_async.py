@@ -68,6 +68,9 @@ def test_invalid_push_is_rejected_without_effect(command, reason):
 
 
 def test_a_stored_snapshot_has_the_clocks_of_blocks_and_pins():
+    """The asynchronous snapshot in tests/compat restores each rank's clocks. A push that it already includes is a
+    duplicate, and a missing push is applied.
+    """
     machine = ShardMachine(kit.GROUP)
     machine.restore(iter([memoryview((COMPAT / "shard-async.snapshot").read_bytes())]))
     shard = machine.shards[kit.MODEL]
@@ -111,6 +114,9 @@ def test_interleaved_row_pieces_of_two_ranks_are_applied_once():
 
 
 def test_rank_with_a_full_window_does_not_block_another():
+    """Two ranks each push three blocks into a tiny window, and two entries are proposed before both must wait. All
+    six pushes are eventually applied.
+    """
     node, spec = kit.started(mode=Mode.ASP, options=LeaderOptions(window_blocks=2, window_bytes=1))
     first, second = (kit.Rank(node, spec, rank) for rank in (0, 1))
     for rank in (first, second):
@@ -122,6 +128,9 @@ def test_rank_with_a_full_window_does_not_block_another():
 
 
 def test_a_paused_leader_admits_no_push_until_it_resumes():
+    """One block is pushed before a pause and one during it. The first is applied, and the second waits until the
+    leader resumes.
+    """
     node, spec = kit.started(mode=Mode.ASP)
     rank = kit.Rank(node, spec)
     rank.push(0, 0)
@@ -135,6 +144,9 @@ def test_a_paused_leader_admits_no_push_until_it_resumes():
 
 
 def test_a_push_that_is_resent_while_it_is_in_the_log_is_logged_once():
+    """A rank reconnects and resends a push that has not committed yet. The log keeps one entry, and the new stream
+    gets the acknowledgement.
+    """
     node, spec = kit.started(mode=Mode.ASP)
     kit.Rank(node, spec).push(0, 0)
     again = kit.Rank(node, spec)
@@ -145,6 +157,9 @@ def test_a_push_that_is_resent_while_it_is_in_the_log_is_logged_once():
 
 
 def test_a_push_in_the_log_does_not_count_after_its_rank_was_claimed_again():
+    """A view that reassigns the rank is logged just before the old holder's push. The push is neither applied nor
+    acknowledged, and its window space is freed.
+    """
     node, spec = kit.started(mode=Mode.ASP)
     fenced = kit.Rank(node, spec)
     node.log.add(SetView(model=kit.MODEL, generation=1, view=kit.view_of(spec, 2, (2, 1))))
@@ -155,6 +170,7 @@ def test_a_push_in_the_log_does_not_count_after_its_rank_was_claimed_again():
 
 
 def test_non_finite_gradient_ends_only_its_own_stream():
+    """Rank 0 pushes NaN while rank 1 pushes a valid gradient. Rank 0 is rejected, and only rank 1's clock advances."""
     node, spec = kit.started(mode=Mode.ASP)
     wrong, other = (kit.Rank(node, spec, rank) for rank in (0, 1))
     other.push(0, 0)

@@ -125,6 +125,9 @@ def test_optimizer_applies_the_rounded_sum_from_the_log(codec: Codec) -> None:
 
 @pytest.mark.parametrize("log_codec", tuple(Codec))
 def test_update_in_the_wrong_log_codec_is_rejected(log_codec: Codec) -> None:
+    """Gradient and skip commands use a codec other than the model's. Each is rejected as MALFORMED, and the block
+    stays at version 0.
+    """
     machine = machine_with(opening_commands(model_spec(log_codec=log_codec)))
     for codec in set(Codec) - {log_codec}:
         for kind in (PushKind.GRADIENT, PushKind.SKIP):
@@ -136,6 +139,7 @@ def test_update_in_the_wrong_log_codec_is_rejected(log_codec: Codec) -> None:
 
 @pytest.mark.parametrize("codec", LOSSY)
 def test_update_with_a_lossy_codec_round_trips(codec: Codec) -> None:
+    """A decoded update keeps its codec and holds the rounded values. Encoding it again gives the same bytes."""
     spec = model_spec(log_codec=codec)
     command = update_command(spec, 2, 5, codec=codec)
     again = decode(encode(command))
@@ -164,6 +168,9 @@ def test_non_fp32_initial_values_and_wrong_lengths_are_rejected() -> None:
 
 
 def test_a_snapshot_keeps_the_codec_of_the_log() -> None:
+    """A model with a BF16 log is restored from a snapshot. The original and the copy apply a BF16 update and get the
+    same digest.
+    """
     spec = model_spec(log_codec=Codec.BF16)
     one, other = machine_with(opening_commands(spec)), ShardMachine(1)
     other.restore(iter([memoryview(bytes(chunk)) for chunk in one.snapshot()]))
@@ -220,6 +227,9 @@ def test_a_sum_beyond_fp32_is_not_blamed_on_the_codec() -> None:
 
 
 def test_overflow_gives_infinity_on_all_replicas_when_allowed() -> None:
+    """A gradient of -70,000 overflows the FP16 log codec under `NonFinite.ALLOW`. The leader and a follower both
+    store infinite weights.
+    """
     node, spec = started(ranks=1, log_codec=Codec.FP16, non_finite=NonFinite.ALLOW)
     Rank(node, spec).push(0, 0, values=np.full(ELEMENTS, -70_000.0, np.float32))
     node.settle()
@@ -273,6 +283,9 @@ def test_reply_weights_are_encoded_once_per_version_and_codec(codec: Codec, monk
 
 
 def test_reply_codec_does_not_affect_stored_weights() -> None:
+    """One rank requests BF16 replies, and a rank on a separate server uses the default. After two steps, the stored
+    weights are bit-identical.
+    """
     node, spec = started(ranks=1)
     plain, reference = started(ranks=1)
     rank, other = Rank(node, spec, weights_codec=Codec.BF16), Rank(plain, reference)

@@ -29,6 +29,9 @@ def exchange(node: Node, follower: Node) -> None:
 
 
 def test_matching_digests_raise_no_alarm() -> None:
+    """A leader and a follower apply three steps to three blocks. All nine digest comparisons match, and no alarm is
+    raised.
+    """
     node, follower, rank = pair()
     for step in range(3):
         rank.push(step, 0, 1, 2)
@@ -63,6 +66,9 @@ def test_flipped_bit_raises_one_alarm_with_its_location() -> None:
 
 
 def test_early_follower_digest_is_compared_once_the_leader_applies() -> None:
+    """A follower reports the digest of an update that the leader has not applied yet. The leader compares it when it
+    applies the update.
+    """
     node, follower, rank = pair()
     rank.push(0, 0)
     node.log.commit()

@@ -213,6 +213,9 @@ def test_majority_on_a_newer_version_resolves_an_earlier_tie() -> None:
 
 
 def test_corrupt_optimizer_state_is_detected() -> None:
+    """A bit flips in replica 3's momentum buffer. After the next step, the replica is distrusted, and the reason
+    names the block and version.
+    """
     replicas = Replicas(optimizer=momentum(0.1, 0.9))
     replicas.step(0)
     replicas.exchange_digests()
@@ -223,6 +226,9 @@ def test_corrupt_optimizer_state_is_detected() -> None:
 
 
 def test_divergent_learner_is_distrusted_without_stopping_writes() -> None:
+    """A learner's state is corrupted, and its digest reaches the leader first. The push stream stays open, and only
+    the learner is distrusted.
+    """
     replicas = Replicas()
     for node in replicas.nodes.values():
         node.voters = (1, 2)
@@ -279,6 +285,9 @@ def test_malformed_and_unverifiable_verdicts_are_ignored() -> None:
 
 
 def test_new_leader_detects_an_earlier_divergence() -> None:
+    """Replica 2 diverges, and replica 3 becomes leader before this is noticed. After the next step, only replica 2
+    is distrusted.
+    """
     replicas = Replicas()
     corrupt_after_first_step(replicas, 2)
     replicas.step(1)

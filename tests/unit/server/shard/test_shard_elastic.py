@@ -63,6 +63,7 @@ def in_view(epochs: tuple[int, ...], *ranks: int) -> tuple[Node, list[Rank]]:
 
 
 def test_a_step_waits_for_the_ranks_of_the_view_and_no_others() -> None:
+    """The view contains ranks 0 and 2 but not rank 1. The block advances once both members have pushed."""
     node, (first, last) = in_view((1, 0, 1), 0, 2)
     first.push(0, 0)
     node.settle()

@@ -95,6 +95,9 @@ def test_upload_waits_for_the_node_window_after_its_first_block() -> None:
 
 
 def test_busy_log_rejects_initial_values_with_a_retry_delay() -> None:
+    """A block is uploaded while the log is busy. The upload fails with RESOURCE_EXHAUSTED and the configured retry
+    delay.
+    """
     node, spec = created()
     node.log.busy = True
     upload = Uploader(node, spec)
@@ -106,6 +109,9 @@ def test_busy_log_rejects_initial_values_with_a_retry_delay() -> None:
 
 
 def test_initialization_streams_are_limited() -> None:
+    """With a limit of two streams, a third upload is rejected with a retry delay. Closing a stream makes room for
+    another.
+    """
     node, spec = created(streams_max=2)
     uploads = [Uploader(node, spec) for _ in range(2)]
     with pytest.raises(Refusal) as caught:
@@ -117,6 +123,7 @@ def test_initialization_streams_are_limited() -> None:
 
 
 def test_blocks_in_flight_are_limited() -> None:
+    """With a limit of one block in flight, the second block is admitted only after the first has committed."""
     node, spec = created(initial_blocks_in_flight=1)
     upload = Uploader(node, spec)
     upload.send(0)
@@ -144,6 +151,9 @@ def test_open_model_rejects_initial_values() -> None:
 
 
 def test_upload_with_an_older_lease_is_rejected() -> None:
+    """A block is already initialized under a newer lease epoch. An upload under the older epoch fails with
+    STALE_LEASE.
+    """
     node, spec = created()
     node.log.add(initial_command(spec, 0, epoch=EPOCH + 1))
     node.apply()
@@ -164,6 +174,9 @@ def test_upload_with_an_older_lease_is_rejected() -> None:
     ],
 )
 def test_bad_frames_end_the_stream(change: dict[str, Any], reason: Reason) -> None:
+    """An upload sends a frame with an invalid field. The stream ends with the matching reason, and nothing is
+    proposed.
+    """
     node, spec = created()
     upload = Uploader(node, spec)
     upload.send(0, **change)
@@ -174,6 +187,7 @@ def test_bad_frames_end_the_stream(change: dict[str, Any], reason: Reason) -> No
 
 
 def test_values_must_be_finite() -> None:
+    """The last initial value of a block is infinite. The NON_FINITE error names the tensor and the element."""
     node, spec = created()
     upload = Uploader(node, spec)
     values = initial_values(spec, 2)
@@ -186,6 +200,9 @@ def test_values_must_be_finite() -> None:
 
 
 def test_deposed_leader_ends_the_upload_and_drops_waiting_blocks() -> None:
+    """The leader is deposed with one block in flight and one waiting. It releases the waiting block and ends the
+    stream with NOT_LEADER.
+    """
     node, spec = created(initial_blocks_in_flight=1)
     upload = Uploader(node, spec)
     upload.send(0)

@@ -49,6 +49,9 @@ def test_push_is_acknowledged_with_new_weights_after_apply() -> None:
 
 
 def test_reply_includes_weights_only_on_request() -> None:
+    """A rank requests weights for only the second of two blocks. The first reply has no payload but still carries
+    the checksum of the weights.
+    """
     node, spec = started(ranks=1)
     rank = Rank(node, spec, want_weights=False)
     rank.push(0, 0)
@@ -69,6 +72,7 @@ def test_weights_in_a_reply_are_not_copied() -> None:
 
 @pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 2, 0)])
 def test_weights_are_bit_identical_for_any_arrival_order(order: tuple[int, ...]) -> None:
+    """Three ranks push three steps in the given order. Every block is bit-identical to the reference result."""
     node, spec = started(ranks=3)
     ranks = [Rank(node, spec, rank) for rank in range(3)]
     for step in range(3):
@@ -149,6 +153,7 @@ def test_push_one_step_ahead_of_the_leader_waits() -> None:
 
 
 def test_a_follower_names_the_leader() -> None:
+    """A rank opens a push stream on a follower. The NOT_LEADER error gives the leader's address and term."""
     node, spec = started()
     follower = Node(node.log, 2)
     follower.apply()
@@ -194,6 +199,7 @@ def test_leader_confirms_leadership_before_rejecting_a_far_ahead_push(leads: boo
 
 
 def test_sum_computed_in_an_earlier_term_is_not_proposed() -> None:
+    """The leader is deposed and reelected before the result of a sum is delivered. It does not propose that sum."""
     node, spec = started(ranks=1)
     node.thread.at_once = False
     Rank(node, spec).push(0, 0)
@@ -206,6 +212,9 @@ def test_sum_computed_in_an_earlier_term_is_not_proposed() -> None:
 
 
 def test_waiting_stream_is_redirected_when_another_node_leads() -> None:
+    """A push waits on a node that is still catching up, and node 1 becomes leader. The push is released, and the
+    error gives node 1's address.
+    """
     _, new, _ = replaced_leader(behind=3)
     rank = Rank(new, model_spec(ranks=1, blocks=1))
     rank.push(5, 0)
@@ -260,6 +269,9 @@ def test_resent_contribution_counts_once_and_new_stream_gets_reply() -> None:
 
 
 def test_resent_contribution_waits_for_its_pending_log_entry() -> None:
+    """A rank reconnects and resends a block whose sum has not committed yet. No second entry is proposed, and the
+    new stream gets the acknowledgement.
+    """
     node, spec = started(ranks=1)
     Rank(node, spec).push(0, 0)
     assert len(node.log.pending) == 1
@@ -272,6 +284,9 @@ def test_resent_contribution_waits_for_its_pending_log_entry() -> None:
 
 
 def test_a_closed_stream_leaves_its_contributions_in_the_sum() -> None:
+    """Rank 0 pushes and disconnects before rank 1 pushes. The update is applied, and no reply goes to the closed
+    stream.
+    """
     node, spec = started()
     gone, other = Rank(node, spec, 0), Rank(node, spec, 1)
     gone.push(0, 0)
@@ -283,6 +298,9 @@ def test_a_closed_stream_leaves_its_contributions_in_the_sum() -> None:
 
 
 def test_sum_rejected_by_a_busy_log_is_proposed_again() -> None:
+    """The log is busy when the second block's sum is ready. Both blocks are applied once the log accepts proposals
+    again.
+    """
     node, spec = started(ranks=1)
     rank = Rank(node, spec)
     rank.push(0, 0)
@@ -380,6 +398,7 @@ def test_out_of_order_blocks_are_rejected_to_prevent_deadlock() -> None:
 
 
 def test_new_stream_may_omit_acknowledged_blocks() -> None:
+    """A rank reconnects after blocks 0 and 1 are applied and sends only blocks 2 and 3. Both are applied."""
     node, spec = started(ranks=1, blocks=4)
     Rank(node, spec).push(0, 0, 1)
     node.settle()
@@ -401,6 +420,9 @@ def test_open_sums_are_limited_by_the_window() -> None:
 
 
 def test_skip_from_one_rank_skips_the_update() -> None:
+    """One rank pushes a gradient and the other pushes SKIP. The version advances, and the reply carries the
+    unchanged weights.
+    """
     node, spec = started()
     before = node.weights(0)
     Rank(node, spec, 0).push(0, 0)
@@ -422,6 +444,7 @@ def test_an_empty_contribution_counts_as_zeros() -> None:
 
 
 def test_all_empty_contributions_only_advance_the_version() -> None:
+    """Both ranks push EMPTY for a block. It reaches version 1 and keeps the same weight buffer."""
     node, spec = started()
     before = node.weights(0)
     for rank in (0, 1):
@@ -524,6 +547,7 @@ def test_unclaimed_rank_cannot_push() -> None:
 
 
 def test_push_streams_are_limited() -> None:
+    """With a limit of two streams, a third is rejected with RESOURCE_EXHAUSTED and the configured retry delay."""
     node, spec = started(options=LeaderOptions(streams_max=2))
     for _ in range(2):
         Rank(node, spec, 0, view=9)

@@ -186,6 +186,9 @@ def test_partly_applied_step_is_loaded_despite_repeated_commands() -> None:
 
 
 def test_an_unfinished_step_is_rejected_until_every_node_can_load_it() -> None:
+    """A load sends the weights of an unfinished step, which node 3 does not support. The CONFLICT error names that
+    node.
+    """
     spec = model_spec(optimizer=sgd(0.5))
     node = Node(Log())
     applied(node.machine, load_command(spec, STEPS))
@@ -221,6 +224,7 @@ def test_invalid_checkpoint_parts_are_rejected() -> None:
 
 
 def test_load_and_delete_commands_round_trip() -> None:
+    """Load and delete commands decode to equal commands. Loaded blocks keep their part number, scalars and values."""
     spec = model_spec(optimizer=adam(0.5))
     source = trained(adam(0.5))
     for command in (load_command(spec, 5), DeleteShard(model=MODEL, generation=2, settled=9)):
@@ -235,6 +239,9 @@ def test_load_and_delete_commands_round_trip() -> None:
 
 @pytest.mark.parametrize("count", [7, 2**31], ids=str)
 def test_too_many_or_nan_scalars_in_the_header_are_rejected(count: int) -> None:
+    """A block's header is edited to declare too many scalars, then to hold a NaN scalar. Decoding raises
+    MalformedCommand both times.
+    """
     raw = bytearray(encode(parts(trained(sgd(0.5)))[0]))
     struct.pack_into("<I", raw, 72, count)
     with pytest.raises(MalformedCommand):
@@ -370,6 +377,7 @@ def test_workers_and_readers_of_a_deleted_model_get_not_found() -> None:
 
 
 def test_deletion_ends_an_initialization_stream() -> None:
+    """A model is deleted while its initialization stream is open. The stream ends with NOT_FOUND."""
     spec = model_spec()
     node = Node(machine_log(create_command(spec)))
     node.lead()

@@ -173,6 +173,9 @@ def test_set_view_is_idempotent_and_only_advances() -> None:
 
 
 def test_set_view_returns_the_lowest_block_version() -> None:
+    """SetView reports version 0 while one of three blocks has not been updated. Repeating it after that block's
+    update reports version 1.
+    """
     machine = opened()
     for block in (0, 1):
         apply(machine, update_command(SPEC, block, 0))
@@ -189,6 +192,9 @@ def test_set_view_returns_the_lowest_block_version() -> None:
 
 
 def test_create_is_idempotent_and_rejects_a_different_spec() -> None:
+    """Repeating a create command succeeds and changes nothing. A create command with a different rank count is
+    rejected.
+    """
     machine = ShardMachine(GROUP)
     assert apply(machine, create_command(SPEC)).changed  # type: ignore[attr-defined]
     again = apply(machine, create_command(SPEC))
@@ -223,6 +229,7 @@ def test_initial_values_are_rejected_after_open() -> None:
 
 
 def test_initial_values_of_the_highest_epoch_win() -> None:
+    """A block is initialized in epoch 2. Values from epoch 1 are rejected, and values from epoch 3 replace it."""
     machine = machine_with([create_command(SPEC)])
     ones, twos = np.full(1024, 1.0, np.float32), np.full(1024, 2.0, np.float32)
     assert isinstance(apply(machine, initial_command(SPEC, 0, epoch=2, values=ones)), Stored)
@@ -277,6 +284,9 @@ def test_update_before_open_is_rejected() -> None:
 
 
 def test_shard_in_the_middle_of_a_model_accepts_only_its_blocks() -> None:
+    """A shard holds blocks 2 and 3 of five. It applies an update to block 3 and rejects an update to block 1 as
+    NOT_HERE.
+    """
     spec = model_spec(blocks=5)
     machine = machine_with(opening_commands(spec, first=2, blocks=2))
     assert isinstance(apply(machine, update_command(spec, 3, 0)), Updated)
@@ -299,6 +309,7 @@ def test_malformed_command_is_rejected_without_raising(payload: bytes) -> None:
 
 
 def test_random_bytes_never_raise() -> None:
+    """The state machine applies 500 random payloads, most with a plausible header. None raises or advances a block."""
     random = np.random.default_rng(1)
     machine = opened()
     heads = [b"", b"\x01\x01", b"\x02\x01", b"\x10\x01", struct.pack("<BBBBIQ", 1, 1, 1, 1, 0, MODEL)]
@@ -309,6 +320,7 @@ def test_random_bytes_never_raise() -> None:
 
 
 def test_initial_values_must_be_finite_unless_allowed() -> None:
+    """Initial values that contain NaN are rejected by default and stored under `NonFinite.ALLOW`."""
     values = initial_values(SPEC, 0)
     values[3] = np.nan
     result = apply(machine_with([create_command(SPEC)]), initial_command(SPEC, 0, values=values))
@@ -320,6 +332,9 @@ def test_initial_values_must_be_finite_unless_allowed() -> None:
 
 
 def test_learning_rate_in_the_command_overrides_the_default() -> None:
+    """An update with a learning rate of 0 leaves the weights unchanged. The same update with the default rate
+    changes them.
+    """
     machine, other = opened(), opened()
     apply(machine, update_command(SPEC, 0, 0, learning_rate=0.0))
     apply(other, update_command(SPEC, 0, 0))
@@ -344,6 +359,7 @@ def test_results_are_encoded_for_the_catalogue() -> None:
 
 @pytest.mark.parametrize("optimizer", [momentum(0.1), adam()], ids=["momentum", "adam"])
 def test_replicas_with_the_same_log_have_the_same_digests(optimizer: object) -> None:
+    """Two state machines apply the same twelve steps. Their digests are equal and cover the last eight versions."""
     spec = model_spec(optimizer=optimizer)  # type: ignore[arg-type]
     machines = [machine_with(opening_commands(spec)) for _ in range(2)]
     for step in range(12):

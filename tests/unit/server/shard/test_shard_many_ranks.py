@@ -78,6 +78,9 @@ def test_an_asynchronous_update_names_its_rank(rank):
 
 
 def test_stored_commands_of_many_ranks_are_applied():
+    """The 70-rank commands in tests/compat advance the last rank's clock and complete a gather. The last two match
+    the current encoding byte for byte.
+    """
     data, commands = (COMPAT / "shard-ranks.commands").read_bytes(), []
     while data:
         end = 4 + struct.unpack_from("<I", data)[0]
@@ -101,6 +104,7 @@ def test_gather_value_size_is_limited_to_fit_one_message():
 
 
 def test_a_gather_wakes_its_waiters_only_when_it_is_complete():
+    """Seventy ranks contribute to a gather one at a time. The waiter is woken once, after the last contribution."""
     node, _ = started(ranks=70, blocks=1)
     woken = []
     with node.leader.gathers.waiting(gathered(0), lambda: woken.append(rank)):

@@ -115,6 +115,7 @@ def test_unpin_frees_memory_and_rejects_a_delayed_pin_command() -> None:
 
 
 def test_pin_of_a_past_step_reports_the_earliest_possible_step() -> None:
+    """One block has reached version 2. A pin at step 1 is rejected with that version, and a pin at step 2 succeeds."""
     machine = opened(sgd(0.5))
     spec = machine.shards[MODEL].info.create.spec
     apply_step(machine, 0)
@@ -125,6 +126,9 @@ def test_pin_of_a_past_step_reports_the_earliest_possible_step() -> None:
 
 
 def test_pin_can_move_only_to_a_later_step() -> None:
+    """A pin moves from step 1 to step 3, and moving it back is rejected. After four steps, the retained state is
+    from step 3.
+    """
     machine = opened(sgd(0.5))
     apply_for_status(machine, pin(1))
     assert apply_for_status(machine, pin(3)).changed

@@ -73,6 +73,7 @@ def test_invalid_learning_rate_fails_to_decode(value: float) -> None:
 
 
 def test_hold_blocks_its_step_until_the_rate_is_set() -> None:
+    """With a hold on step 1, step 0 is applied and step 1 is rejected as HELD. Setting the rate lets step 1 proceed."""
     machine = machine_with(opening_commands(SPEC))
     assert apply_for_status(machine, hold(1)).changed
     assert all(isinstance(result, Updated) for result in apply_step(machine, 0))
@@ -105,6 +106,9 @@ def test_new_rate_takes_effect_at_its_step(optimizer: object) -> None:
 
 
 def test_hold_of_a_past_step_reports_the_earliest_possible_step() -> None:
+    """One block has reached version 2, so a hold on step 1 is rejected with that version. A hold on step 2 succeeds
+    and still lets other blocks finish step 1.
+    """
     machine = machine_with(opening_commands(SPEC))
     apply_step(machine, 0)
     apply(machine, update_command(SPEC, 0, 1))  # The blocks are now at versions 1 and 2.
@@ -161,6 +165,9 @@ def test_hold_for_another_generation_is_rejected() -> None:
 
 
 def test_rates_are_remembered_as_long_as_a_step_can_need_them() -> None:
+    """Five rate changes arrive out of step order, two of them for step 20. Each step gets the rate in effect for it,
+    and obsolete rates are dropped.
+    """
     steps = NO_STEPS
     for number, step in enumerate((10, 20, 5, 20, 30), 1):
         steps = steps.with_rate(number, RateFrom(step, float(number)), 0)
@@ -181,6 +188,7 @@ def test_pending_rate_changes_are_limited() -> None:
 
 
 def test_snapshot_preserves_the_hold_and_the_rates() -> None:
+    """A shard has a rate change at step 7 and a hold on step 9. A restored snapshot has both."""
     machine = machine_with(opening_commands(SPEC))
     apply_for_status(machine, hold(7))
     apply_for_status(machine, rate(7, 0.1))
@@ -268,6 +276,7 @@ def test_sum_logged_after_a_hold_is_proposed_again() -> None:
 
 
 def test_new_leader_respects_an_existing_hold() -> None:
+    """Step 0 is held, and the leader is reelected in a new term. The pushes of both ranks for that step wait."""
     node, spec = started()
     node.log.add(hold(0))
     node.apply()

@@ -77,6 +77,9 @@ def test_pull_waits_for_its_exact_version() -> None:
 
 
 def test_min_version_returns_the_latest_version_or_waits() -> None:
+    """A block is at version 1. Reads with a minimum version of 0 or 1 return it, and a read with a minimum of 2
+    waits.
+    """
     node, spec = started(ranks=1)
     Rank(node, spec).push(0, 0, 1, 2)
     node.settle()
@@ -88,6 +91,9 @@ def test_min_version_returns_the_latest_version_or_waits() -> None:
 
 
 def test_waiters_are_limited_and_cancelling_frees_one_slot() -> None:
+    """With a limit of two waiting reads, a third is rejected as BUSY. Cancelling the same waiter twice makes room
+    for exactly one more.
+    """
     node, _ = started(options=LeaderOptions(waiters_max=2))
     waiters = [node.leader.read(want(version=10**9), never) for _ in range(2)]
     assert refusal(node, version=10**9).reason is Reason.BUSY
@@ -100,6 +106,9 @@ def test_waiters_are_limited_and_cancelling_frees_one_slot() -> None:
 
 
 def test_snapshot_restore_wakes_waiting_readers() -> None:
+    """A read is waiting for version 1 when the node is deposed and restores a snapshot. The reader is woken exactly
+    once.
+    """
     node, _ = started()
     woken: list[int] = []
     node.leader.read(want(version=1), lambda: woken.append(1))

@@ -40,6 +40,9 @@ def test_scrubber_finds_a_flipped_bit_in_an_idle_block(replica: int, part: str) 
 
 
 def test_idle_replicas_keep_comparing_digests_without_alarms() -> None:
+    """Three replicas stay idle for 3.5 s after a step. The leader makes at least 18 more digest comparisons, and no
+    alarm is raised.
+    """
     replicas = Replicas()
     replicas.step(0)
     replicas.exchange_digests()
@@ -57,6 +60,9 @@ def scrubber(blocks: int, period_ms: int) -> tuple[Scrubber, HeldThread, list[Fi
 
 
 def test_scrubber_checks_every_block_per_period_in_small_jobs() -> None:
+    """In one period, the scrubber checks each of 50 blocks once, in order. It queues one job at a time, with at most
+    BLOCKS_A_TURN blocks.
+    """
     scrub, thread, found = scrubber(blocks=50, period_ms=10_000)
     for now_ms in range(0, 10_001, 1000):
         scrub.tick(now_ms)
@@ -93,6 +99,9 @@ def test_scrubbing_an_empty_group_does_not_raise() -> None:
 
 
 def test_unopened_block_has_no_digest_but_is_still_checked() -> None:
+    """The blocks of a partly initialized model report no digest. A bit flip in the initialized block is still
+    detected.
+    """
     spec = model_spec(blocks=2)
     machine = machine_with(opening_commands(spec)[:2])
     shard = machine.shards[MODEL]

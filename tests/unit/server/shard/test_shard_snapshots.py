@@ -63,6 +63,9 @@ def test_restored_replica_continues_bit_identically(optimizer: OptimizerSpec, ch
 
 
 def test_snapshot_includes_current_and_previous_versions() -> None:
+    """A shard at version 3 is restored from a snapshot. Every block has the original weights and checksums for
+    versions 2 and 3.
+    """
     machine = trained(sgd(0.1))
     restored = ShardMachine(GROUP)
     restored.restore(cut(stream(machine), 1000))
@@ -76,6 +79,9 @@ def test_snapshot_includes_current_and_previous_versions() -> None:
 
 
 def test_a_skipped_step_keeps_one_buffer_for_both_versions() -> None:
+    """A snapshot is taken after a skipped step. In the restored block, the current and previous weights are the same
+    object.
+    """
     spec = model_spec()
     machine = machine_with(opening_commands(spec))
     machine.apply(as_entry(update_command(spec, 0, 0, kind=PushKind.SKIP)))
@@ -87,6 +93,9 @@ def test_a_skipped_step_keeps_one_buffer_for_both_versions() -> None:
 
 
 def test_snapshot_includes_a_partly_initialized_model() -> None:
+    """Only block 1 is initialized, in epoch 4. The restored shard rejects values from epoch 3, and its block 0 is
+    still empty.
+    """
     spec = model_spec()
     machine = machine_with([create_command(spec), initial_command(spec, 1, epoch=4)])
     restored = ShardMachine(GROUP)
@@ -99,6 +108,9 @@ def test_snapshot_includes_a_partly_initialized_model() -> None:
 
 @pytest.mark.parametrize("optimizer", [sgd(0.1), momentum(0.1), adam()], ids=["sgd", "momentum", "adam"])
 def test_updates_during_a_snapshot_do_not_change_it(optimizer: OptimizerSpec) -> None:
+    """Two steps are applied after the first chunk of a snapshot is read. The snapshot equals one from a replica
+    without those steps.
+    """
     machine, untouched = trained(optimizer), trained(optimizer)
     chunks = machine.snapshot()
     spec = model_spec(optimizer=optimizer)

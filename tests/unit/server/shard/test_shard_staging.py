@@ -156,6 +156,9 @@ def test_a_new_leader_applies_the_sums_that_it_staged_itself():
 
 
 def test_a_release_that_finds_the_log_busy_is_proposed_again():
+    """The ranks release a staged step while the log is busy. The release stays pending, and the final digests match
+    a run without staging.
+    """
     node = started()
     ranks = pushed(node)
     node.log.busy = True
@@ -167,6 +170,9 @@ def test_a_release_that_finds_the_log_busy_is_proposed_again():
 
 
 def test_a_new_view_discards_the_staged_sums():
+    """A view change commits just before the release of two staged sums. Both are rejected as NOT_STAGED, and no
+    block advances.
+    """
     node = started()
     ranks = pushed(node)
     node.settle()

@@ -132,6 +132,9 @@ def test_a_bad_contribution_is_rejected_and_can_be_sent_again(monkeypatch, chang
 
 
 def test_malformed_commands_change_nothing():
+    """Row commands with a wrong piece count, piece number or block are rejected as MALFORMED, as are a truncated
+    command and a dense update. The table does not change.
+    """
     node, piece = leading(), decode(pieces()[0])
     for payload in (
         encode_rows(replace(piece, pieces=1)),
@@ -179,6 +182,9 @@ def test_a_snapshot_shows_its_step_while_training_continues():
 
 
 def test_snapshot_fails_without_spill_space_and_training_continues(monkeypatch, tmp_path):
+    """A step runs during a snapshot whose temporary directory is missing. The snapshot raises StorageFull, and the
+    rows include the step.
+    """
     monkeypatch.setattr(frozen, "MEMORY_BYTES", 0)
     node = Node(opened_log())
     node.machine._spill = tmp_path / "missing"
@@ -255,6 +261,7 @@ def test_a_revision_that_changes_nothing_keeps_the_older_format(max_rows, ok):
 
 
 def test_a_follower_that_is_far_behind_rejects_a_lookup_instead_of_waiting():
+    """A follower at version 0 receives a lookup for version 5. It fails with NOT_READY and reports both versions."""
     follower = Node(opened_log())
     follower.log.commit()
     follower.apply()

@@ -152,6 +152,7 @@ def batches(
 
 
 def test_each_epoch_visits_every_sample_once_in_a_new_order() -> None:
+    """Epochs 0 and 1 are different permutations of all 1,437 samples. The order of epoch 0 matches a recorded hash."""
     result = batches(size=100)
     places = [result.places(step) for step in range(30)]
     epochs, samples = (np.concatenate(parts) for parts in zip(*places, strict=True))

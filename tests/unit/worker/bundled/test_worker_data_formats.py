@@ -238,6 +238,9 @@ def test_missing_pillow_raises_an_install_hint(tmp_path: Path, monkeypatch: pyte
 
 
 def test_normalization_needs_less_memory_than_the_images() -> None:
+    """A dataset is built from four 1024 x 1024 images. Peak allocation stays below the size of the pixels, and the
+    mean is exact.
+    """
     images = Images(np.resize(PIXELS, (4, 1024, 1024)), LABELS[:4])
     tracemalloc.start()
     try:

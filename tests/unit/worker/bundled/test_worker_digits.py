@@ -25,6 +25,9 @@ def test_the_split_is_fixed_and_disjoint() -> None:
 
 
 def test_normalized_images_have_zero_mean_and_unit_deviation() -> None:
+    """The bundled training digits normalize to float32 with mean 0 and standard deviation 1. Loading them again
+    gives the same digest.
+    """
     data = digits.load()
     images = data.normalised(data.scaled(data.training.pixels))
     assert images.dtype == np.float32

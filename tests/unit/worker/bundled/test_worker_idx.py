@@ -27,6 +27,9 @@ def data_dir(tmp_path: Path) -> Path:
 
 
 def test_plain_idx_files_load_pixels_labels_and_statistics(data_dir: Path) -> None:
+    """Uncompressed IDX files load with their pixels, labels, mean and standard deviation. The generic loader returns
+    the same data.
+    """
     data = idx.load(data_dir, classes=10)
     assert np.array_equal(data.training.pixels, PIXELS)
     assert data.training.labels.tolist() == LABELS.tolist()
@@ -37,6 +40,7 @@ def test_plain_idx_files_load_pixels_labels_and_statistics(data_dir: Path) -> No
 
 
 def test_gzipped_and_dotted_file_names_load_the_same_data(data_dir: Path) -> None:
+    """Two IDX files are gzipped, and a third gets a dotted name. The dataset's digest does not change."""
     plain = idx.load(data_dir, classes=10)
     for name in (TRAIN_IMAGES, HELD_OUT_LABELS):
         (data_dir / f"{name}.gz").write_bytes(gzip.compress((data_dir / name).read_bytes()))

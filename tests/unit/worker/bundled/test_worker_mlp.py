@@ -75,6 +75,9 @@ def test_huge_logits_do_not_overflow() -> None:
 
 
 def test_auto_picks_a_device_and_numpy_reuses_host_arrays() -> None:
+    """ "auto" selects NumPy or CuPy. The NumPy device uses a host array without copying it and writes results into
+    `out`.
+    """
     assert device.get("auto").name in ("numpy", "cupy")
     host = device.get("numpy")
     values = np.arange(6, dtype=np.float32)

@@ -81,6 +81,9 @@ def test_idle_waits_for_the_upload_before_the_host_buffer_is_reused(kind: str) -
 
 
 def test_encoded_host_buffer_has_the_digest_of_its_decoded_values() -> None:
+    """For each codec, one buffer holds encoded weights and another holds their float32 values. The digests are
+    equal.
+    """
     with device_of("cupy") as (device, _):
         for codec in Codec:
             to = Incoming(layout_of(SHAPES), codec, device.backend())

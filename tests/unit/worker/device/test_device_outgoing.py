@@ -60,6 +60,9 @@ def test_gradients_put_in_backward_order_match_numpy(kind: str, codec: Codec) ->
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("kind", KINDS)
 def test_put_all_gathers_every_tensor_with_one_kernel(kind: str, codec: Codec) -> None:
+    """Gradients are passed to `put_all` in reverse order for two steps. The encoded bytes are correct, and each step
+    launches one gather kernel.
+    """
     with device_of(kind) as (device, world):
         out = Outgoing(layout_of(SHAPES), codec, device.backend(), bucket_bytes=BUCKET_BYTES)
         for step in range(2):
@@ -89,6 +92,9 @@ def test_downloads_overlap_the_backward_pass(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", EARLY)
 def test_take_waits_for_gradients_from_every_stream(kind: str) -> None:
+    """Each gradient is produced on its own non-blocking CUDA stream. `take()` returns the final values of all of
+    them.
+    """
     with device_of(kind) as (device, world):
         cuda = device.xp.cuda
         out = Outgoing(layout_of(SHAPES), Codec.FP32, device.backend(), bucket_bytes=1 << 20)
@@ -282,6 +288,9 @@ def test_compiled_kernels_stage_gradients_correctly() -> None:
 
 
 def test_dlpack_gpu_arrays_and_host_arrays_can_be_mixed() -> None:
+    """One gradient is a NumPy array, and the others are GPU arrays exposed through DLPack. The gathered bytes are
+    correct.
+    """
     with device_of("cupy") as (device, world):
         out = Outgoing(layout_of(SHAPES), Codec.FP32, device.backend(), bucket_bytes=BUCKET_BYTES)
         gradients = random_gradients(SHAPES)
@@ -292,6 +301,9 @@ def test_dlpack_gpu_arrays_and_host_arrays_can_be_mixed() -> None:
 
 
 def test_bfloat16_of_other_libraries_is_gathered_exactly() -> None:
+    """One gradient arrives as bfloat16 through DLPack. The compiled kernel converts it to float32 without changing
+    its values.
+    """
     with device_of("cupy", compiled=True) as (device, world):
         out = Outgoing(layout_of(SHAPES), Codec.FP32, device.backend(), bucket_bytes=BUCKET_BYTES)
         gradients = random_gradients(SHAPES)

@@ -30,6 +30,9 @@ def test_base_plus_delta_is_bit_identical_to_the_next_version(share: float, elem
 
 
 def test_delta_encodes_distant_adjacent_and_boundary_changes() -> None:
+    """The first, the last, widely spaced or consecutive elements of 100,000 change. Applying each delta reproduces
+    the new array exactly.
+    """
     base = np.zeros(100_000, np.float32)
     for changed in ([0], [99_999], [0, 127, 128, 99_999], [0, 1, 2]):
         new = base.copy()

@@ -89,6 +89,10 @@ def client() -> Iterator[Any]:
 
 
 def test_concurrent_pulls_each_get_their_own_version(connection: Any) -> None:
+    """One reader pulls different versions concurrently. Each result has the requested version number and that
+    version's weights.
+    """
+
     async def both() -> list[Weights | None]:
         reader = VersionReader(connection, "w")
         return await asyncio.gather(*(reader.pull(version, 0, subscriber.NOTHING) for version in VERSIONS))

@@ -99,6 +99,9 @@ def test_row_gradients_use_the_same_sum_tree_as_dense_blocks(ranks):
 
 
 def test_deduplication_is_reused_only_for_equal_keys():
+    """A flattened copy of the keys gets the cached result. Keys that are modified in place or transposed get a
+    result that matches their new contents.
+    """
     spec, keys = spec_of(), np.arange(4000).reshape(40, 100) % 700
     first = distinct_again(spec, keys)
     assert distinct_again(spec, keys.reshape(-1).copy()) is first

@@ -81,6 +81,7 @@ def test_invalid_contents_are_rejected_with_table_file_and_reason(tmp_path, arra
 
 
 def test_path_that_is_not_a_safetensors_file_is_rejected(tmp_path):
+    """Importing a missing file, a directory or a file in another format raises InvalidArgument with the cause."""
     for path, message in (
         (tmp_path / "none.safetensors", "does not exist"),
         (tmp_path, "is not a"),
@@ -130,6 +131,7 @@ def test_checkpoint_with_a_corrupt_table_array_is_rejected(tmp_path, suffix):
 
 
 def test_checkpoint_with_a_missing_table_array_is_rejected(tmp_path):
+    """One optimizer array is removed from a stored format 6 checkpoint. Reading it raises and names the array."""
     with np.load(COMPAT) as stored:
         arrays = dict(stored)
     text = arrays.pop("/paramserver").tobytes().decode()

@@ -86,6 +86,9 @@ def test_keys_that_occur_once_get_no_row_at_any_batch_size(per_step):
 
 
 def test_admission_counts_survive_the_switch_to_revised_rules():
+    """Keys need three occurrences for admission, and two keys have been seen before the rules change. Each key is
+    admitted at its third occurrence overall.
+    """
     spec = spec_of(admit_after=3)
     store = store_with_original_rules(spec)
     store.apply([batch_of(spec, [1, 1, 2])])

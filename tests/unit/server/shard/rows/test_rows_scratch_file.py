@@ -22,6 +22,9 @@ def synced(monkeypatch):
 
 
 def test_a_view_syncs_its_rows_as_they_accumulate(tmp_path, monkeypatch, synced):
+    """Four steps update 60 rows under an open view that has no memory budget. Its temporary file is synced twice
+    along the way, and the view stays intact.
+    """
     monkeypatch.setattr(frozen, "MEMORY_BYTES", 0)
     spec = spec_of()
     store = unsharded_store(spec)

@@ -76,6 +76,9 @@ def test_a_lookup_changes_nothing_and_reads_the_current_or_previous_step():
 
 
 def test_a_small_table_holds_exactly_max_rows_and_keeps_training_them():
+    """A table limited to 100 rows receives 99 keys, then those and 51 more. It admits one new key, rejects 50 and
+    updates the existing rows again.
+    """
     spec = spec_of(max_rows=100, buckets=None, optimizer=paramserver.sgd(1.0), init_scale=0)
     store = unsharded_store(spec)
     store.apply([batch_of(spec, range(99))])
@@ -88,6 +91,9 @@ def test_a_small_table_holds_exactly_max_rows_and_keeps_training_them():
 
 @pytest.mark.parametrize("max_rows", [32_768, 70_000, 300_000])
 def test_max_rows_keys_fit_into_a_large_table_and_at_most_five_percent_more(max_rows):
+    """A table admits `max_rows` keys without becoming full. Another 25% fill it, and it stays within 105% of
+    `max_rows`.
+    """
     spec = spec_of(1, paramserver.sgd(1.0), max_rows=max_rows, buckets=None)
     store = unsharded_store(spec)
     store.apply([batch_of(spec, np.arange(max_rows))])
@@ -136,6 +142,9 @@ def test_row_expires_after_the_configured_steps_and_is_reinitialized(after):
 
 
 def test_foreign_or_unordered_keys_are_rejected_without_effect():
+    """A store is given keys from other buckets, pieces out of order and overlapping pieces. Each raises, and the
+    digest does not change.
+    """
     spec = spec_of()
     store, batch = RowStore(spec, range(4)), batch_of(spec, range(100))
     before = store.digest()
@@ -166,6 +175,7 @@ def test_a_restored_part_continues_like_the_original():
 
 
 def test_a_corrupt_or_truncated_snapshot_is_rejected():
+    """A snapshot of 50 rows has a bit flipped or is truncated, at offsets 97 bytes apart. Every restore raises."""
     spec = spec_of()
     store = unsharded_store(spec)
     store.apply([batch_of(spec, range(50))])

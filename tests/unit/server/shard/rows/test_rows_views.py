@@ -78,6 +78,9 @@ def test_previous_view_shows_the_state_before_the_last_step():
 
 
 def test_snapshot_is_consistent_during_concurrent_training(monkeypatch, tmp_path):
+    """One thread writes a snapshot while another keeps training. The restored table has the digest from when the
+    view was opened.
+    """
     monkeypatch.setattr(frozen, "MEMORY_BYTES", 4000)
     store, step = trained(dim=2048, admit_after=2)
     digest, view, chunks = store.digest(), store.view(tmp_path), []
@@ -90,6 +93,9 @@ def test_snapshot_is_consistent_during_concurrent_training(monkeypatch, tmp_path
 
 
 def test_a_view_that_cannot_spill_is_lost_and_training_continues(monkeypatch, tmp_path):
+    """The directory for a view's temporary file does not exist. A training step still gives the right rows, and
+    reading the view raises ViewLost.
+    """
     monkeypatch.setattr(frozen, "MEMORY_BYTES", 0)
     (store, step), (other, other_step) = trained(), trained()
     view = store.view(tmp_path / "missing")
@@ -120,6 +126,9 @@ def test_incremental_pages_reproduce_the_table_including_evictions():
 
 
 def test_incremental_read_fails_beyond_the_eviction_history():
+    """Each step adds 30,000 rows that expire a step later. Reading the changes since step 2 lists 60,000 evictions,
+    and reading since step 1 raises StepGone.
+    """
     spec = spec_of(1, max_rows=100_000, expire_after_steps=1)
     store = unsharded_store(spec)
     for step in range(4):
