@@ -128,7 +128,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Setting
     patience = Patience(settings.timeout)
 
     def check_timeout(_: int, frame: FrameType | None) -> None:
-        if patience.over and any(one.f_code is IN_A_TEST for one, _ in traceback.walk_stack(frame)):
+        if patience.over and any(caller.f_code is IN_A_TEST for caller, _ in traceback.walk_stack(frame)):
             pytest_timeout.timeout_sigalrm(item, settings)
         signal.setitimer(signal.ITIMER_REAL, CHECK_INTERVAL_S)
 

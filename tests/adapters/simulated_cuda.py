@@ -169,7 +169,7 @@ def _install_storages():
 def _host(value):
     """The same memory as CPU tensors."""
     if isinstance(value, list):
-        return [_host(one) for one in value]
+        return [_host(item) for item in value]
     storage = value.untyped_storage()
     storage = torch._C._construct_storage_from_data_pointer(storage.data_ptr(), torch.device("cpu"), storage.nbytes())
     return torch.empty(0, dtype=value.dtype).set_(storage, value.storage_offset(), value.shape, value.stride())
@@ -182,9 +182,9 @@ _communicators = {}
 def _backend(group, tensor):
     backend = group._get_backend(tensor.device)
     if group.group_name not in _communicators:
-        found = [torch.zeros(1) for _ in range(group.size())]
-        backend.allgather([found], [torch.tensor([float(tensor.device.index)])]).wait()
-        if len({one.item() for one in found}) < len(found):
+        device_indexes = [torch.zeros(1) for _ in range(group.size())]
+        backend.allgather([device_indexes], [torch.tensor([float(tensor.device.index)])]).wait()
+        if len({index.item() for index in device_indexes}) < len(device_indexes):
             raise dist.DistBackendError(f"NCCL error: Duplicate GPU detected: several ranks on {tensor.device}")
         _communicators[group.group_name] = tensor.device
     if (own := _communicators[group.group_name]) != tensor.device:

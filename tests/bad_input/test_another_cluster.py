@@ -121,4 +121,4 @@ def test_client_detects_recreated_cluster() -> None:
             for request in (admin.members, lambda: admin.restore_tokens([])):
                 with pytest.raises(RequestRejected, match="was recreated"):
                     request()
-            assert [(one.name, one.ranks_held) for one in new.models()] == [("mine", 0)]
+            assert [(listed.name, listed.ranks_held) for listed in new.models()] == [("mine", 0)]

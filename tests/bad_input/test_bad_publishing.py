@@ -109,8 +109,8 @@ def test_changed_tensor_layout_starts_new_epoch(
     name = f"layout {request.node.callspec.id}"
     with paramserver.Publisher(client, name) as publisher:
         publisher.publish(FIRST, version=1)
-        found = publisher.publish(later, version=2)
-        assert (found.epoch, found.new_layout) == (2, True)
+        published = publisher.publish(later, version=2)
+        assert (published.epoch, published.new_layout) == (2, True)
         weights = paramserver.Subscriber(client, name).pull()
         assert (weights.epoch, sorted(weights)) == (2, sorted(later))
         assert not publisher.publish(later, version=3).new_layout

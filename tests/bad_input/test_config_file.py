@@ -119,8 +119,8 @@ def test_server_flags_are_accepted_as_config_keys(tmp_path: Path) -> None:
     path.write_text(
         "".join(f"{flag.name.removeprefix('--')} = 1\n" for flag in server.FLAGS if flag.key in server.KEYS)
     )
-    found, problems = settings.from_file(str(path), server.FLAGS)
-    assert (set(found), problems) == (set(server.KEYS), [])
+    values, problems = settings.from_file(str(path), server.FLAGS)
+    assert (set(values), problems) == (set(server.KEYS), [])
 
 
 @pytest.mark.parametrize(

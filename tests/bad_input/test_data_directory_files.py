@@ -71,16 +71,16 @@ def test_intact_directory_passes_verification(data_dir: str, capsys: pytest.Capt
     assert (code, err) == (0, "")
     assert out.splitlines()[-1] == "fine"
     assert "group 3: replica 65541 was deleted" in out
-    code, found = called(capsys, "wal", "verify", data_dir)
-    assert (code, found["ok"], found["in_use"], found["damage"], found["node"]) == (0, True, False, [], 1)
-    one, two = found["groups"]
-    assert (one["first_index"], one["last_index"], one["snapshot_id"], one["vote"]) == (21, 30, "s20-t1-n1", 2)
-    assert (two["replica"], two["last_index"]) == (65_540, 5)
+    code, report = called(capsys, "wal", "verify", data_dir)
+    assert (code, report["ok"], report["in_use"], report["damage"], report["node"]) == (0, True, False, [], 1)
+    first, second = report["groups"]
+    assert (first["first_index"], first["last_index"], first["snapshot_id"], first["vote"]) == (21, 30, "s20-t1-n1", 2)
+    assert (second["replica"], second["last_index"]) == (65_540, 5)
     code, out, _ = call(capsys, "snapshot", "verify", data_dir)
     assert code == 0
     assert "current" in out
-    code, found = called(capsys, "snapshot", "verify", data_dir)
-    assert [(each["state"], each["size_bytes"]) for each in found["snapshots"]] == [("current", 3_000_000)]
+    code, report = called(capsys, "snapshot", "verify", data_dir)
+    assert [(each["state"], each["size_bytes"]) for each in report["snapshots"]] == [("current", 3_000_000)]
 
 
 def test_dump_shows_every_record(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -118,10 +118,10 @@ def test_corrupt_log_entry_is_reported_with_location(data_dir: str, capsys: pyte
 def test_corrupt_hard_state_report_suggests_node_replace(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
     path, offset = record_of(data_dir, Kind.HARD_STATE, 1)
     flip(path, offset)
-    code, found = called(capsys, "wal", "verify", data_dir)
+    code, report = called(capsys, "wal", "verify", data_dir)
     assert code == 1
-    assert any("paramserver node replace" in line for line in found["damage"])
-    assert found["groups"][0]["hard_state_lost"]
+    assert any("paramserver node replace" in line for line in report["damage"])
+    assert report["groups"][0]["hard_state_lost"]
 
 
 def test_corruption_handled_by_earlier_start_is_only_a_note(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -211,12 +211,12 @@ def test_corrupt_or_missing_snapshot_is_reported(
         flip(path, os.path.getsize(path) - 20)
     else:
         os.unlink(path)
-    code, found = called(capsys, "snapshot", "verify", data_dir)
+    code, report = called(capsys, "snapshot", "verify", data_dir)
     assert code == 1
-    (one,) = found["snapshots"]
-    assert one["state"] == ("missing" if corruption == "missing" else "damaged")
-    assert one["path"] == path
-    assert corruption != "flip" or "chunk 2 (content offset 2097152)" in one["problem"]
+    (snapshot,) = report["snapshots"]
+    assert snapshot["state"] == ("missing" if corruption == "missing" else "damaged")
+    assert snapshot["path"] == path
+    assert corruption != "flip" or "chunk 2 (content offset 2097152)" in snapshot["problem"]
 
 
 def test_corrupt_identity_file_is_reported(data_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -234,8 +234,8 @@ def test_verify_succeeds_and_reports_directory_in_use(data_dir: str, capsys: pyt
     code, out, _ = call(capsys, "wal", "verify", data_dir)
     assert code == 0
     assert "a server is using this directory" in out
-    code, found = called(capsys, "snapshot", "verify", data_dir)
-    assert (code, found["in_use"]) == (0, True)
+    code, report = called(capsys, "snapshot", "verify", data_dir)
+    assert (code, report["in_use"]) == (0, True)
     lock.release()
 
 

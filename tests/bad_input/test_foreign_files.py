@@ -109,11 +109,11 @@ def test_snapshot_of_another_node_under_local_name_is_rejected(
     other = create_data_dir(tmp_path, node=2, index=25)
     name = f"{data_dir}/snapshots/group-1/s20-t1-n1.snapshot"
     shutil.copy(f"{other}/snapshots/group-1/s25-t1-n2.snapshot", name)
-    code, found = called(capsys, "snapshot", "verify", data_dir)
+    code, report = called(capsys, "snapshot", "verify", data_dir)
     assert code == 1
-    (one,) = found["snapshots"]
-    assert (one["state"], one["path"]) == ("damaged", name)
-    assert "its manifest describes snapshot 's25-t1-n2'" in one["problem"]
+    (snapshot,) = report["snapshots"]
+    assert (snapshot["state"], snapshot["path"]) == ("damaged", name)
+    assert "its manifest describes snapshot 's25-t1-n2'" in snapshot["problem"]
     with pytest.raises(SnapshotDamaged, match="s25-t1-n2"):
         SnapshotFiles(OsFileSystem(), f"{data_dir}/snapshots").meta(1, "s20-t1-n1")
 
@@ -124,7 +124,10 @@ def test_snapshot_not_recorded_in_log_is_ignored(
     """A newer snapshot from node 2 is copied in. It is listed as unrecorded, and startup uses the recorded one."""
     other = create_data_dir(tmp_path, node=2, index=25)
     shutil.copy(f"{other}/snapshots/group-1/s25-t1-n2.snapshot", f"{data_dir}/snapshots/group-1/")
-    code, found = called(capsys, "snapshot", "verify", data_dir)
+    code, report = called(capsys, "snapshot", "verify", data_dir)
     assert code == 0
-    assert {one["index"]: one["state"] for one in found["snapshots"]} == {20: "current", 25: "unrecorded"}
+    assert {snapshot["index"]: snapshot["state"] for snapshot in report["snapshots"]} == {
+        20: "current",
+        25: "unrecorded",
+    }
     assert open_log(data_dir).groups[1].snapshot.snapshot_id == "s20-t1-n1", "the log determines the current snapshot"

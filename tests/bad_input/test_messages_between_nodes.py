@@ -42,12 +42,12 @@ def quiescent_cluster() -> tuple[Cluster, Node]:
 
 
 def raft_states(node: Node) -> list[Any]:
-    found = []
+    states = []
     for handle in node.runtime.groups.values():
         status = handle.status().core
         assert status is not None
-        found.append((status.role, status.term, status.leader, status.vote, status.commit_index, status.last_index))
-    return found
+        states.append((status.role, status.term, status.leader, status.vote, status.commit_index, status.last_index))
+    return states
 
 
 def drop_counts(node: Node) -> dict[str, int]:

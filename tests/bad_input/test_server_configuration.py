@@ -57,13 +57,13 @@ def test_valid_configuration_has_no_problems() -> None:
     ],
 )
 def test_invalid_setting_is_reported_with_explanation(fields: dict[str, object], phrases: list[str]) -> None:
-    found = "\n".join(problems(**fields))
-    assert all(word in found for word in phrases), found
+    message = "\n".join(problems(**fields))
+    assert all(word in message for word in phrases), message
 
 
 def test_all_problems_are_reported_together() -> None:
-    found = problems(node=9, data_dir="", heartbeat_ms=900, lease_ms=1, listen="x")
-    assert len(found) == 5
+    messages = problems(node=9, data_dir="", heartbeat_ms=900, lease_ms=1, listen="x")
+    assert len(messages) == 5
 
 
 def test_server_rejects_metrics_port_in_use(tmp_path: Path) -> None:

@@ -46,9 +46,9 @@ def test_optimizer_is_named_only_in_its_module_the_registry_and_the_exports(kind
     command += tuple(f":!{path}" for path in ("*torch*", "*transformers*", "*lightning*", "*lab/simulation/*"))
     command += (":!worker/adapters/jax/optax_chain.py",)
     command += tuple(f":!{path}" for path in ("*table*", "*/_old_pickles.py", "*/known_answers.py"))
-    found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
+    paths = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
     folder = "paramserver/numerics/optimizers"
-    assert set(found) == {"paramserver/__init__.py", f"{folder}/__init__.py", f"{folder}/{kind}.py"}
+    assert set(paths) == {"paramserver/__init__.py", f"{folder}/__init__.py", f"{folder}/{kind}.py"}
 
 
 def test_a_codec_has_one_name_everywhere() -> None:

@@ -19,11 +19,11 @@ def rows() -> dict[int, tuple[set[str], str]]:
     """Map each fault number in the chaos table to its chaos kinds and its note."""
     text = INDEX.read_text()
     table = text[text.index("| # | chaos kinds |") :].split("\n\n")[0].splitlines()[2:]
-    found = {}
+    by_number = {}
     for line in table:
         number, kinds, more = (cell.strip() for cell in line.strip("|").split("|"))
-        found[int(number)] = (set(re.findall(r"`(\w+)`", kinds)), more)
-    return found
+        by_number[int(number)] = (set(re.findall(r"`(\w+)`", kinds)), more)
+    return by_number
 
 
 def test_every_process_fault_is_in_the_full_suite_or_has_a_reason() -> None:

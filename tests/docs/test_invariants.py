@@ -19,17 +19,17 @@ def cited() -> dict[tuple[str, str], str]:
     listed = subprocess.run(
         ["git", "ls-files", *DIRECTORIES], cwd=ROOT, capture_output=True, text=True, check=True
     ).stdout
-    found = {}
+    citations = {}
     for path in listed.split():
         if path.endswith((".py", ".proto", ".txt")) and "_pb2" not in path and "test_invariants" not in path:
-            for one in CITED.findall((ROOT / path).read_text()):
-                if "-" in one[1] or one[1] in NAMED.values():
-                    found[one] = path
-    return found
+            for citation in CITED.findall((ROOT / path).read_text()):
+                if "-" in citation[1] or citation[1] in NAMED.values():
+                    citations[citation] = path
+    return citations
 
 
 def test_every_citation_matches_a_documented_invariant() -> None:
-    assert {one: path for one, path in cited().items() if NAMED.get(one[0]) != one[1]} == {}
+    assert {citation: path for citation, path in cited().items() if NAMED.get(citation[0]) != citation[1]} == {}
 
 
 def test_every_invariant_is_cited() -> None:
@@ -39,5 +39,5 @@ def test_every_invariant_is_cited() -> None:
 
 def test_code_does_not_cite_documents_outside_the_repository() -> None:
     pattern = "R[U]LES|H[A]ZARDS|F[A]ULTS|D[E]SIGN section"
-    found = subprocess.run(["git", "grep", "-nwE", pattern, "--", ":!docs"], cwd=ROOT, capture_output=True, text=True)
-    assert found.stdout == ""
+    result = subprocess.run(["git", "grep", "-nwE", pattern, "--", ":!docs"], cwd=ROOT, capture_output=True, text=True)
+    assert result.stdout == ""

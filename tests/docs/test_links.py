@@ -43,7 +43,7 @@ def test_every_mentioned_source_file_exists(page: Path) -> None:
 def test_every_mentioned_function_exists(page: Path) -> None:
     """For each `path/file.py:function` reference, that file defines the function."""
     named = re.findall(r"`([\w/.-]+\.py):([a-z_]\w*)`", page.read_text())
-    assert [one for one in named if f"def {one[1]}(" not in (ROOT / one[0]).read_text()] == []
+    assert [citation for citation in named if f"def {citation[1]}(" not in (ROOT / citation[0]).read_text()] == []
 
 
 def test_the_first_node_has_the_same_port_on_all_pages() -> None:

@@ -40,9 +40,9 @@ def test_every_call_documents_its_exceptions() -> None:
 
 def test_array_calls_document_their_shapes() -> None:
     """Each call that accepts or returns arrays mentions their shape, except for calls that refer to another call."""
-    found = [call for call in CALLS if call.name.rpartition(".")[2] in ARRAYS]
-    assert len(found) >= 2 * len(ARRAYS) - 1
-    without = [one.name for one in found if "shape" not in one.doc and "as of `push_pull`" not in one.doc]
+    array_calls = [call for call in CALLS if call.name.rpartition(".")[2] in ARRAYS]
+    assert len(array_calls) >= 2 * len(ARRAYS) - 1
+    without = [call.name for call in array_calls if "shape" not in call.doc and "as of `push_pull`" not in call.doc]
     spared = {
         "paramserver.Model.pull_later",
         "paramserver.Model.wait",
@@ -54,7 +54,7 @@ def test_array_calls_document_their_shapes() -> None:
 
 def test_timeouts_document_their_unit() -> None:
     blocking = [call for call in CALLS if "timeout" in call.shown and ".aio." not in call.name]
-    assert [one.name for one in blocking if not re.search("second|as of|as in|future", one.doc, re.IGNORECASE)] == []
+    assert [call.name for call in blocking if not re.search("second|as of|as in|future", call.doc, re.IGNORECASE)] == []
 
 
 def in_reference() -> set[str]:
@@ -77,8 +77,8 @@ def test_every_type_that_a_public_call_returns_is_in_the_reference() -> None:
     returned = set()
     for line in api.LOCK.read_text().splitlines():
         # A line is either `call(arguments) -> type` or `property: type`.
-        if not line.startswith("class ") and (found := re.search(r"(?:\) -> |^[\w.]+: )(.*)$", line)):
-            returned |= set(re.findall(r"[A-Za-z_][\w.]*", found[1]))
+        if not line.startswith("class ") and (match := re.search(r"(?:\) -> |^[\w.]+: )(.*)$", line)):
+            returned |= set(re.findall(r"[A-Za-z_][\w.]*", match[1]))
     ours = {name.rpartition(".")[2] for name in returned if not name.startswith(("np.", "npt.", "torch."))}
     ours -= {*dir(builtins), *typing.__all__, "Array", "Flat", "T"}
     assert {"Description", "Saved", "ModelSpec"} <= ours

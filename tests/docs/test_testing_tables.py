@@ -22,15 +22,15 @@ _NAMED = re.compile(r"`(test_\w+\.py)::(test_\w+)`")
 @cache
 def names_in(path: Path) -> frozenset[str]:
     """Names of test functions, found without importing the file."""
-    found = ast.walk(ast.parse(path.read_text()))
-    return frozenset(one.name for one in found if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef))
+    nodes = ast.walk(ast.parse(path.read_text()))
+    return frozenset(node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
 
 
 @cache
 def files() -> dict[str, Path]:
-    found = sorted(TESTS.rglob("test_*.py"))
-    assert len({path.name for path in found}) == len(found), "names of test files are unique"
-    return {path.name: path for path in found}
+    paths = sorted(TESTS.rglob("test_*.py"))
+    assert len({path.name for path in paths}) == len(paths), "names of test files are unique"
+    return {path.name: path for path in paths}
 
 
 def exists(file: str, test: str) -> bool:
@@ -69,9 +69,9 @@ def test_every_test_that_the_document_names_exists() -> None:
     ids=["faults", "bad input"],
 )
 def test_every_row_has_tests(title: str, rows: set[int]) -> None:
-    found = dict(numbered(title))
-    assert set(found) == rows
-    assert [number for number, cells in found.items() if not _NAMED.search(cells[-1])] == []
+    cells_by_number = dict(numbered(title))
+    assert set(cells_by_number) == rows
+    assert [number for number, cells in cells_by_number.items() if not _NAMED.search(cells[-1])] == []
 
 
 def test_raft_table_lists_exactly_the_paper_tests() -> None:

@@ -60,9 +60,9 @@ def test_all_nodes_apply_acknowledged_commands(tmp_path: Path) -> None:
     """
     with Servers(tmp_path, groups=2) as servers:
         servers.await_leaders(2)
-        found = commit.measured(servers, "stream", 100, 8, 0.3)
+        result = commit.measured(servers, "stream", 100, 8, 0.3)
         servers.await_equal()
-        assert min(map(servers.count, servers.nodes)) >= found["operations"] > 0
+        assert min(map(servers.count, servers.nodes)) >= result["operations"] > 0
         # Commands that were in flight when the client exited may commit later.
         wait_for(lambda: len(set(map(servers.count, servers.nodes))) == 1, "equal counts", 30)
 
@@ -86,7 +86,7 @@ def test_command_encoding_round_trips() -> None:
     """
     payloads = [b"one", b"", b"three"]
     data = wire.encode_commands(7, payloads, [1, 2, 3])
-    assert [(number, bytes(one), crc) for number, one, crc in wire.decode_commands(data)] == [
+    assert [(number, bytes(payload), crc) for number, payload, crc in wire.decode_commands(data)] == [
         (7, b"one", 1),
         (8, b"", 2),
         (9, b"three", 3),

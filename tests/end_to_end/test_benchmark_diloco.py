@@ -16,6 +16,6 @@ pytestmark = pytest.mark.slow
 def test_leader_kills_during_rounds_keep_weights_bit_identical(tmp_path: Path) -> None:
     out = tmp_path / "diloco.json"
     main(["--quick", "--parts", "kill", "--out", str(out)])
-    found = json.loads(out.read_text())["parts"]["kill"]
-    assert found["same_digest"]
-    assert found["worst_ms"] > 0
+    result = json.loads(out.read_text())["parts"]["kill"]
+    assert result["same_digest"]
+    assert result["worst_ms"] > 0

@@ -20,8 +20,8 @@ def test_benchmark_reports_every_measurement(tmp_path: Path) -> None:
         [sys.executable, "-m", "benchmarks.many_models", *flags], cwd=ROOT, capture_output=True, text=True
     )
     assert result.returncode == 0, result.stderr
-    found = json.loads(out.read_text())
-    assert found["models"] == 10
-    assert found["memory_mb_a_server"] < 10
+    report = json.loads(out.read_text())
+    assert report["models"] == 10
+    assert report["memory_mb_a_server"] < 10
     for figure in ("create_s", "list_s", "open_s", "open_after_failover_s", "restart_s", "delete_s", "status_bytes"):
-        assert found[figure] > 0, figure
+        assert report[figure] > 0, figure

@@ -23,6 +23,6 @@ def test_benchmark_measures_kill_backup_and_restore(tmp_path: Path) -> None:
         [sys.executable, "-m", "benchmarks.recovery", *flags], cwd=ROOT, capture_output=True, text=True
     )
     assert result.returncode == 0, result.stderr
-    found = json.loads(out.read_text())
-    assert (len(found["kills"]), found["backup_mb"]) == (1, 6)
-    assert "Model: 2 MB" in recovery.table(found)
+    report = json.loads(out.read_text())
+    assert (len(report["kills"]), report["backup_mb"]) == (1, 6)
+    assert "Model: 2 MB" in recovery.table(report)

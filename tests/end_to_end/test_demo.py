@@ -89,8 +89,8 @@ def test_bf16_demo_is_bit_identical_to_its_fault_free_run(demo_run: DemoRun) -> 
     assert lossy.outcome is not None
     assert demo_run.outcome is not None
     ends = [
-        {record.end.digest for record in one.reference.records if record.end}
-        for one in (lossy.outcome, demo_run.outcome)
+        {record.end.digest for record in outcome.reference.records if record.end}
+        for outcome in (lossy.outcome, demo_run.outcome)
     ]
     assert len(ends[0]) == len(ends[1]) == 1
     assert ends[0] != ends[1]
@@ -187,7 +187,7 @@ def test_table_demo_is_bit_identical_after_kills(capsys: pytest.CaptureFixture[s
     """The table demo kills a server and a worker. It passes, and the row count equals admissions minus evictions."""
     assert main(["demo", "--tables", "--steps", "32", "--json"]) == 0
     summary = json.loads(capsys.readouterr().out)
-    assert (summary["bit_identical"], [one["what"] for one in summary["kills"]]) == (True, ["server", "worker"])
+    assert (summary["bit_identical"], [kill["what"] for kill in summary["kills"]]) == (True, ["server", "worker"])
     assert (
         summary["table"]["admitted"] - summary["table"]["evicted"]
         == summary["table"]["rows"]
@@ -206,7 +206,7 @@ def test_rounds_demo_is_bit_identical_to_replay(tmp_path: Path) -> None:
     assert code == 0, err.getvalue()
     summary = json.loads(out.getvalue())
     assert summary["bit_identical"] is True
-    assert [(one["event"], one["number"]) for one in summary["events"] if one["event"] != "server_killed"] == [
+    assert [(event["event"], event["number"]) for event in summary["events"] if event["event"] != "server_killed"] == [
         ("worker_comes", 3),
         ("worker_killed", 1),
         ("worker_comes", 4),

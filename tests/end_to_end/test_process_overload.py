@@ -45,8 +45,8 @@ def test_fault_26_tenfold_load_is_shed_without_leader_change(tmp_path: Path) -> 
     assert result["attempts"]["pulls"] > 0
     assert [name for name, held in result["checks"].items() if not held] == [], json.dumps(result, indent=1)
     most = result["most"].values()
-    assert max(one["push_streams"] for one in most) <= 4, "the configured stream limit was exceeded"
-    assert max(one["sums_bytes_most"] for one in most) <= 16 * MIB
+    assert max(peaks["push_streams"] for peaks in most) <= 4, "the configured stream limit was exceeded"
+    assert max(peaks["sums_bytes_most"] for peaks in most) <= 16 * MIB
 
 
 @pytest.mark.slow
@@ -65,7 +65,7 @@ def test_fault_29_workers_resume_after_outage_without_retry_storm(tmp_path: Path
 
         def steps() -> dict[str, int]:
             counts = counted([flood])
-            return {name: counts[name] for name in (f"steps_{one}" for one in range(pushers))}
+            return {name: counts[name] for name in (f"steps_{pusher}" for pusher in range(pushers))}
 
         cluster.wait_for(lambda: min(steps().values()) > 0, "a step of every worker")
         for node in cluster.servers:
@@ -74,12 +74,14 @@ def test_fault_29_workers_resume_after_outage_without_retry_storm(tmp_path: Path
         cluster.wait_for(lambda: counted([flood])["attempts_0"] > before["attempts_0"] + 5, "workers to retry")
         cluster.start()
         known = steps()
-        cluster.wait_for(lambda: all(steps()[one] > known[one] + 1 for one in known), "every worker to resume", 60)
+        cluster.wait_for(
+            lambda: all(steps()[counter] > known[counter] + 1 for counter in known), "every worker to resume", 60
+        )
         passed_s, after = time.monotonic() - begun_s, counted([flood])
         most = RETRIES_AT_ONCE + RETRIES_PER_S * (passed_s + 1)
-        for one in range(pushers):
-            tried = after[f"attempts_{one}"] - before[f"attempts_{one}"]
-            assert tried <= most, f"worker {one} tried {tried} times in {passed_s:.1f} s"
+        for pusher in range(pushers):
+            tried = after[f"attempts_{pusher}"] - before[f"attempts_{pusher}"]
+            assert tried <= most, f"worker {pusher} tried {tried} times in {passed_s:.1f} s"
         assert not after["refused_without_a_time"]
         assert not [name for name in after if name.startswith("failed_")]
 
@@ -178,8 +180,8 @@ def test_push_stream_with_unread_responses_is_ended(impatient: Cluster) -> None:
         stream = deaf.ranked(opened, 1, 0, claim)
         ones = np.ones(block // 4, np.float32)
         for step in range(steps):
-            for one in range(blocks):
-                stream.push(one, step, ones)
+            for block_index in range(blocks):
+                stream.push(block_index, step, ones)
         impatient.wait_for(lambda: gauge(impatient, "replies_without_weights") > 0, "replies to go without weights")
         impatient.wait_for(lambda: gauge(impatient, "push_streams") == 0, "the stream to be ended")
         assert gauge(impatient, "replies_bytes") == 0

@@ -29,9 +29,9 @@ def violations(source):
 
 
 def test_no_adapter_uses_a_private_member_of_model():
-    files = [WORKER / name for name in ADAPTERS] + [one for name in PACKAGES for one in (WORKER / name).rglob("*.py")]
-    found = {str(file.relative_to(WORKER)): violations(file.read_text()) for file in files}
-    assert {name: lines for name, lines in found.items() if lines} == {}
+    files = [WORKER / name for name in ADAPTERS] + [path for name in PACKAGES for path in (WORKER / name).rglob("*.py")]
+    by_file = {str(file.relative_to(WORKER)): violations(file.read_text()) for file in files}
+    assert {name: lines for name, lines in by_file.items() if lines} == {}
 
 
 def test_check_detects_private_member_access():

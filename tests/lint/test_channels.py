@@ -13,22 +13,22 @@ def constructor_uses(source: str) -> list[str]:
     """List the uses of gRPC's channel constructors, including uses in scripts inside string literals."""
     if not any(maker in source for maker in CONSTRUCTORS):
         return []  # parsing every file takes seconds
-    found = []
+    uses = []
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Attribute) and node.attr in CONSTRUCTORS:
-            found.append(f"line {node.lineno}: {node.attr}")
+            uses.append(f"line {node.lineno}: {node.attr}")
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("grpc"):
-            found += [f"line {node.lineno}: {name.name}" for name in node.names if name.name in CONSTRUCTORS]
+            uses += [f"line {node.lineno}: {name.name}" for name in node.names if name.name in CONSTRUCTORS]
         if isinstance(node, ast.Constant) and isinstance(node.value, str):
-            found += [f"line {node.lineno}: {maker}" for maker in CONSTRUCTORS if f".{maker}(" in node.value]
-    return found
+            uses += [f"line {node.lineno}: {maker}" for maker in CONSTRUCTORS if f".{maker}(" in node.value]
+    return uses
 
 
 def test_only_the_channels_module_opens_grpc_channels() -> None:
     """A scan of all Python files finds gRPC's channel constructors only in the channels module and in this file."""
     paths = [path for directory in DIRECTORIES for path in sorted((ROOT / directory).rglob("*.py"))]
     assert len(paths) > 300
-    wrong = {str(path.relative_to(ROOT)): found for path in paths if (found := constructor_uses(path.read_text()))}
+    wrong = {str(path.relative_to(ROOT)): uses for path in paths if (uses := constructor_uses(path.read_text()))}
     wrong.pop(str(Path(__file__).relative_to(ROOT)))
     assert wrong.pop(PLACE)
     assert not wrong, f"use open_channel or open_async_channel of {PLACE}: {wrong}"

@@ -52,7 +52,7 @@ def test_a_binary_that_cannot_be_loaded_falls_back(sources: Path) -> None:
 
 def test_the_sources_avoid_macros_that_depend_on_the_building_python() -> None:
     """The headers of Python 3.12 and 3.13 return singletons without a reference, which aborts Python 3.11."""
-    assert [one.name for one in build.DIRECTORY.glob("*.[ch]") if "Py_RETURN_" in one.read_text()] == []
+    assert [path.name for path in build.DIRECTORY.glob("*.[ch]") if "Py_RETURN_" in path.read_text()] == []
 
 
 def test_kernel_setting_accepts_numpy_and_reports_unknown_values() -> None:
@@ -78,4 +78,6 @@ def test_the_binary_has_no_fused_or_approximate_arithmetic() -> None:
     listing = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     used = set(re.findall(r":\t(\w+)", listing))
     assert used & {"vsqrtps", "fsqrt"}, "the loops are not vectorized"
-    assert [one for one in used if re.match(r"v?(fn?m(add|sub|la|ls)|f?rcp|f?rsqrt|frecp)", one)] == []
+    assert [
+        instruction for instruction in used if re.match(r"v?(fn?m(add|sub|la|ls)|f?rcp|f?rsqrt|frecp)", instruction)
+    ] == []

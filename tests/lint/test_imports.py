@@ -87,8 +87,8 @@ def test_client_import_loads_no_server_module(statement: str) -> None:
 
 def test_worker_and_consensus_are_imported_only_through_paramserver() -> None:
     """No file imports them as top-level packages. In a checkout, that would load a second copy of each module."""
-    found = run("git", "grep", "-nE", r"^\s*(from|import) (worker|consensus)\b", "--", "*.py", "*.pyi", "*.md").stdout
-    assert found == ""
+    matches = run("git", "grep", "-nE", r"^\s*(from|import) (worker|consensus)\b", "--", "*.py", "*.pyi", "*.md").stdout
+    assert matches == ""
 
 
 def test_client_and_cli_imports_load_no_optional_dependency() -> None:

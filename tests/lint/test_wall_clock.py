@@ -36,15 +36,15 @@ ALLOWED = {
 
 
 def reads(source: str) -> list[str]:
-    found = []
+    clock_reads = []
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.ImportFrom) and any((node.module, name.name) in WALL for name in node.names):
-            found.append(f"line {node.lineno}: from {node.module} import ...")
+            clock_reads.append(f"line {node.lineno}: from {node.module} import ...")
         if isinstance(node, ast.Attribute):
             owner = node.value.attr if isinstance(node.value, ast.Attribute) else getattr(node.value, "id", "")
             if (owner, node.attr) in WALL:
-                found.append(f"line {node.lineno}: {owner}.{node.attr}")
-    return found
+                clock_reads.append(f"line {node.lineno}: {owner}.{node.attr}")
+    return clock_reads
 
 
 def test_only_allowed_modules_read_the_wall_clock() -> None:

@@ -70,13 +70,13 @@ def test_wheel_contains_one_complete_typed_package(wheel: zipfile.ZipFile) -> No
 
 def install_targets(paths: tuple[Path, ...] | list[Path]) -> list[tuple[str, str]]:
     """Return (file, argument) for each `pip install` of this package in the given files."""
-    found = []
+    targets = []
     for path in paths:
         for groups in INSTALL.findall(path.read_text(encoding="utf-8")):
             what = "".join(groups)
             if what.startswith(("paramserver", ".", "git+", "dist/")):
-                found.append((str(path.relative_to(ROOT)), what))
-    return found
+                targets.append((str(path.relative_to(ROOT)), what))
+    return targets
 
 
 def problem(what: str, extras: set[str], built: str) -> str:
@@ -94,9 +94,9 @@ def test_documented_install_commands_are_valid(wheel: zipfile.ZipFile) -> None:
     """Each `pip install` in the documentation or source has valid syntax and names only existing extras."""
     extras = set(metadata(wheel).get_all("Provides-Extra", []))
     built = Path(wheel.filename or "").name
-    found = [*install_targets(PAGES), *install_targets(SOURCES)]
-    assert len(found) > 10
-    assert [(where, what, why) for where, what in found if (why := problem(what, extras, built))] == []
+    targets = [*install_targets(PAGES), *install_targets(SOURCES)]
+    assert len(targets) > 10
+    assert [(where, what, why) for where, what in targets if (why := problem(what, extras, built))] == []
     assert problem("paramserver[nothing]", extras, built)
     assert problem("git+https://host/paramserver[demo]", extras, built)
     assert problem("dist/paramserver-0.0.9-py3-none-any.whl[demo]", extras, built), "a wrong version must fail"

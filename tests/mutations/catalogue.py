@@ -41,10 +41,10 @@ def load_all() -> list[Mutation]:
 def table() -> str:
     """Return the table of known bugs for tests/README.md, with one test that catches each bug."""
     lines = ["| known bug | mutation | caught by |", "|---|---|---|"]
-    for one in sorted(load_all(), key=lambda mutation: (mutation.hazard_number, mutation.name)):
-        file, _, test = one.caught_by[0].rpartition("/")[2].partition("::")
-        more = f" and {len(one.caught_by) - 1} more" if len(one.caught_by) > 1 else ""
-        lines.append(f"| {one.hazard.partition(': ')[2]} | `{one.name}` | `{file}::{test}`{more} |")
+    for mutation in sorted(load_all(), key=lambda mutation: (mutation.hazard_number, mutation.name)):
+        file, _, test = mutation.caught_by[0].rpartition("/")[2].partition("::")
+        more = f" and {len(mutation.caught_by) - 1} more" if len(mutation.caught_by) > 1 else ""
+        lines.append(f"| {mutation.hazard.partition(': ')[2]} | `{mutation.name}` | `{file}::{test}`{more} |")
     return "\n".join(lines)
 
 

@@ -11,7 +11,7 @@ CAUGHT_BY = ["tests/simulation/test_simulation_locks.py::test_locks_exclude_and_
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     def reached(self: BarrierParties) -> int | None:
-        steps = sorted((one.step for one in self.arrivals), reverse=True)
+        steps = sorted((arrival.step for arrival in self.arrivals), reverse=True)
         return steps[self.parties - 1] if len(steps) >= self.parties else None
 
     monkeypatch.setattr(BarrierParties, "reached", reached)

@@ -17,6 +17,6 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     kept = versions._kept
 
     def with_gaps(published: tuple[VersionRecord, ...], command: PublishVersion) -> tuple[VersionRecord, ...]:
-        return tuple(one for one in kept(published, command) if one.weights or one.delta)
+        return tuple(version for version in kept(published, command) if version.weights or version.delta)
 
     monkeypatch.setattr(versions, "_kept", with_gaps)

@@ -26,8 +26,8 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def last_value(self: RankValues, command: AddGathered, members: int, version: int) -> RankValues:
         values, name = with_gathered(self, command, members, version), (command.position, command.key)
-        one = values.gathered[name]
-        changed = replace(one, values={**one.values, command.rank: command.value})
+        existing = values.gathered[name]
+        changed = replace(existing, values={**existing.values, command.rank: command.value})
         return replace(values, gathered={**values.gathered, name: changed})
 
     monkeypatch.setattr(RankValuesService, "gather", always_adds)

@@ -15,7 +15,11 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    def newest(found: Iterable[ModelRecord], name: str) -> ModelRecord | None:
-        return max((one for one in found if one.spec.name == name), key=lambda one: one.generation, default=None)
+    def newest(records: Iterable[ModelRecord], name: str) -> ModelRecord | None:
+        return max(
+            (record for record in records if record.spec.name == name),
+            key=lambda record: record.generation,
+            default=None,
+        )
 
     monkeypatch.setattr(table, "named", newest)

@@ -16,9 +16,9 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def find_by_model_alone(self: ShardMachine, model: int, generation: int) -> Shard | RejectReason:
         for known in range(1, 100):
-            found = find(self, model, known)
-            if not isinstance(found, RejectReason):
-                return found
+            result = find(self, model, known)
+            if not isinstance(result, RejectReason):
+                return result
         return find(self, model, generation)
 
     monkeypatch.setattr(ShardMachine, "_find", find_by_model_alone)

@@ -22,7 +22,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     repeated: dict[TableShard, UpdateRows] = {}
 
     def remember_repeats(self: TableShard, index: int, command: UpdateBlock) -> BlockVersion:
-        if isinstance(command, UpdateRows) and any(one.piece == command.piece for one in self._kept_pieces()):
+        if isinstance(command, UpdateRows) and any(kept.piece == command.piece for kept in self._kept_pieces()):
             repeated[self] = command
         return update(self, index, command)
 

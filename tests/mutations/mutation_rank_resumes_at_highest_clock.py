@@ -15,7 +15,7 @@ CAUGHT_BY = [
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     async def highest(self: AsyncEngine, lease: RankLease) -> int:
-        found = await self._puller.states(consistency=LINEARIZABLE)
-        return max(one.clocks[lease.rank] for one in found.values())
+        states = await self._puller.states(consistency=LINEARIZABLE)
+        return max(state.clocks[lease.rank] for state in states.values())
 
     monkeypatch.setattr(AsyncEngine, "_first_step", highest)

@@ -109,18 +109,21 @@ def main(args: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="mutations to run (default: all)")
     options = parser.parse_args(args)
-    unknown = set(options.names) - {one.mutation for one in BROKEN}
+    unknown = set(options.names) - {mutant.mutation for mutant in BROKEN}
     if unknown:
-        parser.error(f"no {', '.join(sorted(unknown))}; there are: {', '.join(one.mutation for one in BROKEN)}")
+        parser.error(f"no {', '.join(sorted(unknown))}; there are: {', '.join(mutant.mutation for mutant in BROKEN)}")
     missed = 0
-    chosen = [one for one in BROKEN if not options.names or one.mutation in options.names]
-    for one in chosen:
+    chosen = [mutant for mutant in BROKEN if not options.names or mutant.mutation in options.names]
+    for mutant in chosen:
         began_s = time.monotonic()
-        result = run(one)
-        hit = found(one, result)
+        result = run(mutant)
+        hit = found(mutant, result)
         missed += not hit
         seconds = time.monotonic() - began_s
-        print(f"{'caught' if hit else 'MISSED'}  {one.mutation:<28} {one.name}; {one.kind}: {hit} ({seconds:.1f} s)")
+        print(
+            f"{'caught' if hit else 'MISSED'}  {mutant.mutation:<28} {mutant.name}; "
+            f"{mutant.kind}: {hit} ({seconds:.1f} s)"
+        )
         if not hit:
             print(*result.problems, sep="\n")
         sys.stdout.flush()

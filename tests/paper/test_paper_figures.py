@@ -187,9 +187,9 @@ def test_figure_2_leaders_respond_after_the_entry_was_applied() -> None:
     host = leader(1)
     host.propose(b"x")
     host.persist()
-    assert [one.payload for one in host.applied if one.payload == b"x"] == []
+    assert [log_entry.payload for log_entry in host.applied if log_entry.payload == b"x"] == []
     host.match(2, 3)
-    assert [one.payload for one in host.applied][-1] == b"x"
+    assert [log_entry.payload for log_entry in host.applied][-1] == b"x"
 
 
 def test_figure_2_leaders_send_from_next_index_and_back_off_on_rejection() -> None:
@@ -205,7 +205,7 @@ def test_figure_2_leaders_send_from_next_index_and_back_off_on_rejection() -> No
     assert again.previous_index < 3
     host.match(2, 4)
     follows = only(AppendRequest, host.propose(b"x"), to=2)
-    assert (follows.previous_index, [one.index for one in follows.entries]) == (4, [5])
+    assert (follows.previous_index, [log_entry.index for log_entry in follows.entries]) == (4, [5])
 
 
 # --- 5.6 --------------------------------------------------------------------------------------------------------------
@@ -280,12 +280,12 @@ def test_dissertation_3_8_entries_are_applied_again_after_a_restart() -> None:
     for payload in (b"a", b"b", b"c"):
         host.propose(payload)
     cluster.settle()
-    before = [one.payload for one in host.applied]
+    before = [log_entry.payload for log_entry in host.applied]
     for each in cluster.up():
         each.start()
     cluster.run(2000)
     for each in cluster.up():
-        assert [one.payload for one in each.applied][: len(before)] == before
+        assert [log_entry.payload for log_entry in each.applied][: len(before)] == before
 
 
 def test_dissertation_6_2_follower_rejects_a_proposal_and_names_the_leader() -> None:
@@ -310,7 +310,7 @@ def test_dissertation_10_2_2_leader_batches_proposals() -> None:
     for peer in (2, 3):
         host.match(peer, 2)
     request = only(AppendRequest, host.propose(b"a", b"b", b"c"), to=2)
-    assert [one.payload for one in request.entries] == [b"a", b"b", b"c"]
+    assert [log_entry.payload for log_entry in request.entries] == [b"a", b"b", b"c"]
     assert len(host.writing) == 1
 
 
@@ -323,4 +323,4 @@ def test_dissertation_10_2_2_leader_pipelines_append_requests() -> None:
     for payload in (b"a", b"b", b"c"):
         host.propose(payload)
     sent = of(AppendRequest, host.sent, to=2)
-    assert [(one.previous_index, len(one.entries)) for one in sent] == [(2, 1), (3, 1), (4, 1)]
+    assert [(request.previous_index, len(request.entries)) for request in sent] == [(2, 1), (3, 1), (4, 1)]

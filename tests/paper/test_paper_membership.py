@@ -30,7 +30,7 @@ NEW = Configuration((3, 4, 5), next_replica=6)
 def ready_to_change(replica: int = 1, configuration: Configuration = OLD) -> Host:
     """Return a leader that has committed an entry in its term and whose learners have caught up."""
     host = Host(replica, configuration).lead()
-    (round_number, *_) = {one.round for one in of(Heartbeat, host.tick(50))}
+    (round_number, *_) = {heartbeat.round for heartbeat in of(Heartbeat, host.tick(50))}
     for peer in host.core.status().match:
         host.step(host.message(HeartbeatResponse, sender=peer, round=round_number, match_index=1))
     host.persist()
@@ -62,7 +62,7 @@ def grants_vote(host: Host, sender: int, *, term: int, pre: bool = False) -> boo
 
 def test_6_log_entries_are_replicated_to_all_servers_in_both_configurations() -> None:
     host = joint_leader()
-    assert {one.to for one in of(AppendRequest, host.propose(b"x"))} == {2, 3, 4, 5}
+    assert {request.to for request in of(AppendRequest, host.propose(b"x"))} == {2, 3, 4, 5}
 
 
 @pytest.mark.parametrize("replica", [1, 3, 4])
@@ -70,7 +70,7 @@ def test_6_any_server_from_either_configuration_may_serve_as_leader(replica: int
     """Under the joint configuration, an old, a shared or a new voter times out and campaigns among all the others."""
     host = Host(replica, JOINT)
     host.tick(5000)
-    assert {one.to for one in of(VoteRequest, host.sent)} == {1, 2, 3, 4, 5} - {replica}
+    assert {request.to for request in of(VoteRequest, host.sent)} == {1, 2, 3, 4, 5} - {replica}
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_6_a_server_always_uses_the_latest_configuration_in_its_log() -> None:
     assert active_configuration(host) == JOINT
     host.tick(5000)
     host.persist()
-    assert {one.to for one in of(VoteRequest, host.sent)} == {1, 3, 4, 5}
+    assert {request.to for request in of(VoteRequest, host.sent)} == {1, 3, 4, 5}
 
 
 def test_6_a_new_leader_may_be_chosen_under_either_configuration() -> None:
@@ -153,7 +153,7 @@ def test_6_new_servers_join_as_non_voting_members() -> None:
     "The leader replicates log entries to them, but they are not considered for majorities."
     """
     host = ready_to_change()
-    assert {one.to for one in of(AppendRequest, host.propose(b"x"))} >= {4, 5}
+    assert {request.to for request in of(AppendRequest, host.propose(b"x"))} >= {4, 5}
     host.persist()
     for learner in (4, 5):
         host.match(learner, 2)
@@ -183,7 +183,7 @@ def test_6_removed_leader_steps_down_once_the_new_configuration_is_committed() -
         for peer in (3, 4):
             host.match(peer, index)
         host.persist()
-    assert {one.to for one in of(CampaignNow, host.sent)} == {3}
+    assert {request.to for request in of(CampaignNow, host.sent)} == {3}
     host.tick(350)
     assert host.role is not Role.LEADER
 

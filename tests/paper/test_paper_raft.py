@@ -121,7 +121,7 @@ def test_5_2_election_timeout_starts_an_election() -> None:
     """
     host = candidate(1)
     assert (host.role, host.term, host.core.status().vote) == (Role.CANDIDATE, 2, 1)
-    requests = [one for one in of(VoteRequest, host.sent) if not one.pre]
+    requests = [request for request in of(VoteRequest, host.sent) if not request.pre]
     assert [(request.to, request.term, request.last_term, request.last_index) for request in requests] == [
         (2, 2, 1, 1),
         (3, 2, 1, 1),
@@ -218,7 +218,7 @@ def test_5_3_committing_an_entry_commits_all_before_it() -> None:
     host = leader(1, 2, 2)
     host.match(2, 4)
     assert host.core.status().commit_index == 4
-    assert [one.index for one in host.applied] == [1, 2, 3, 4]
+    assert [log_entry.index for log_entry in host.applied] == [1, 2, 3, 4]
 
 
 def test_5_3_followers_learn_the_commit_index_and_apply_in_order() -> None:
@@ -226,9 +226,9 @@ def test_5_3_followers_learn_the_commit_index_and_apply_in_order() -> None:
     host = follower(1)
     host.append(entry(1, 2), entry(1, 3), after=(1, 1), commit=2)
     host.persist()
-    assert [one.index for one in host.applied] == [1, 2]
+    assert [log_entry.index for log_entry in host.applied] == [1, 2]
     host.append(after=(1, 3), commit=3)
-    assert [one.index for one in host.applied] == [1, 2, 3]
+    assert [log_entry.index for log_entry in host.applied] == [1, 2, 3]
 
 
 @pytest.mark.parametrize(
@@ -375,7 +375,7 @@ def test_5_4_2_figure_8_entry_that_can_be_overwritten_is_not_applied() -> None:
     cluster.down.add(1)
     for host in cluster.up():
         host.sent.clear()
-    assert [one.index for one in cluster.hosts[3].applied] == [1]
+    assert [log_entry.index for log_entry in cluster.hosts[3].applied] == [1]
     assert cluster.hosts[3].terms() == [1, 2]
     # Figure 8 (d): with S2 down, S5 can win with the votes of S3 and S4, and overwrite the entry.
     cluster.down.add(2)
@@ -385,7 +385,7 @@ def test_5_4_2_figure_8_entry_that_can_be_overwritten_is_not_applied() -> None:
     cluster.run(1000)
     for host in cluster.up():
         assert host.terms()[:2] == [1, 3]
-        assert [one.term for one in host.applied if one.index == 2] == [3]
+        assert [log_entry.term for log_entry in host.applied if log_entry.index == 2] == [3]
 
 
 def test_5_4_3_committed_entries_survive_every_change_of_leader() -> None:
@@ -414,7 +414,7 @@ def test_5_5_requests_are_idempotent() -> None:
         host.append(entry(1, 2), entry(1, 3), after=(1, 1), commit=3)
         host.persist()
     assert host.terms() == [1, 1, 1]
-    assert [one.index for one in host.applied] == [1, 2, 3]
+    assert [log_entry.index for log_entry in host.applied] == [1, 2, 3]
 
 
 def test_7_a_snapshot_replaces_a_log_that_lacks_its_last_entry() -> None:

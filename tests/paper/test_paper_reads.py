@@ -18,7 +18,7 @@ def serving_leader() -> Host:
 
 
 def latest_heartbeat_round(host: Host) -> int:
-    return max(one.round for one in of(Heartbeat, host.drain() or host.sent, to=2))
+    return max(heartbeat.round for heartbeat in of(Heartbeat, host.drain() or host.sent, to=2))
 
 
 def test_6_4_reads_bypass_the_log() -> None:
@@ -86,7 +86,7 @@ def test_6_4_step_3_the_leader_makes_sure_it_has_not_been_superseded() -> None:
 def test_6_4_step_3_earlier_heartbeats_do_not_confirm_a_read() -> None:
     """Both followers acknowledge a heartbeat sent before the read. The read still needs "a new round of heartbeats"."""
     host = serving_leader()
-    before = max(one.round for one in of(Heartbeat, host.tick(50), to=2))
+    before = max(heartbeat.round for heartbeat in of(Heartbeat, host.tick(50), to=2))
     host.core.read(1)
     host.drain()
     host.respond_to_round(2, before)

@@ -56,8 +56,8 @@ class Replicated:
         """Yield a new state machine for each running replica, with that replica's committed log applied."""
         for host in self.cluster.up():
             machine = self.make()
-            applied = [one for one in host.applied if one.kind is EntryKind.NORMAL]
-            self.responses[host.replica] = [machine.apply(one) for one in applied]
+            applied = [entry for entry in host.applied if entry.kind is EntryKind.NORMAL]
+            self.responses[host.replica] = [machine.apply(entry) for entry in applied]
             yield machine
 
     def crash_leader_before_response(self, payload: bytes | memoryview) -> None:
@@ -172,7 +172,7 @@ def test_6_3_servers_agree_on_when_to_expire_a_session() -> None:
     kept = []
     for machine in group.machines():
         assert isinstance(machine, CatalogueMachine)
-        kept.append([one.name for one in machine._sessions])
+        kept.append([session.name for session in machine._sessions])
     assert kept == [["anna", "carl"]] * 3, "the least recently used session must be evicted"
 
 
@@ -199,10 +199,10 @@ def test_6_3_a_snapshot_holds_the_sessions() -> None:
     assert isinstance(machine, CatalogueMachine)
     copy = catalogue()
     copy.restore(memoryview(bytes(chunk)) for chunk in machine.snapshot())
-    for one in (machine, copy):
-        driver = Driver(one)
+    for replica in (machine, copy):
+        driver = Driver(replica)
         assert driver.client("anna", 1, CLAIM, 2) == group.responses[1][2]
-        assert one.models[1].leases[0].epoch == 1
+        assert replica.models[1].leases[0].epoch == 1
 
 
 MODEL = model_spec(blocks=1)

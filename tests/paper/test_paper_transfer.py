@@ -43,7 +43,7 @@ def test_3_10_the_prior_leader_fully_updates_the_targets_log() -> None:
     host.propose(b"a", b"b")
     host.core.transfer(3)
     sent = host.match(3, 1)
-    assert [entry.payload for one in of(AppendRequest, sent, to=3) for entry in one.entries] == [b"a", b"b"]
+    assert [entry.payload for request in of(AppendRequest, sent, to=3) for entry in request.entries] == [b"a", b"b"]
     assert of(CampaignNow, host.persist()) == []
 
 

@@ -23,7 +23,7 @@ def nodes_by_group(cluster: Cluster) -> dict[int, set[int]]:
 
     def listed() -> dict[int, set[int]] | None:
         groups = json.loads(run_command(cluster, "group", "list", "--json").splitlines()[-1])["groups"]
-        found = {group["group"]: {member["node"] for member in group["members"]} for group in groups}
-        return found if all(group["leader_node"] for group in groups) else None
+        member_nodes = {group["group"]: {member["node"] for member in group["members"]} for group in groups}
+        return member_nodes if all(group["leader_node"] for group in groups) else None
 
     return cluster.wait_for(listed, "a list in which each group has a leader", poll_s=0.1)

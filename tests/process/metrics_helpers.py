@@ -23,7 +23,7 @@ def samples(cluster: Cluster, node: int) -> dict[tuple[str, tuple[tuple[str, str
     """Scrape a node's metrics. Return the values by metric name and labels."""
     status, text = get(cluster, node, "/metrics")
     assert status == 200
-    found = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
-    series = {(one.name, tuple(sorted(one.labels.items()))): one.value for one in found}
-    assert len(series) == len(found), "a series appears more than once"
+    parsed = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
+    series = {(sample.name, tuple(sorted(sample.labels.items()))): sample.value for sample in parsed}
+    assert len(series) == len(parsed), "a series appears more than once"
     return series

@@ -37,8 +37,8 @@ def cluster() -> Iterator[Cluster]:
 
 def blocks(name: str) -> list[str]:
     """Return a page's Python code blocks, except the PyTorch blocks, which `make test-torch` runs."""
-    found = re.findall(r"```python\n(.*?)```", (ROOT / name).read_text(), re.DOTALL)
-    return [block for block in found if "torch." not in block]
+    code_blocks = re.findall(r"```python\n(.*?)```", (ROOT / name).read_text(), re.DOTALL)
+    return [block for block in code_blocks if "torch." not in block]
 
 
 def environment() -> dict[str, str]:
@@ -48,9 +48,9 @@ def environment() -> dict[str, str]:
 @pytest.mark.parametrize("page", ["quickstart.md", "client.md", "diloco.md", "locks.md"])
 def test_guide_code_blocks_run(page: str, cluster: Cluster, tmp_path: Path) -> None:
     """Each Python block runs as a script, with only the server addresses replaced, and exits with 0."""
-    found = blocks(f"docs/guide/{page}")
-    assert found, f"{page} shows no Python any more"
-    for block in found:
+    code_blocks = blocks(f"docs/guide/{page}")
+    assert code_blocks, f"{page} shows no Python any more"
+    for block in code_blocks:
         assert DOCUMENTED in block
         result = subprocess.run(
             [sys.executable, "-c", block.replace(DOCUMENTED, cluster.endpoints)],
@@ -191,9 +191,9 @@ def test_finished_example_explains_how_to_start_over(name: str, words: str, clus
     assert re.search(words, first.stdout), first.stdout
     assert re.search(words, again.stdout), again.stdout
     assert "nothing to train" not in first.stderr
-    found = re.search(r"nothing to train: .*; to start over: paramserver (model delete .*)", again.stderr)
-    assert found, again.stderr
-    assert entry.run([*shlex.split(found.group(1)), "--yes"]) == 0
+    match = re.search(r"nothing to train: .*; to start over: paramserver (model delete .*)", again.stderr)
+    assert match, again.stderr
+    assert entry.run([*shlex.split(match.group(1)), "--yes"]) == 0
     assert "nothing to train" not in run(*command, "2").stderr
 
 
@@ -235,8 +235,10 @@ def test_diloco_example_replays_bit_identically_after_member_kill(cluster: Clust
 
     def reached(count: int, round_: int) -> bool:
         """Return whether round `round_` or a later round had `count` members."""
-        found = re.findall(r"round (\d+): .*members \[(.*)\]", members[0].log.read_text())
-        return any(int(number) >= round_ and len(member_list.split(",")) == count for number, member_list in found)
+        logged_rounds = re.findall(r"round (\d+): .*members \[(.*)\]", members[0].log.read_text())
+        return any(
+            int(number) >= round_ and len(member_list.split(",")) == count for number, member_list in logged_rounds
+        )
 
     cluster.wait_for(lambda: reached(2, 1), "a round with both members", 60.0)
     members[1].kill()

@@ -41,7 +41,7 @@ class Moving:
             if node in self.running:
                 self.running[node].terminate()
             self._starts += 1
-            listed = ",".join(f"{one}={address}" for one, address in members.items())
+            listed = ",".join(f"{member}={address}" for member, address in members.items())
             command = [sys.executable, "-m", "paramserver", "server", "--node", str(node), "--members", listed]
             command += ["--data-dir", str(self._directory / str(node)), *SMALL.flags]
             self.running[node] = self.cluster.start_child(f"start {self._starts}", command)

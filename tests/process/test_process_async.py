@@ -93,8 +93,8 @@ def test_every_push_counts_once_while_a_leader_and_a_worker_are_killed(cluster, 
         killed = cluster.leader_of(reader.groups[0])
         cluster.kill(killed)
         worker = cluster.start_child(f"{name} again", command)
-        for one in work:
-            one.result()
+        for future in work:
+            future.result()
     cluster.start_server(killed)
     assert worker.wait(100) == 0, worker.last_words()
     assert (counts(newest(reader)) == steps).all()
@@ -148,7 +148,7 @@ def test_checkpoint_during_async_training_is_consistent(client, tmp_path):
             client.save("saved", tmp_path / "saved.npz")
         finally:
             saved.set()
-    assert [one.result() for one in work] == [None, None]
+    assert [future.result() for future in work] == [None, None]
     client.load(tmp_path / "saved.npz", name="loaded")
     weights = client.model("loaded").pull()
     assert weights.version >= 4
@@ -177,9 +177,9 @@ def test_asyncio_workers_take_any_free_rank(cluster):
         return model
 
     async def main():
-        async with paramserver.aio.connect(cluster.endpoints, timeout=100) as one:
-            async with paramserver.aio.connect(cluster.endpoints, timeout=100) as other:
-                model, _ = await asyncio.gather(train(one), train(other))
+        async with paramserver.aio.connect(cluster.endpoints, timeout=100) as first_client:
+            async with paramserver.aio.connect(cluster.endpoints, timeout=100) as second_client:
+                model, _ = await asyncio.gather(train(first_client), train(second_client))
                 return await model.pull(consistency=paramserver.LINEARIZABLE)
 
     assert (counts(asyncio.run(main())) == [3, 3, 0, 0]).all()

@@ -71,7 +71,7 @@ def test_every_push_counts_once_through_a_failover_and_an_abandoned_step(cluster
         cluster.kill(killed)
         models[2].close(release=False)
         count_up(client.model(name, rank=2), steps)
-        assert [one.result() for one in work] == [None, None]
+        assert [future.result() for future in work] == [None, None]
     cluster.start_server(killed)
     assert (reader.tables["ids"].lookup(KEYS, consistency=paramserver.LINEARIZABLE) == steps).all()
     weights = reader.pull(consistency=paramserver.LINEARIZABLE)

@@ -121,8 +121,8 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
         assert code == 0, stderr
         assert f"m: version {saved}, equal digests on nodes 1" in text
         with paramserver.connect(new.endpoints, timeout=PATIENT_S) as client:
-            versions = [(one.epoch, one.version, one.digest) for one in client.describe("policy").published]
-            assert versions == [(one.epoch, one.version, one.digest) for one in published]
+            versions = [(record.epoch, record.version, record.digest) for record in client.describe("policy").published]
+            assert versions == [(record.epoch, record.version, record.digest) for record in published]
             assert paramserver.Subscriber(client, "policy").pull()["w"].tolist() == weights.tolist()
             model = client.model("m", initial, optimizer=OPTIMIZER, ranks=1, rank=0, initial=initial)
             assert model.step == saved
@@ -144,10 +144,13 @@ def test_weights_that_are_published_in_parts_are_restored(
     with Cluster(1, folder=tmp_path / "old", options=options) as old:
         old.await_leaders(range(2))
         with (
-            paramserver.connect(old.endpoints, timeout=PATIENT_S) as one,
-            paramserver.connect(old.endpoints, timeout=PATIENT_S) as two,
+            paramserver.connect(old.endpoints, timeout=PATIENT_S) as first_client,
+            paramserver.connect(old.endpoints, timeout=PATIENT_S) as second_client,
         ):
-            parts = [paramserver.Publisher(by, "whole", part=(at, 2), keep=1) for at, by in enumerate((one, two))]
+            parts = [
+                paramserver.Publisher(by, "whole", part=(at, 2), keep=1)
+                for at, by in enumerate((first_client, second_client))
+            ]
             values = np.arange(50_000, dtype=np.float32)
 
             def publish(part: int, version: int) -> None:
@@ -158,8 +161,10 @@ def test_weights_that_are_published_in_parts_are_restored(
                     list(threads.map(publish, (0, 1), (version, version)))
                 ahead = threads.submit(publish, 0, 3)
                 try:
-                    old.wait_for(lambda: two.describe(part_name("whole", 0)).published[-1].version == 3, "part 0")
-                    whole = paramserver.Subscriber(one, "whole").pull()
+                    old.wait_for(
+                        lambda: second_client.describe(part_name("whole", 0)).published[-1].version == 3, "part 0"
+                    )
+                    whole = paramserver.Subscriber(first_client, "whole").pull()
                     code, _, stderr = command(capsys, "create", directory, "--servers", old.endpoints)
                     assert not ahead.done(), "part 0 must still be waiting for part 1"
                 finally:
@@ -197,11 +202,14 @@ def test_a_stored_backup_is_restored_with_its_rounds(
                 -0.125,
                 0.875,
             ]
-            assert [(one.epoch, one.version) for one in client.describe("policy").published] == [(2, 3), (2, 4)]
+            assert [(record.epoch, record.version) for record in client.describe("policy").published] == [
+                (2, 3),
+                (2, 4),
+            ]
             members = [client.model("rounds"), other.model("rounds")]
             bases = [member.join() for member in members]
-            done = [one.contribute(base, weight=1) for one, base in zip(members, bases, strict=True)]
-            assert [one.result().round for one in done] == [3, 3]
+            done = [member.contribute(base, weight=1) for member, base in zip(members, bases, strict=True)]
+            assert [future.result().round for future in done] == [3, 3]
             assert [(round_.round, round_.view) for round_ in client.rounds("rounds")] == [(0, 2), (1, 3), (2, 4)]
 
 

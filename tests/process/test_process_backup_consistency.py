@@ -68,7 +68,7 @@ def test_backup_preserves_order_of_updates_across_models(tmp_path: Path) -> None
                     manifest = create_backup(cluster, tmp_path / str(number))
                     steps = {model.name: model.step for model in manifest.models}
                     assert steps["first"] - steps["second"] in (0, 1)
-                    assert steps["second"] - max(one.version for one in manifest.published) in (0, 1)
+                    assert steps["second"] - max(record.version for record in manifest.published) in (0, 1)
                     assert before <= steps["second"] <= rounds[-1] + 1
             finally:
                 stop.set()
@@ -146,7 +146,7 @@ def test_pins_are_renewed_while_a_file_is_written(
     def slowly(*arguments: Any, **options: Any) -> Any:
         with patch.object(client._catalogue, "renew", wraps=client._catalogue.renew) as renew:
             cluster.wait_for(
-                lambda: any(one.kwargs.get("pin") and one.args[0] == second for one in renew.call_args_list),
+                lambda: any(call.kwargs.get("pin") and call.args[0] == second for call in renew.call_args_list),
                 "a renewal of the second pin",
             )
         return write(*arguments, **options)
@@ -180,5 +180,5 @@ def test_resumed_backup_does_not_save_published_weights_again(
     cluster, _ = idle_cluster
     with patch.object(Cut, "release", side_effect=[None, InterruptedError]), pytest.raises(InterruptedError):
         create_backup(cluster, tmp_path)
-    assert [one.name for one in create_backup(cluster, tmp_path).published] == ["actor", "critic"]
+    assert [record.name for record in create_backup(cluster, tmp_path).published] == ["actor", "critic"]
     assert capsys.readouterr().out.count("actor: published version 1") == 1

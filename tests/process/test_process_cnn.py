@@ -42,8 +42,8 @@ def test_cnn_is_bit_identical_after_leader_and_worker_kills(tmp_path: Path) -> N
 
 def block_digests(cluster: Cluster) -> dict[int, tuple[str, ...]]:
     """Return each node's block digests, in block order."""
-    found: dict[int, dict[int, str]] = {}
+    by_node: dict[int, dict[int, str]] = {}
     for key, copies in read_final(cluster, MODEL, STEPS).blocks.items():
         for node, copy in copies.items():
-            found.setdefault(node, {})[key.block] = digest([copy.weights]).hex()
-    return {node: tuple(one for _, one in sorted(blocks.items())) for node, blocks in found.items()}
+            by_node.setdefault(node, {})[key.block] = digest([copy.weights]).hex()
+    return {node: tuple(block_digest for _, block_digest in sorted(blocks.items())) for node, blocks in by_node.items()}

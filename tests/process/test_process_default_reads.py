@@ -19,14 +19,14 @@ STEPS = 3
 
 def versions_read(client, name):
     """Read through new handles, often enough that every replica gets a turn."""
-    found = set()
+    versions = set()
     for _ in range(3):
         with client.model(name) as reader:
-            found.add(-reader.pull()["w"][0])
+            versions.add(-reader.pull()["w"][0])
     for _ in range(3):
         with client.model(name) as reader:
-            found.add(-reader.tables["ids"].lookup([7])[0, 0])
-    return found
+            versions.add(-reader.tables["ids"].lookup([7])[0, 0])
+    return versions
 
 
 @pytest.mark.parametrize("mode", MODES.values(), ids=MODES)

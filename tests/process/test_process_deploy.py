@@ -129,7 +129,9 @@ def test_compose_services_start_and_train(machines: Machines) -> None:
     names = [f"server-{node}" for node in NODES]
     await_success(machines.start(1, "certs", ["paramserver", *services["certs"]["command"]], {}))
     for node, name in enumerate(names, start=1):
-        settings = {key: re.sub(r"\$\{\w+:-(\w+)\}", r"\1", one) for key, one in services[name]["environment"].items()}
+        settings = {
+            key: re.sub(r"\$\{\w+:-(\w+)\}", r"\1", value) for key, value in services[name]["environment"].items()
+        }
         machines.start(node, name, ["paramserver", *services[name]["command"]], settings)
     machines.await_ready(*names)
     kind, *probe = services["server-2"]["healthcheck"]["test"]
@@ -140,28 +142,32 @@ def test_compose_services_start_and_train(machines: Machines) -> None:
     args = [re.sub(r"\$\{STEPS:-\d+\}", STEPS, word) for word in job["command"]]
     await_success(machines.start(1, "job", ["paramserver", *args], job["environment"]))
     scraped = yaml.safe_load((DEPLOY / "prometheus" / "prometheus.yml").read_text())["scrape_configs"]
-    (targets,) = [one["targets"] for one in scraped[0]["static_configs"]]
+    (targets,) = [config["targets"] for config in scraped[0]["static_configs"]]
     assert targets == [f"{name}:7191" for name in names]
     counted = f'paramserver_model_steps_total{{model="digits"}} {STEPS}.0'
     wait_for(lambda: all(counted in machines.get(node, 7191, "/metrics") for node in NODES), "the steps", 60, 0.1)
 
 
 def manifests() -> dict[str, Any]:
-    found = [one for one in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()) if one is not None]
-    return {one["kind"]: one for one in found}
+    documents = [
+        document for document in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()) if document is not None
+    ]
+    return {document["kind"]: document for document in documents}
 
 
 def variables(container: Mapping[str, Any], index: int) -> dict[str, str]:
     """Return the container's environment in the pod with this index."""
-    found = {}
-    for one in container["env"]:
-        path = one.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath", "")
+    environment = {}
+    for variable in container["env"]:
+        path = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath", "")
         if path == "metadata.name":
-            found[one["name"]] = f"paramserver-{index}"
+            environment[variable["name"]] = f"paramserver-{index}"
         else:
-            assert ("value" in one) != path.endswith(("pod-index']", "job-completion-index']"))
-            found[one["name"]] = one.get("value", str(index))
-    return {name: re.sub(r"\$\((\w+)\)", lambda other: found[other[1]], value) for name, value in found.items()}
+            assert ("value" in variable) != path.endswith(("pod-index']", "job-completion-index']"))
+            environment[variable["name"]] = variable.get("value", str(index))
+    return {
+        name: re.sub(r"\$\((\w+)\)", lambda other: environment[other[1]], value) for name, value in environment.items()
+    }
 
 
 @pytest.mark.slow

@@ -60,7 +60,7 @@ def test_training_completes_when_worker_dies_and_another_joins(tmp_path: Path) -
         cluster.await_workers(60.0)
         assert joiner.wait(60.0) == 0, joiner.last_words()
         joiner_result = json.loads(joiner.log.read_text().splitlines()[-1])
-        ends = [records.read(one.record, rank).end for rank, one in cluster.workers.items()]
+        ends = [records.read(process.record, rank).end for rank, process in cluster.workers.items()]
     assert len(ends) == 2
     assert {end.digest for end in ends if end is not None} == {joiner_result["digest"]}
     assert 20 <= joiner_result["first_step"] < STEPS
@@ -80,7 +80,7 @@ def test_stalled_worker_rejoins_at_current_step(tmp_path: Path) -> None:
             cluster.wait_for(lambda: client.describe("elastic").ranks[2].held, "the worker to reclaim its rank")
         gate.allow(STEPS)
         cluster.await_workers(60.0)
-        ends = [records.read(one.record, rank).end for rank, one in cluster.workers.items()]
+        ends = [records.read(process.record, rank).end for rank, process in cluster.workers.items()]
         assert steps_of(cluster, 2).isdisjoint(range(11, 30)), "the paused worker must skip these steps"
     assert len({end and end.digest for end in ends}) == 1
     assert None not in ends

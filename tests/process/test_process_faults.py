@@ -39,11 +39,11 @@ FLAGS = (
 
 def terms(cluster: Cluster) -> dict[int, int]:
     """Return the highest term of each group."""
-    found: dict[int, int] = {}
+    by_group: dict[int, int] = {}
     for node in status.reached(cluster.statuses(timeout_s=PATIENT_S)):
         for group in node.groups:
-            found[group.group] = max(found.get(group.group, 0), group.term)
-    return found
+            by_group[group.group] = max(by_group.get(group.group, 0), group.term)
+    return by_group
 
 
 def successor(cluster: Cluster, old: int, group: int) -> int:

@@ -47,8 +47,8 @@ def test_replicas_with_different_kernels_agree(tmp_path: Path, monkeypatch: pyte
         assert read_final(cluster, "m", STEPS).versions == {STEPS}
 
         nodes = {
-            one["node"]: one
-            for one in json.loads(cluster.command("status", "--json", "--timeout", "30").stdout)["nodes"]
+            node["node"]: node
+            for node in json.loads(cluster.command("status", "--json", "--timeout", "30").stdout)["nodes"]
         }
         assert nodes[1]["kernels"] != "numpy"
         assert (nodes[2]["kernels"], nodes[3]["kernels"]) == ("numpy", "baseline")

@@ -201,5 +201,5 @@ def test_idle_connections_do_not_block_lanes(cluster: Cluster, monkeypatch: pyte
         trained(cluster, "beside_silence", steps=2)
         assert gauge(cluster, "lanes_refused") > 100
     finally:
-        for one in silent:
-            one.close()
+        for connection in silent:
+            connection.close()

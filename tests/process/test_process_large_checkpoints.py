@@ -71,8 +71,8 @@ def test_scalars_are_exported_and_corruption_is_found(client, tmp_path, suffix, 
     """A streamed export preserves a scalar tensor. Loading a checkpoint with one changed value fails."""
     values = {"w": np.full((100, 50), 1.5, np.float32), "scalar": np.float32(2).reshape(())}
     client.model("small", values, optimizer=paramserver.sgd(0.1), initial=values)
-    with np.load(client.save("small", tmp_path / "weights.npz", weights_only=True).path) as found:
-        np.testing.assert_equal(dict(found), values)
+    with np.load(client.save("small", tmp_path / "weights.npz", weights_only=True).path) as archive:
+        np.testing.assert_equal(dict(archive), values)
     path = tmp_path / f"small{suffix}"
     client.save("small", path)
     raw, value = path.read_bytes(), np.float32(1.5).tobytes()

@@ -155,7 +155,7 @@ def test_servers_stay_up_for_final_save_after_sigterm(machines):
     hold.unlink()
     launchers = [machines.host(hosts, rank) for rank in range(2)]
     assert [launcher.wait() for launcher in launchers] == [0, 0]
-    assert all(final(2) in one.output and "step 2" not in one.output for one in launchers)
+    assert all(final(2) in launcher.output and "step 2" not in launcher.output for launcher in launchers)
 
 
 def test_a_host_that_never_starts_is_named(machines):
@@ -174,12 +174,12 @@ def test_launchers_that_conflict_are_rejected_and_the_job_continues(machines, jo
     twin = machines.launch(*job, "--nnodes", 3, "--node-rank", 0, "-n", 2, *WAITS)
     nodes = machines.launch(*job, "--nnodes", 4, "--node-rank", 3, "-n", 2, *WAITS)
     workers = machines.launch(*job, "--nnodes", 3, "--node-rank", 1, "-n", 1, *WAITS)
-    assert [one.wait() for one in (twin, nodes, workers)] == [3, 2, 2]
+    assert [launcher.wait() for launcher in (twin, nodes, workers)] == [3, 2, 2]
     other = f"{HOST} (process {first.process.pid})"
     assert f"is in use by the launcher on {other}" in twin.output
     assert f"has --nnodes 4 -n 2, but node rank 0 on {other} has --nnodes 3 -n 2" in nodes.output
     assert "has --nnodes 3 -n 1, but node rank " in workers.output
-    assert not any("] rank" in one.output for one in (twin, nodes, workers))
+    assert not any("] rank" in launcher.output for launcher in (twin, nodes, workers))
 
     first.expect("waiting for node rank 2: its launcher has not started")
     slurm = {"SLURM_STEP_NUM_NODES": "3", "SLURM_STEP_NUM_TASKS": "3", "SLURM_NODEID": "2"}

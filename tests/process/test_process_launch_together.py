@@ -90,7 +90,7 @@ def test_worker_failure_restarts_all_local_workers_on_new_port(machines):
     launcher.expect(r"rank 1 was killed by SIGKILL after \S+ s: restart 1 of 1, processes \d+, \d+ \(warm\)")
     assert not is_running(first[0]["pid"])
     assert first[0]["MASTER_PORT"] == first[1]["MASTER_PORT"] != second[0]["MASTER_PORT"] == second[1]["MASTER_PORT"]
-    assert [one["TORCHELASTIC_RESTART_COUNT"] for one in first + second] == ["0", "0", "1", "1"]
+    assert [environment["TORCHELASTIC_RESTART_COUNT"] for environment in first + second] == ["0", "0", "1", "1"]
 
     os.kill(second[0]["pid"], signal.SIGKILL)
     assert launcher.wait() == 137
@@ -118,8 +118,8 @@ def test_simultaneous_failures_count_once_and_finished_machine_restarts(machines
         with contextlib.suppress(ProcessLookupError):
             os.kill(first[rank]["pid"], signal.SIGKILL)
     second = [started(launchers[rank // 2], rank, 2) for rank in range(4)]
-    assert not any(is_running(one["pid"]) for one in first)
-    assert len({(one["MASTER_PORT"], one["TORCHELASTIC_RESTART_COUNT"]) for one in second}) == 1
+    assert not any(is_running(environment["pid"]) for environment in first)
+    assert len({(environment["MASTER_PORT"], environment["TORCHELASTIC_RESTART_COUNT"]) for environment in second}) == 1
 
     machines.finish(2, 3)
     wait_for(
@@ -222,8 +222,10 @@ def test_hosts_survive_the_loss_of_each_launcher(machines):
         launchers[lost].wait()
         launchers[lost], starts = host(lost), [1 if rank == lost else starts[rank] + 1 for rank in range(3)]
     last = [started(launchers[rank], rank, starts[rank]) for rank in range(3)]
-    assert {(one["TORCHELASTIC_RESTART_COUNT"], one["MASTER_PORT"]) for one in last} == {("2", last[0]["MASTER_PORT"])}
-    assert all(os.path.exists(one["PARAMSERVER_TLS_CERT"]) for one in last)
+    assert {(environment["TORCHELASTIC_RESTART_COUNT"], environment["MASTER_PORT"]) for environment in last} == {
+        ("2", last[0]["MASTER_PORT"])
+    }
+    assert all(os.path.exists(environment["PARAMSERVER_TLS_CERT"]) for environment in last)
     machines.finish(0, 1, 2)
     assert [launcher.wait() for launcher in launchers] == [0, 0, 0]
     assert "the launcher of node rank 0 was lost: restart 2 of 3" in launchers[1].output

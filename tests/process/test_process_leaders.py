@@ -51,7 +51,7 @@ def test_leaders_are_spread_and_return_to_restarted_node(tmp_path: Path) -> None
         cluster.wait_for(lambda: leaders(cluster).get(2) in (3, 4), "another leader of group 2")
         # Poll, because leadership may still move between the two remaining replicas.
         report = cluster.wait_for(lambda: status_if(cluster, lambda led: led.get("2") in (3, 4)), "a new leader")
-        assert [one["address"] for one in report["unreachable"]] == [cluster.addresses[2]]
+        assert [node["address"] for node in report["unreachable"]] == [cluster.addresses[2]]
         cluster.start_server(2)
         cluster.wait_for(lambda: leaders(cluster) == SPREAD, "the original leaders")
         spread = {str(group): node for group, node in SPREAD.items()}

@@ -70,8 +70,8 @@ class Launch:
         assert self.process.stdout is not None
         for line in self.process.stdout:
             self.output += line
-            if found := re.search(pattern, line):
-                return found
+            if match := re.search(pattern, line):
+                return match
         pytest.fail(f"no line matches {pattern!r}:\n{self.output}")
 
     def servers(self) -> list[int]:

@@ -55,7 +55,7 @@ def await_queue(cluster, client, name, length):
 
 def await_parties(cluster, client, name, count):
     def reached():
-        return sum(len(one.waiting) for one in listed(client).barriers if one.name == name) == count
+        return sum(len(barrier.waiting) for barrier in listed(client).barriers if barrier.name == name) == count
 
     cluster.wait_for(reached, f"{count} parties at {name}")
 
@@ -96,7 +96,7 @@ def test_lock_stays_exclusive_through_leader_kill(cluster):
 
     def await_more():
         goal = len(history) + 30
-        cluster.wait_for(lambda: len(history) >= goal or any(one.done() for one in running), "more grants")
+        cluster.wait_for(lambda: len(history) >= goal or any(future.done() for future in running), "more grants")
 
     with ThreadPoolExecutor(4) as pool:
         running = [pool.submit(contend) for _ in range(4)]
@@ -108,7 +108,7 @@ def test_lock_stays_exclusive_through_leader_kill(cluster):
             cluster.start_server(killed)
         finally:
             stop.set()
-    assert [one.result() for one in running] == [None] * 4
+    assert [future.result() for future in running] == [None] * 4
     tokens = [token for _, token in history[::2]]
     assert history == [(event, token) for token in tokens for event in ("enter", "leave")]
     assert all(earlier < later for earlier, later in pairwise(tokens))
@@ -140,7 +140,10 @@ def test_waiters_are_served_in_order_and_leave_queue_on_timeout(cluster, client)
         assert isinstance(closed.exception(), errors.Cancelled)
         await_queue(cluster, client, "queue", 4)
         (shown,) = json.loads(cluster.command("locks", "--json", *servers(cluster)).stdout)["locks"]
-        assert (shown["holder"]["token"], [one["client"] for one in shown["waiters"]]) == (lock.token, ["tester"] * 3)
+        assert (shown["holder"]["token"], [waiter["client"] for waiter in shown["waiters"]]) == (
+            lock.token,
+            ["tester"] * 3,
+        )
     assert (served, lock.held) == ([0, 1, 2], False)
     first = lock.token
     with lock:

@@ -18,8 +18,8 @@ from paramserver.worker.transport.retry import TIMEOUT_S
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_seventy_ranks_survive_a_killed_leader():
-    found = ranks_failover.measure(quick=True)
-    assert (found["bit_identical"], found["tracked_state_intact"], found["clipped_steps"]) == (True, True, 3)
+    result = ranks_failover.measure(quick=True)
+    assert (result["bit_identical"], result["tracked_state_intact"], result["clipped_steps"]) == (True, True, 3)
 
 
 def test_ranks_beyond_stream_limit_are_rejected():
@@ -51,7 +51,7 @@ def test_record_index_is_omitted_only_on_request():
         target = {"model": steps.description.model, "generation": steps.description.generation}
         request = pb.GetStateRequest(**target, **steps._handle.engine.values._address, key="state")
         with open_channel(cluster.endpoints) as channel:
-            assert [one.key for one in DataStub(channel).GetState(request).index] == ["state"]
+            assert [entry.key for entry in DataStub(channel).GetState(request).index] == ["state"]
 
 
 def test_few_ranks_of_large_job_poll_early_for_stragglers():

@@ -33,7 +33,7 @@ def ranks(cluster, request, monkeypatch):
     options = {"optimizer": paramserver.sgd(0.1), "initial": WEIGHTS, "ranks": 3, "block_bytes": 1 << 13}
     with contextlib.ExitStack() as stack:
         clients = [stack.enter_context(paramserver.connect(cluster.endpoints, name=f"host-{n}")) for n in range(3)]
-        yield [one.model(request.node.name, WEIGHTS, rank=rank, **options) for rank, one in enumerate(clients)]
+        yield [client.model(request.node.name, WEIGHTS, rank=rank, **options) for rank, client in enumerate(clients)]
 
 
 def missing(cluster, name):
@@ -42,7 +42,7 @@ def missing(cluster, name):
     for address in cluster.endpoints.split(","):
         with status.open_channel(address) as channel:
             statuses.append(AdminStub(channel).Status(pb.StatusRequest()))
-    return next((one.clients for one in awaited(statuses).values() if one.name == name), {})
+    return next((model.clients for model in awaited(statuses).values() if model.name == name), {})
 
 
 def test_a_waiting_step_names_the_missing_ranks_and_their_hosts(cluster, ranks, caplog, monkeypatch):

@@ -42,7 +42,7 @@ def test_nfc_and_nfd_names_refer_to_same_model(
     """A model is created with one Unicode normalization of its name. The other form opens, shows and deletes it."""
 
     def listed() -> list[str]:
-        return [one["name"] for one in json.loads(command("list", "--json")[1])["models"]]
+        return [entry["name"] for entry in json.loads(command("list", "--json")[1])["models"]]
 
     with paramserver.connect(servers, timeout=PATIENT_S) as client:
         spec = {"tensors": ZEROS, "optimizer": paramserver.sgd(1.0), "initial": ZEROS}

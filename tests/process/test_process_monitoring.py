@@ -39,8 +39,8 @@ def await_readiness(cluster: Cluster, status: int, text: str) -> None:
     """Poll node 1's /readyz until it matches. One attempt can fail, as the node waits only a second for its peers."""
 
     def matches() -> bool:
-        found, body = get(cluster, 1, "/readyz")
-        return found == status and bool(re.search(text, body))
+        actual_status, body = get(cluster, 1, "/readyz")
+        return actual_status == status and bool(re.search(text, body))
 
     cluster.wait_for(matches, f"/readyz to return {status} {text!r}", 60, poll_s=0.2)
 
@@ -52,7 +52,7 @@ def await_state(cluster: Cluster, node: int, states: list[str]) -> Any:
         status, text = get(cluster, node, "/state")
         assert status == 200
         state = json.loads(text)
-        return state if [one["state"] for one in state["nodes"]] == states else None
+        return state if [listed["state"] for listed in state["nodes"]] == states else None
 
     return cluster.wait_for(shown, f"nodes to be shown as {states}", poll_s=0.2)
 
@@ -64,17 +64,17 @@ def test_metrics_report_training_and_cluster_state(cluster: Cluster) -> None:
     def total(name: str, **labels: str) -> float:
         wanted = set(labels.items())
         values = [
-            value for node in nodes for (found, has), value in node.items() if found == name and wanted <= set(has)
+            value for node in nodes for (metric, has), value in node.items() if metric == name and wanted <= set(has)
         ]
         assert values, f"no node exports {name} with labels {labels}"
         return sum(values)
 
-    for one in nodes:
-        assert one["paramserver_model_steps_total", (("model", MODEL),)] == STEPS
-        assert one["paramserver_cluster_nodes", ()] == 3
-        assert one["paramserver_disk_free_bytes", ()] > 0
-        assert one["paramserver_log_size_bytes", ()] > 0
-        assert one["paramserver_loop_lag_seconds_bucket", (("le", "+Inf"),)] > 0
+    for node_samples in nodes:
+        assert node_samples["paramserver_model_steps_total", (("model", MODEL),)] == STEPS
+        assert node_samples["paramserver_cluster_nodes", ()] == 3
+        assert node_samples["paramserver_disk_free_bytes", ()] > 0
+        assert node_samples["paramserver_log_size_bytes", ()] > 0
+        assert node_samples["paramserver_loop_lag_seconds_bucket", (("le", "+Inf"),)] > 0
     assert total("paramserver_model_transferred_bytes_total", model=MODEL, direction="pushed") > 0
     assert total("paramserver_model_transferred_bytes_total", model=MODEL, direction="returned") > 0
     assert total("paramserver_rank_last_total", model=MODEL) == STEPS, "exactly one rank arrives last in each step"
@@ -96,8 +96,8 @@ def test_dashboard_shows_nodes_groups_models_and_elections(cluster: Cluster) -> 
     status, page = get(cluster, 2, "/")
     assert (status, page.startswith("<!doctype html>")) == (200, True)
     state = await_state(cluster, 2, ["", "", ""])
-    assert [one["node"] for one in state["nodes"]] == [1, 2, 3]
-    assert [bool(one["leader"]) for one in state["groups"]] == [True] * 4
+    assert [node["node"] for node in state["nodes"]] == [1, 2, 3]
+    assert [bool(group["leader"]) for group in state["groups"]] == [True] * 4
     (model,) = state["models"]
     assert (model["name"], model["steps"], model["ranks"]) == (MODEL, STEPS, RANKS)
 
@@ -127,7 +127,7 @@ def test_dashboard_combines_published_parts_and_fragments(cluster: Cluster) -> N
                 model.join()
 
         def shown() -> Any:
-            models = {one["name"]: one for one in json.loads(get(cluster, 1, "/state")[1])["models"]}
+            models = {listed["name"]: listed for listed in json.loads(get(cluster, 1, "/state")[1])["models"]}
             return models if "sweep.1" in models and models["sweep.1"]["workers"] is not None else None
 
         models = cluster.wait_for(shown, "the page to show the last model", poll_s=0.2)

@@ -68,8 +68,8 @@ def test_servers_survive_file_descriptor_exhaustion() -> None:
             no_alarms = dict.fromkeys(cluster.servers, False)
             cluster.wait_for(lambda: open_file_alarms(cluster) == no_alarms, "unused connections to be closed", 60, 0.5)
         finally:
-            for one in held:
-                one.close()
+            for connection in held:
+                connection.close()
         assert [server.code for server in cluster.servers.values()] == [None] * 3
         assert (model.pull()["w"] == -STEPS).all()
         for server in cluster.servers.values():
@@ -81,4 +81,4 @@ def test_servers_survive_file_descriptor_exhaustion() -> None:
 
 def open_file_alarms(cluster: Cluster) -> dict[int, bool]:
     """Return whether each responding node has the open-files alarm."""
-    return {one.node: "open files: the log" in " ".join(one.alarms) for one in status.reached(cluster.statuses())}
+    return {node.node: "open files: the log" in " ".join(node.alarms) for node in status.reached(cluster.statuses())}

@@ -102,7 +102,9 @@ def test_a_mixed_first_start_fails_and_can_be_corrected(other: dict[str, str]) -
     try:
         mixed.servers[1].start()
         servers = (mixed.servers[1], mixed.start_child("other", mixed.servers[2].command, other))
-        ended = mixed.wait_for(lambda: next((one for one in servers if not one.running), None), "an exit", PATIENT_S)
+        ended = mixed.wait_for(
+            lambda: next((server for server in servers if not server.running), None), "an exit", PATIENT_S
+        )
         assert ended.code != 0
         assert "this node: protocol: " in ended.last_words()
         for server in servers:

@@ -217,17 +217,17 @@ def test_subscriber_uses_deltas_and_falls_back_to_full_version(client: paramserv
         for version in range(5):
             weights[version::1000] += 1
             published = publisher.publish({"w": weights}, version=version)
-            found = follower.pull()
-            assert found.digest == published.digest
+            pulled = follower.pull()
+            assert pulled.digest == published.digest
             assert follower._core.deltas == version
             if version in (0, 2, 4):
                 assert slow.pull().digest == published.digest
         assert slow._core.deltas == 2
         publisher.publish({"w": weights}, version=5)
         assert client.describe("small steps").published[-1].delta_size < 100, "the delta must be tiny"
-        found = follower.pull()
-        assert (found.version, found.changed) == (5, ())
-        np.frombuffer(found.safetensors, np.uint8)[-100:] = 0  # The caller overwrites the returned buffer.
+        pulled = follower.pull()
+        assert (pulled.version, pulled.changed) == (5, ())
+        np.frombuffer(pulled.safetensors, np.uint8)[-100:] = 0  # The caller overwrites the returned buffer.
         np.testing.assert_array_equal(follower.pull()["w"], slow.pull()["w"])
 
 
@@ -242,7 +242,7 @@ def test_full_versions_are_uploaded_in_background(client: paramserver.Client) ->
             digest = publisher.publish({"w": weights}, version=version).digest
             published = client.describe("steady").published
             assert bool(published[-1].weights) == (version == 0)
-            full_versions |= {one.version for one in published if one.weights}
+            full_versions |= {record.version for record in published if record.weights}
         assert len(full_versions) >= 3
         assert paramserver.Subscriber(client, "steady").pull().digest == digest
     names = {model.name for model in client.models() if model.name.startswith("steady@")}
@@ -277,11 +277,11 @@ def test_slow_reader_gets_its_version_only_while_holding_it(
             await asyncio.to_thread(published.wait, 30)  # Do not block the event loop, which the publisher shares.
             return await super().pull(*arguments)
 
-    found: list[paramserver.Weights] = []
+    pulled: list[paramserver.Weights] = []
     with paramserver.Publisher(client, f"slow {held}", keep_deltas=0) as publisher:
         publisher.publish(state(1), version=1)
         monkeypatch.setattr(subscriber, "Puller", Slow)
-        reader = threading.Thread(target=lambda: found.append(paramserver.Subscriber(client, f"slow {held}").pull()))
+        reader = threading.Thread(target=lambda: pulled.append(paramserver.Subscriber(client, f"slow {held}").pull()))
         reader.start()
         assert reading.wait(30)
         for version in (2, 3, 4):
@@ -290,8 +290,8 @@ def test_slow_reader_gets_its_version_only_while_holding_it(
         reader.join()
     # On a busy machine, the reader may renew its hold too late.
     late = max(np.diff([*contact_times_s, time.monotonic()])) > 1.5
-    assert found[0].version == received or (late and found[0].version == 4)
-    check(found[0])
+    assert pulled[0].version == received or (late and pulled[0].version == 4)
+    check(pulled[0])
 
 
 @pytest.mark.timeout(180)
@@ -375,7 +375,8 @@ def test_files_are_published_and_mirrored_by_commands(
     assert run("follow", "net", "--count", "1")[1].startswith("version 5 of net, epoch 3, ")
     code, output = run("list", "--json")
     listed = {
-        one["name"]: [version["version"] for version in one["versions"]] for one in json.loads(output)["published"]
+        model["name"]: [version["version"] for version in model["versions"]]
+        for model in json.loads(output)["published"]
     }
     assert code == 0
     assert (listed["net"][-1], listed["copy"]) == (5, [0])

@@ -36,12 +36,15 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def test_version_becomes_visible_when_last_part_arrives(cluster: Cluster) -> None:
     """Two publishers each send one part. Readers see only complete versions, and a tensor in both parts is rejected."""
     with (
-        paramserver.connect(cluster.endpoints, timeout=30) as one,
-        paramserver.connect(cluster.endpoints, timeout=30) as two,
+        paramserver.connect(cluster.endpoints, timeout=30) as first_client,
+        paramserver.connect(cluster.endpoints, timeout=30) as second_client,
         ThreadPoolExecutor(2) as threads,
     ):
-        publishers = [paramserver.Publisher(client, "whole", part=(at, 2)) for at, client in enumerate((one, two))]
-        reader = paramserver.Subscriber(one, "whole")
+        publishers = [
+            paramserver.Publisher(client, "whole", part=(at, 2))
+            for at, client in enumerate((first_client, second_client))
+        ]
+        reader = paramserver.Subscriber(first_client, "whole")
 
         def publish(part: int, version: int, timeout: float = 60) -> paramserver.Published:
             weights = {f"layer{part}": np.full(3, version, np.float32)}
@@ -53,7 +56,7 @@ def test_version_becomes_visible_when_last_part_arrives(cluster: Cluster) -> Non
             assert {name: values[0] for name, values in weights.items()} == {"layer0": version, "layer1": version}
             assert weights.changed == ("layer0", "layer1")
             assert {weights.digest} == {result.digest for result in published}
-            assert paramserver.Subscriber(two, "whole").pull().safetensors == weights.safetensors
+            assert paramserver.Subscriber(second_client, "whole").pull().safetensors == weights.safetensors
         listed = reader._start(reader._core.exactly(2, bytes.fromhex(weights.digest)), 30)
         assert list(listed.result()) == [PARTS]
         with pytest.raises(DeadlineExceeded, match="'whole@part1' has no version 3 yet"):
@@ -69,9 +72,9 @@ def test_version_becomes_visible_when_last_part_arrives(cluster: Cluster) -> Non
             publish(0, 4)
         for publisher in publishers:
             publisher.close()
-        two.close()  # This ends part 1's wait for a version that never completes.
-        one.delete("whole")
-        assert not [model.name for model in one.models() if model.name.startswith("whole")]
+        second_client.close()  # This ends part 1's wait for a version that never completes.
+        first_client.delete("whole")
+        assert not [model.name for model in first_client.models() if model.name.startswith("whole")]
 
 
 @pytest.mark.timeout(120)
@@ -112,8 +115,8 @@ def test_weights_list_shows_total_size_of_parts(cluster: Cluster, capsys: pytest
             threads.map(lambda at: parts[at].publish({f"{at}": weights["w"]}, version=1, timeout=60), range(2))
         )
         assert entry.run(["weights", "list", "--json", "--servers", cluster.endpoints]) == 0
-        listed = {one["name"]: one["versions"] for one in json.loads(capsys.readouterr().out)["published"]}
-        assert listed["sized"][0]["size"] == sum(one.size for one in result) > 8000
+        listed = {model["name"]: model["versions"] for model in json.loads(capsys.readouterr().out)["published"]}
+        assert listed["sized"][0]["size"] == sum(part.size for part in result) > 8000
         for part in parts:
             part.close()
 
@@ -192,7 +195,7 @@ def publish_part(publisher: paramserver.Publisher, part: int, version: int, valu
 
 
 def await_part(client: paramserver.Client, name: str, version: int) -> None:
-    while all(one.version != version for one in client.describe(name).published):
+    while all(record.version != version for record in client.describe(name).published):
         time.sleep(0.02)
 
 

@@ -47,8 +47,8 @@ def published(cluster: Cluster, name: str, version: int = 1, elements: int = ELE
 
 def pulled(cluster: Cluster, name: str) -> npt.NDArray[np.float32]:
     with paramserver.connect(cluster.endpoints) as client:
-        found: npt.NDArray[np.float32] = paramserver.Subscriber(client, name).pull(timeout=100)["w"]
-        return found
+        weights: npt.NDArray[np.float32] = paramserver.Subscriber(client, name).pull(timeout=100)["w"]
+        return weights
 
 
 def test_pulls_reuse_lanes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,8 +101,8 @@ def test_stalled_reader_does_not_block_others(cluster: Cluster, monkeypatch: pyt
     """One reader stalls in the middle of a block. Other clients still publish and pull a new version."""
     published(cluster, "still")
     stalled, resume, real = threading.Event(), threading.Event(), Lane._fill
-    reader = threading.Thread(target=lambda: found.append(pulled(cluster, "still")))
-    found: list[npt.NDArray[np.float32]] = []
+    reader = threading.Thread(target=lambda: results.append(pulled(cluster, "still")))
+    results: list[npt.NDArray[np.float32]] = []
 
     def fill(lane: Lane, into: memoryview, *, idle: bool = False) -> bool:
         if len(into) > 1 << 20 and not resume.is_set():
@@ -120,7 +120,7 @@ def test_stalled_reader_does_not_block_others(cluster: Cluster, monkeypatch: pyt
     finally:
         resume.set()
         reader.join()
-    assert found[0].size == ELEMENTS
+    assert results[0].size == ELEMENTS
 
 
 def test_unreachable_lane_port_falls_back_to_grpc(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -168,5 +168,5 @@ def test_slow_reader_downloads_full_version_only_once(cluster: Cluster, monkeypa
 
         publish(range(1, 3))
         monkeypatch.setattr(VersionCache, "whole", slowly)
-        found = pulled(cluster, "busy")
-    assert (list(np.flatnonzero(found)), len(full_downloads)) == ([1, 2], 1)
+        received = pulled(cluster, "busy")
+    assert (list(np.flatnonzero(received)), len(full_downloads)) == ([1, 2], 1)

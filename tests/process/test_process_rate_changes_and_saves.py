@@ -121,10 +121,10 @@ def test_save_at_future_step_is_exact_despite_leader_kill(
         idle = model.save(tmp_path / "idle.npz")
         assert idle.step == STEPS
         for path, step in (("ahead.safetensors", 6), ("idle.npz", STEPS)):
-            found = read(tmp_path / path)
-            assert found.step == step
-            assert found.weights.tobytes() == expected[step][0].tobytes()
-            assert found.slots[0].tobytes() == expected[step][1].tobytes()
+            checkpoint = read(tmp_path / path)
+            assert checkpoint.step == step
+            assert checkpoint.weights.tobytes() == expected[step][0].tobytes()
+            assert checkpoint.slots[0].tobytes() == expected[step][1].tobytes()
         with pytest.raises(paramserver.errors.FailedPrecondition, match="the earliest possible step"):
             model.save(tmp_path / "past.npz", step=2)
         assert not (tmp_path / "past.npz").exists()

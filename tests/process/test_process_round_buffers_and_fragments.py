@@ -59,13 +59,17 @@ def test_buffers_and_exclusions_survive_leader_kill_and_replay(cluster, client):
     for number, counted in enumerate([[0, 1, 2], [1, 2], [0, 2], [], [0, 1, 2]]):
         values = [contribution(weights, member.rank) for member in members]
         futures = [
-            one.contribute({"w": own["w"]}, weight=1 + one.rank, buffers={key: own[key] for key in ("mean", "count")})
-            for one, own in zip(members, values, strict=True)
+            member.contribute(
+                {"w": own["w"]}, weight=1 + member.rank, buffers={key: own[key] for key in ("mean", "count")}
+            )
+            for member, own in zip(members, values, strict=True)
         ]
         if number == 1:
             cluster.kill(killed := cluster.leader_of(members[0].groups[-1]))
         done = [future.result() for future in futures]
-        assert [(one.counted, one.excluded) for one in done] == [(at in counted, at not in counted) for at in range(3)]
+        assert [(result.counted, result.excluded) for result in done] == [
+            (at in counted, at not in counted) for at in range(3)
+        ]
         assert done[0].members == {rank: 1 + rank for rank in counted}
         before, weights = weights, done[0].weights
         if counted:
@@ -115,7 +119,7 @@ def fragments(client, name, tensors=("a", "b")):
         model.join()
         return model
 
-    return [opened(*one) for one in enumerate(tensors)]
+    return [opened(*item) for item in enumerate(tensors)]
 
 
 def advance(model):
@@ -134,9 +138,9 @@ def test_a_subscriber_reads_the_round_that_all_fragments_have_completed(client):
     expected = {"a": advance(first), "b": advance(last)}
     advance(first)
     assert subscriber.lag == 1
-    for found in (next(following), subscriber.pull(version=1)):
-        assert found.version == 1
-        np.testing.assert_equal(dict(found), expected)
+    for weights in (next(following), subscriber.pull(version=1)):
+        assert weights.version == 1
+        np.testing.assert_equal(dict(weights), expected)
     newest = advance(first)
     np.testing.assert_equal(dict(subscriber.pull()), expected | {"a": newest})
 
@@ -155,7 +159,7 @@ def test_a_run_is_saved_loaded_and_deleted_under_one_name(client, tmp_path, suff
     with pytest.raises(errors.SpecMismatch, match="3 fragments"):
         client.load(path, name=f"other{suffix}")
     client.delete(name, force=True)
-    assert not [one for one in client.models() if one.name.startswith(name)]
+    assert not [listed for listed in client.models() if listed.name.startswith(name)]
 
 
 @pytest.mark.slow
@@ -173,7 +177,7 @@ def test_commands_group_fragments_but_not_similarly_named_models(cluster, client
 
 
 def test_the_stored_checkpoint_of_version_4_loads(client):
-    assert [one.step for one in files.read_all(COMPAT / "checkpoint-4.npz")] == [2, 1]
+    assert [checkpoint.step for checkpoint in files.read_all(COMPAT / "checkpoint-4.npz")] == [2, 1]
     client.load(COMPAT / "checkpoint-4.npz")
-    found = paramserver.Subscriber(client, "stored").pull()
-    np.testing.assert_allclose(found["b"], [-1, 1, 0], atol=1e-6)
+    weights = paramserver.Subscriber(client, "stored").pull()
+    np.testing.assert_allclose(weights["b"], [-1, 1, 0], atol=1e-6)

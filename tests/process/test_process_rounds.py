@@ -79,10 +79,12 @@ def test_rounds_continue_after_member_and_leader_die(tmp_path: Path) -> None:
             weights = [10 * number for number in members]
 
             def ended() -> bool:
-                assert all(one.running for one in members.values()), [one.last_words() for one in members.values()]
+                assert all(process.running for process in members.values()), [
+                    process.last_words() for process in members.values()
+                ]
                 each = [
-                    {at for at, (_, counted_weights) in seen_by(one).items() if counted_weights == weights}
-                    for one in members.values()
+                    {at for at, (_, counted_weights) in seen_by(process).items() if counted_weights == weights}
+                    for process in members.values()
                 ]
                 return any(at > after for at in set.intersection(*each))
 
@@ -91,7 +93,7 @@ def test_rounds_continue_after_member_and_leader_die(tmp_path: Path) -> None:
         members = {number: start(number) for number in (1, 2, 3)}
         await_full_round()
         members.pop(3).kill()
-        await_full_round(after=max(max(seen_by(one)) for one in members.values()) + 2)
+        await_full_round(after=max(max(seen_by(process)) for process in members.values()) + 2)
         cluster.kill(cluster.leader_of(0))
         members[4] = start(4)
         await_full_round()
@@ -109,7 +111,9 @@ def test_rounds_continue_after_member_and_leader_die(tmp_path: Path) -> None:
     assert {round_record.round for round_record in rounds} == set(range(last))
     weights = [{member.weight for member in round_record.members} for round_record in rounds]
     assert {10, 20, 30} in weights, "no round had the three original members"
-    assert any(30 not in one and 40 in one for one in weights), "member 4 never replaced member 3"
+    assert any(30 not in round_weights and 40 in round_weights for round_weights in weights), (
+        "member 4 never replaced member 3"
+    )
 
 
 @pytest.mark.timeout(60)
@@ -194,7 +198,7 @@ def test_member_that_starts_mid_round_aligns_with_others(cluster: Cluster) -> No
         hurried.leave()
         ended = first.contribute(zeros, timeout=60).result()
         assert (late.result().counted, late.result().round) == (False, ended.round)
-        both = [one.contribute(zeros, timeout=60) for one in (second, first)]
+        both = [member.contribute(zeros, timeout=60) for member in (second, first)]
         assert [future.result().counted for future in both] == [True, True]
 
 
@@ -238,7 +242,7 @@ def test_replay_is_exact_for_round_that_lost_member_midway(cluster: Cluster, mon
         contributions(healthy, cut_off)
         rounds, digest = client.rounds("half way"), healthy.pull().digest()
     with_both, alone = (round_record for round_record in rounds if round_record.round == 1)
-    assert [len(one.members) for one in (with_both, alone)] == [2, 1]
+    assert [len(result.members) for result in (with_both, alone)] == [2, 1]
     assert (with_both.blocks, alone.blocks) == (((0, 2),), ((2, 2),))
     assert paramserver.replay(spec, zeros, rounds, delta).digest() == digest
     last_ones = [replace(round_record, blocks=None) for round_record in rounds if round_record is not with_both]

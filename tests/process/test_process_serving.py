@@ -82,8 +82,8 @@ def test_no_request_is_dropped_or_served_from_mixed_weights(
                     kept.close()
 
         clients = [threading.Thread(target=ask, args=(index,)) for index in range(4)]
-        for one in clients:
-            one.start()
+        for thread in clients:
+            thread.start()
         for version in range(1, last + 1):
             publisher.publish(state(version), version=version)
             # Wait for all clients, so that every version change happens under load.
@@ -92,8 +92,8 @@ def test_no_request_is_dropped_or_served_from_mixed_weights(
                 f"responses with version {version}",
                 60,
             )
-        for one in clients:
-            one.join()
+        for thread in clients:
+            thread.join()
         assert not problems
         assert all(versions[-1] == last for versions in seen.values())
 
@@ -135,8 +135,8 @@ def test_serve_reports_bad_requests_and_survives_outage(
             ('["a", "b"]', 400, "TypeError"),
             ("[1e400, 1]", 500, "cannot be encoded as JSON"),
         ):
-            found, text = post_predict(port, body)
-            assert (found, cause in text) == (status, True), text
+            actual_status, text = post_predict(port, body)
+            assert (actual_status, cause in text) == (status, True), text
         cluster.kill(1)
         assert post_predict(port, "[1, 1]")[1]["predictions"] == [3.0]
         cluster.restart(1)
@@ -172,7 +172,7 @@ def test_serve_predicts_with_bundled_network(cluster: Cluster, client: paramserv
         await_ready(serve(cluster, tmp_path, port, "net", "--data", "digits"))
         expected = network.logits(weights, data.held_out_images()[:20]).argmax(axis=1)
         predictions = post_predict(port, json.dumps(data.held_out.pixels[:20].tolist()))[1]["predictions"]
-        assert [one["class"] for one in predictions] == expected.tolist()
+        assert [prediction["class"] for prediction in predictions] == expected.tolist()
         status, cause = post_predict(port, "[[[1, 2], [3, 4]]]")
         assert (status, "8 rows of 8 pixels from 0 to 16; got 1 x 2 x 2" in cause) == (400, True)
         publisher.publish({"w": np.zeros(3, np.float32)}, version=2)

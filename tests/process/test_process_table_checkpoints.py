@@ -35,10 +35,10 @@ def clusters():
 
 @pytest.fixture
 def clients(clusters):
-    with paramserver.connect(clusters[0].endpoints, timeout=100) as one:
-        with paramserver.connect(clusters[1].endpoints, timeout=100) as other:
-            yield one, other
-            for client in (one, other):
+    with paramserver.connect(clusters[0].endpoints, timeout=100) as source:
+        with paramserver.connect(clusters[1].endpoints, timeout=100) as target:
+            yield source, target
+            for client in (source, target):
                 for model in client.models():
                     client.delete(model.name, force=True)
 
@@ -63,34 +63,38 @@ def train(model, until):
 @pytest.mark.parametrize(("suffix", "dense"), [(".safetensors", DENSE), (".npz", {})])
 def test_checkpoint_is_consistent_and_resumes_with_other_group_count(clients, tmp_path, suffix, dense):
     """Training continues during a save of step 5. A cluster with two groups instead of three resumes it exactly."""
-    one, other = clients
-    with create(one, "saved", dense) as model:
+    source, target = clients
+    with create(source, "saved", dense) as model:
         at_five, ends = train(model, 5), []
 
         def overtake(done, total):
             ends.append(train(model, 12))
 
-        saved = one.save("saved", tmp_path / f"first{suffix}", progress=overtake)
-    assert (saved.step, other.load(saved.path).step) == (5, 5)
-    again = other.save("saved", tmp_path / f"again{suffix}")
+        saved = source.save("saved", tmp_path / f"first{suffix}", progress=overtake)
+    assert (saved.step, target.load(saved.path).step) == (5, 5)
+    again = target.save("saved", tmp_path / f"again{suffix}")
     digests = [[table.digests for table in files.read(Path(file.path)).tables] for file in (saved, again)]
     assert digests[0] == digests[1]
-    with other.model("saved", rank=0) as model:
+    with target.model("saved", rank=0) as model:
         assert (train(model, 5), train(model, 12)) == (at_five, ends[0])
     assert len(list(tmp_path.iterdir())) == 2
 
 
 def test_the_stored_checkpoint_resumes_like_a_new_run(clients):
-    one, _ = clients
-    assert one.load(COMPAT, name="stored").step == 5
-    with one.model("stored", rank=0) as stored, create(one, "new") as new:
+    source, _ = clients
+    assert source.load(COMPAT, name="stored").step == 5
+    with source.model("stored", rank=0) as stored, create(source, "new") as new:
         assert train(stored, 9) == train(new, 9)
 
 
 def test_a_backup_restores_tables_and_verifies_their_digests(clusters, clients, tmp_path):
     """Three models with tables are restored, and a second restore is a no-op. The trained ones resume exactly."""
-    one, other = clients
-    with create(one, "mixed", max_grad_norm=1.0) as mixed, create(one, "only", {}) as only, create(one, "empty", {}):
+    source, target = clients
+    with (
+        create(source, "mixed", max_grad_norm=1.0) as mixed,
+        create(source, "only", {}) as only,
+        create(source, "empty", {}),
+    ):
         train(mixed, 4)
         train(only, 2)
         created = clusters[0].command("backup", "create", str(tmp_path / "backup"), timeout_s=100)
@@ -100,52 +104,52 @@ def test_a_backup_restores_tables_and_verifies_their_digests(clusters, clients, 
         restored = clusters[1].command("backup", "restore", str(tmp_path / "backup"), timeout_s=100)
         assert (restored.returncode, (restored.stdout + restored.stderr).count(message)) == (0, 3), restored.stderr
     for name, options in (("mixed", {"max_grad_norm": 1.0}), ("only", {})):
-        with other.model(name, rank=0, **options) as model:
+        with target.model(name, rank=0, **options) as model:
             assert train(model, 7) == expected[name]
 
 
 def test_an_unfinished_step_is_saved_as_the_step_before(clusters, clients, tmp_path, monkeypatch):
     """A worker exits after its sixth step reached all groups but one. The save has version 5 and resumes exactly."""
-    one, other = clients
-    with create(one, "reference") as model:
+    source, target = clients
+    with create(source, "reference") as model:
         expected = train(model, 5), train(model, 9)
     with paramserver.connect(clusters[0].endpoints, timeout=100) as worker, create(worker, "ended") as model:
         train(model, 5)
-        submit, rows, late = GroupPusher.submit, rows_of(model), one.describe("ended").shards[1].group
+        submit, rows, late = GroupPusher.submit, rows_of(model), source.describe("ended").shards[1].group
         with monkeypatch.context() as patch:
             patch.setattr(GroupPusher, "submit", lambda self, step: None if self.group == late else submit(self, step))
             model.push_pull(DENSE, rows=rows)
-            one.model("ended").pull(["a", "c"], min_version=6)
-            one.model("ended").tables["items"].lookup(KEYS, min_version=6)
+            source.model("ended").pull(["a", "c"], min_version=6)
+            source.model("ended").tables["items"].lookup(KEYS, min_version=6)
     monkeypatch.setattr(save.Saver.__init__, "__kwdefaults__", {"stall_s": 0.2})
-    assert other.load(one.save("ended", tmp_path / "ended.npz").path).step == 5
-    with other.model("ended", rank=0) as model:
+    assert target.load(source.save("ended", tmp_path / "ended.npz").path).step == 5
+    with target.model("ended", rank=0) as model:
         assert (train(model, 5), train(model, 9)) == expected
 
 
 def test_an_export_has_keys_and_weights_and_can_be_imported(clusters, clients, tmp_path):
     """A weights-only save works as `initial_rows` for a new table. A table with a different width rejects it."""
-    one, other = clients
+    source, target = clients
     wide = {"ids": paramserver.table(4096, paramserver.adagrad(0.1), max_rows=1000, buckets=2, admit_after=2)}
     keys, path = np.arange(-300, 300) * 2**50, tmp_path / "export.safetensors"
-    with create(one, "exported", tables=wide) as model:
+    with create(source, "exported", tables=wide) as model:
         model.push_pull(DENSE, rows={"ids": (np.tile(keys, 2), np.ones((1200, 4096), np.float32))}).result()
-        one.save("exported", path, weights_only=True)
+        source.save("exported", path, weights_only=True)
         arrays, expected = load_file(path), model.tables["ids"].lookup(keys)
     assert set(arrays) == {*DENSE, "tables/ids/keys", "tables/ids/weights"}
     assert np.array_equal(np.sort(arrays["tables/ids/keys"]), keys)
     assert np.array_equal(arrays["tables/ids/weights"][arrays["tables/ids/keys"].argsort()], expected)
     narrow = {"ids": paramserver.table(8, paramserver.sgd(0.1), max_rows=1000)}
     with pytest.raises(errors.CheckpointError, match=r"expected weights of shape \(rows, 8\)"):
-        create(other, "imported", {}, narrow, initial_rows={"ids": path})
-    assert not other.models()
-    with create(other, "imported", {}, wide, initial_rows={"ids": path}) as model:
+        create(target, "imported", {}, narrow, initial_rows={"ids": path})
+    assert not target.models()
+    with create(target, "imported", {}, wide, initial_rows={"ids": path}) as model:
         assert np.array_equal(model.tables["ids"].lookup(keys), expected)
 
 
 def test_a_save_continues_on_another_replica_when_its_server_dies(clusters, clients, tmp_path, monkeypatch):
     """The server that streams the rows is killed midway. The file still has all 500 rows with correct values."""
-    one, _ = clients
+    source, _ = clients
     wide = {"ids": paramserver.table(4096, paramserver.sgd(0.1), max_rows=1000)}
     rows = np.random.default_rng(0).standard_normal((500, 4096), np.float32)
     attempt, killed = save.PageReader._attempt, []
@@ -157,8 +161,8 @@ def test_a_save_continues_on_another_replica_when_its_server_dies(clusters, clie
         await attempt(reader, address, *arguments)
 
     monkeypatch.setattr(save.PageReader, "_attempt", dying)
-    create(one, "wide", {}, wide, initial_rows={"ids": (np.arange(500), rows)}).close()
-    arrays = load_file(one.save("wide", tmp_path / "wide.safetensors").path)
+    create(source, "wide", {}, wide, initial_rows={"ids": (np.arange(500), rows)}).close()
+    arrays = load_file(source.save("wide", tmp_path / "wide.safetensors").path)
     clusters[0].start_server(killed[0])
     assert np.array_equal(arrays["tables/ids/weights"], rows[arrays["tables/ids/keys"]])
     assert len(arrays["tables/ids/keys"]) == 500
@@ -170,16 +174,16 @@ def test_small_tables_are_spread_over_the_groups_and_survive_a_backup(clusters, 
     tables = {
         f"t{at}": paramserver.table(2, paramserver.adagrad(0.1), max_rows=500, buckets=1 + at % 2) for at in range(6)
     }
-    one, other = clients
-    with create(one, "spread", {}, tables, mode=mode) as model:
+    source, target = clients
+    with create(source, "spread", {}, tables, mode=mode) as model:
         trained = train(model, 3)
         assert {table.shift for table in model.spec.tables} == {0, 1, 2}
-    saved = one.save("spread", tmp_path / "saved.npz")
+    saved = source.save("spread", tmp_path / "saved.npz")
     assert any(table.spec.shift for table in files.read(Path(saved.path)).tables) == (mode == paramserver.asp())
     assert clusters[0].command("backup", "create", str(tmp_path / "backup"), timeout_s=100).returncode == 0
     restored = clusters[1].command("backup", "restore", str(tmp_path / "backup"), timeout_s=100)
     assert restored.returncode == 0, restored.stderr
-    one.load(saved.path)
-    for client in (one, other):
+    source.load(saved.path)
+    for client in (source, target):
         with create(client, "spread", {}, tables, mode=mode) as model:
             assert train(model, 3)[1] == trained[1]

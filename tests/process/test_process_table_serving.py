@@ -112,11 +112,11 @@ def test_a_copy_follows_asynchronous_training(client):
 def test_row_cache_honors_refresh_interval(client):
     """With a long interval, a cached row stays stale. With zero, it is current. Invalid uses raise clear errors."""
     model = opened(client, "cached")
-    slow, fresh = (paramserver.Subscriber(client, "cached", refresh_interval=one) for one in (1e6, 0))
-    before = [one.pull().tables["ids"] for one in (slow, fresh)]
-    assert [one.lookup([1])[0, 0] for one in before] == [0, 0]
+    slow, fresh = (paramserver.Subscriber(client, "cached", refresh_interval=interval) for interval in (1e6, 0))
+    before = [subscriber.pull().tables["ids"] for subscriber in (slow, fresh)]
+    assert [cached_table.lookup([1])[0, 0] for cached_table in before] == [0, 0]
     model.push_pull(ONES, rows=ones([1, 2])).result()
-    assert [one.lookup([1, 2])[:, 0].tolist() for one in before] == [[0, -1], [-1, -1]]
+    assert [cached_table.lookup([1, 2])[:, 0].tolist() for cached_table in before] == [[0, -1], [-1, -1]]
     tables = fresh.pull().tables
     assert tables.lookup({"ids": [1, 3]})["ids"][:, 0].tolist() == [-1, 0]
     with pytest.raises(KeyError, match=r"no table 'id'; their tables are \['ids'\]"):
@@ -220,24 +220,24 @@ def test_status_metrics_and_dashboard_count_each_row_once(cluster, client):
         model.push_pull(ONES, rows=ones(keys) | {"few": ones(range(7))["ids"]}).result()
 
     def by_metrics(name):
-        found = samples(cluster, 1).items()
-        return sum(value for (one, labels), value in found if one == name and ("model", "counted") in labels)
+        series = samples(cluster, 1).items()
+        return sum(value for (metric, labels), value in series if metric == name and ("model", "counted") in labels)
 
     def dashboard_entry():
         model = next(
-            (one for one in json.loads(get(cluster, 1, "/state")[1])["models"] if one["name"] == "counted"), {}
+            (listed for listed in json.loads(get(cluster, 1, "/state")[1])["models"] if listed["name"] == "counted"), {}
         )
-        return {one["table"]: (one["rows"], one["evicted"]) for one in model.get("tables", ())}
+        return {listed["table"]: (listed["rows"], listed["evicted"]) for listed in model.get("tables", ())}
 
     wait_for(lambda: by_metrics("paramserver_table_dropped_gradients_total") == 46, "the last step in the metrics", 60)
     wait_for(lambda: by_metrics("paramserver_table_rows") == 35, "the rows in the metrics", 60)
     wait_for(lambda: dashboard_entry() == {"ids": (30, 60), "few": (5, 0)}, "the rows on the page", 60)
     shown = json.loads(cluster.command("model", "show", "counted", "--json").stdout)["tables"]
     fields = ("rows", "admitted", "evicted", "filtered", "rejected", "full", "other_parts")
-    assert {one["name"]: [one["usage"][field] for field in fields] for one in shown} == {
+    assert {listed["name"]: [listed["usage"][field] for field in fields] for listed in shown} == {
         "ids": [30, 90, 60, 40, 0, False, 0],
         "few": [5, 5, 0, 0, 6, True, 0],
     }
-    lines = [one.split() for one in cluster.command("status").stdout.splitlines()]
+    lines = [line.split() for line in cluster.command("status").stdout.splitlines()]
     cells = [cell for line in lines if line[:2] == ["counted", "few"] for cell in line[2:]]  # The row may be split.
     assert cells[:2] + cells[4:] == ["5", "5", "5", "0", "0", "6", "FULL"]

@@ -63,7 +63,9 @@ def test_two_ranks_train_several_tables_like_the_reference(client):
     for options, version in (({}, 6), ({"version": 5}, 5), ({"consistency": paramserver.LINEARIZABLE}, 6)):
         rows = reader.tables.lookup(dict.fromkeys(tables, keys), **(options or {"min_version": 6}))
         assert rows.version == version
-        assert all(rows[name].tobytes() == one.lookup(keys, version).tobytes() for name, one in references.items())
+        assert all(
+            rows[name].tobytes() == reference.lookup(keys, version).tobytes() for name, reference in references.items()
+        )
     with pytest.raises(errors.Gone, match="version 3"):
         reader.tables["users"].lookup(keys, version=3)
     assert references["items"].counts["rows evicted"]
@@ -150,7 +152,7 @@ def test_bad_models_and_lookups_are_rejected(client):
             opened(client, "invalid", None, **options)
     with pytest.raises(errors.InvalidArgument, match=r"table 'ids'.*max_rows.*memory"):
         opened(client, "invalid", tables={"ids": table(dim=16_384, max_rows=10**9)})
-    assert "invalid" not in [one.name for one in client.models()]
+    assert "invalid" not in [listed.name for listed in client.models()]
     model = opened(client, "lookups")
     with pytest.raises(errors.SpecMismatch, match=r"has tables\['\w+'\].max_rows 10000.*max_rows 5\b"):
         opened(client, "lookups", tables={"ids": table(max_rows=5)})
@@ -217,10 +219,10 @@ def test_table_rate_scales_with_model_rate_unless_overridden(client):
     with pytest.raises(errors.InvalidArgument, match=r"table_rates\['ids'\]: expected a finite"):
         model.push_pull(ONES, rows=ones([1]), table_rates={"ids": -1})
     models = [opened(client, "scheduled", rank, tables, ranks=2, param_groups=[]) for rank in (0, 1)]
-    for future in [one.push(ONES, rows=ones([0]), hyperparameters={"lr": 0.125}) for one in models]:
+    for future in [model.push(ONES, rows=ones([0]), hyperparameters={"lr": 0.125}) for model in models]:
         future.result()
     assert first_column(models[0], [0]) == [-0.5]
-    for future in [one.push(ONES, rows=ones([0]), table_rates={"ids": one.rank}) for one in models]:
+    for future in [model.push(ONES, rows=ones([0]), table_rates={"ids": model.rank}) for model in models]:
         with pytest.raises(errors.ParameterServerError, match="ranks disagree on table_rates"):
             future.result()
 

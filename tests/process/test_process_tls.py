@@ -169,12 +169,12 @@ def listening(pid: int) -> list[int]:
             sockets.add(os.readlink(f"/proc/{pid}/fd/{number}"))
         except OSError:
             continue
-    found = []
+    ports = []
     lines = [line for table in ("tcp", "tcp6") for line in Path(f"/proc/net/{table}").read_text().splitlines()[1:]]
     for columns in map(str.split, lines):
         if columns[3] == "0A" and f"socket:[{columns[9]}]" in sockets:
-            found.append(int(columns[1].rpartition(":")[2], 16))
-    return sorted(set(found))  # The table can repeat a line if it changes during the read.
+            ports.append(int(columns[1].rpartition(":")[2], 16))
+    return sorted(set(ports))  # The table can repeat a line if it changes during the read.
 
 
 def test_renewed_certificates_are_reloaded_during_training(cluster: Cluster, tls_dir: Path) -> None:

@@ -59,12 +59,12 @@ def documented() -> dict[str, set[str]]:
 
 def methods() -> dict[str, tuple[str, bool, bool]]:
     """Return each served method's path, and whether its request and its response are streams."""
-    found = {"Peer/Introduce": ("/consensus.v1.Peer/Introduce", False, False)}
+    by_name = {"Peer/Introduce": ("/consensus.v1.Peer/Introduce", False, False)}
     for service in pb.DESCRIPTOR.services_by_name.values():
         for method in service.methods:
             streams = (method.client_streaming, method.server_streaming)
-            found[f"{service.name}/{method.name}"] = (f"/{service.full_name}/{method.name}", *streams)
-    return found
+            by_name[f"{service.name}/{method.name}"] = (f"/{service.full_name}/{method.name}", *streams)
+    return by_name
 
 
 def test_method_permissions_match_documentation(cluster: Cluster, folder: Path) -> None:
@@ -78,13 +78,13 @@ def test_method_permissions_match_documentation(cluster: Cluster, folder: Path) 
     callers["node"] = files(folder, HOST)
     callers["nobody"] = files(folder, CLIENT)
     callers["a stranger"] = replace(files(folder, CLIENT), access_token="pst_00000000_guessed")
-    found: dict[str, set[str]] = {name: set() for name in served}
+    allowed: dict[str, set[str]] = {name: set() for name in served}
     for caller, shown in callers.items():
         with open_channel(cluster.addresses[1], (), certificates_of(shown)) as channel:
             for name, method in served.items():
                 if not is_denied(channel, *method):
-                    found[name].add(caller)
-    assert found == documented()
+                    allowed[name].add(caller)
+    assert allowed == documented()
     await_logged(cluster, "WARNING paramserver.audit: rejected /paramserver.v1.Catalogue/CreateModel")
     await_logged(cluster, f"(admin) from {HOST} calls /paramserver.v1.Admin/Reshape")
     log = cluster.servers[1].output()
@@ -122,13 +122,13 @@ def test_tables_need_a_token_for_their_model(cluster: Cluster, folder: Path) -> 
     rows = {"ids": (keys, np.ones((len(keys), 8), np.float32))}
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "worker", models="rows*")) as client:
         client.model("rows", tables=tables, rank=0, initial_rows=rows).push(rows=rows).result()
-        found, cluster_id = client.describe("rows"), bytes.fromhex(client.cluster)
+        description, cluster_id = client.describe("rows"), bytes.fromhex(client.cluster)
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "reader")) as client:
         assert not client.model("rows").tables["ids"].lookup(keys, version=1).any()
     shown = certificates_of(made(cluster, folder, "worker", models="theirs*"))
     caught_up(cluster)
-    lookup = pb.LookupRequest(cluster=cluster_id, group=1, model=found.model, min_version=0)
-    load = pb.LoadRowsRequest(cluster=cluster_id, group=1, load=pb.LoadRows(model=found.model))
+    lookup = pb.LookupRequest(cluster=cluster_id, group=1, model=description.model, min_version=0)
+    load = pb.LoadRowsRequest(cluster=cluster_id, group=1, load=pb.LoadRows(model=description.model))
     with open_channel(cluster.addresses[1], (), shown) as channel:
         for method, request in (("Lookup", lookup), ("LoadRows", load)):
             call: Any = channel.unary_stream(f"/paramserver.v1.Data/{method}")
@@ -186,13 +186,13 @@ def test_worker_token_deletes_only_models_without_values(cluster: Cluster, folde
 
         paramserver.Publisher(client, "reused").close()  # a name without versions makes room for a model
         client.model("reused", ZEROS, optimizer=paramserver.sgd(1.0), initial=ONES).close()
-        found = client.describe("reused")
-        wait(catalogue.give_up_load(wait(catalogue.load(found.spec, 0, ())).model))
+        description = client.describe("reused")
+        wait(catalogue.give_up_load(wait(catalogue.load(description.spec, 0, ())).model))
         for options in ({"force": True}, {"force": False}, {"force": False, "unpublished": True}):
             with pytest.raises(paramserver.errors.FailedPrecondition, match="requires the admin role"):
-                wait(catalogue.delete(found, **options))
+                wait(catalogue.delete(description, **options))
         with pytest.raises(paramserver.errors.FailedPrecondition, match="the load is over"):
-            wait(catalogue.give_up_load(found))
+            wait(catalogue.give_up_load(description))
         assert client.model("reused").pull()["w"][0] == 1
 
 

@@ -37,11 +37,11 @@ class Ranks:
         draw, weights, velocity = np.random.default_rng(3), ZEROS["w"], ZEROS["w"]
         while self.turn.wait() and not self.stop.is_set():
             gradients = draw.standard_normal((2, weights.size), dtype=np.float32)
-            pushed = [model.push_pull({"w": one}) for model, one in zip(self.models, gradients, strict=True)]
+            pushed = [model.push_pull({"w": gradient}) for model, gradient in zip(self.models, gradients, strict=True)]
             velocity = velocity * np.float32(MOMENTUM) + (gradients[0] + gradients[1]) / np.float32(2)
             weights = weights - velocity * np.float32(RATE)
-            for one in pushed:
-                np.testing.assert_array_equal(one.result()["w"], weights)
+            for future in pushed:
+                np.testing.assert_array_equal(future.result()["w"], weights)
             self.steps += 1
 
 
@@ -51,12 +51,12 @@ def test_leadership_returns_to_restarted_servers_during_training(tmp_path: Path)
     options = ServerOptions(flags=(*SMALL.flags, "--prefer-after-ms", "300"))
     with (
         Cluster(folder=tmp_path, options=options) as cluster,
-        paramserver.connect(cluster.endpoints, timeout=100) as one,
-        paramserver.connect(cluster.endpoints, timeout=100) as two,
+        paramserver.connect(cluster.endpoints, timeout=100) as first_client,
+        paramserver.connect(cluster.endpoints, timeout=100) as second_client,
         ThreadPoolExecutor(1) as thread,
     ):
         preferred = preferred_leaders(cluster)
-        ranks = Ranks(one, two)
+        ranks = Ranks(first_client, second_client)
         assert {preferred[group] for group in ranks.models[0].groups} == set(cluster.servers)
         training = thread.submit(ranks.train)
 

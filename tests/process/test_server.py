@@ -204,10 +204,10 @@ def test_every_leader_is_announced(cluster: Cluster, anna: Client) -> None:
         stub = services.WatchStub(anna.channel(address))
         stream = stub.Announcements(pb.AnnouncementsRequest(cluster=anna.cluster_id, client="test"), timeout=TIMEOUT_S)
         own = {group for group, leader in leaders.items() if leader == node}
-        announced = (one for one in stream if not one.directory)
+        announced = (notice for notice in stream if not notice.directory)
         heard = [next(announced) for _ in own]
-        assert {one.group for one in heard} == own
-        assert {(one.node, one.address) for one in heard} <= {(node, address)}
+        assert {notice.group for notice in heard} == own
+        assert {(notice.node, notice.address) for notice in heard} <= {(node, address)}
         stream.cancel()
 
 
@@ -290,13 +290,13 @@ def test_new_node_waits_for_all_members_and_stops_cleanly(tmp_path: Path) -> Non
 
 def digests(cluster: Cluster) -> dict[tuple[int, int, int], set[tuple[int, str]]]:
     """Return the replicas' distinct (version, digest) pairs for each (group, model, block)."""
-    found: dict[tuple[int, int, int], set[tuple[int, str]]] = {}
+    by_block: dict[tuple[int, int, int], set[tuple[int, str]]] = {}
     for node in status.reached(cluster.statuses(blocks=True, timeout_s=TIMEOUT_S)):
         for group in node.groups:
             for block in group.blocks:
                 key = (group.group, block.model, block.block)
-                found.setdefault(key, set()).add((block.version, block.digest))
-    return found
+                by_block.setdefault(key, set()).add((block.version, block.digest))
+    return by_block
 
 
 def settled(cluster: Cluster) -> dict[tuple[int, int, int], tuple[int, str]]:
@@ -304,10 +304,10 @@ def settled(cluster: Cluster) -> dict[tuple[int, int, int], tuple[int, str]]:
     caught_up(cluster)  # Otherwise, replicas could agree while they are still replaying their logs.
 
     def agreed() -> dict[tuple[int, int, int], tuple[int, str]] | None:
-        found = digests(cluster)
-        if not found or any(len(pairs) != 1 for pairs in found.values()):
+        by_block = digests(cluster)
+        if not by_block or any(len(pairs) != 1 for pairs in by_block.values()):
             return None
-        return {key: next(iter(pairs)) for key, pairs in found.items()}
+        return {key: next(iter(pairs)) for key, pairs in by_block.items()}
 
     return cluster.wait_for(agreed, "equal digests on all replicas")
 

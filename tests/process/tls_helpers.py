@@ -36,9 +36,9 @@ def certificate_serial(address: str, tls_dir: Path) -> int:
     host, _, port = address.rpartition(":")
     with socket.create_connection((host, int(port)), 60) as connection:
         with context.wrap_socket(connection, server_hostname=host) as secured:
-            found = secured.getpeercert()
-            assert found is not None
-            return int(str(found["serialNumber"]), 16)
+            certificate = secured.getpeercert()
+            assert certificate is not None
+            return int(str(certificate["serialNumber"]), 16)
 
 
 def await_logged(cluster: Cluster, text: str) -> None:

@@ -296,7 +296,7 @@ class Script:
         for machine in self._of(words[0]):
             machine.core = None
             machine.writing = []
-            self._links = [one for one in self._links if machine.replica not in (one.sender, one.to)]
+            self._links = [link for link in self._links if machine.replica not in (link.sender, link.to)]
 
     def _do_start(self, words: list[str]) -> None:
         for machine in self._of(words[0]):

@@ -84,7 +84,7 @@ class Run:
                 self.seen.append((self.now_ms, node, status.term))
 
     def elections(self, from_ms: int, to_ms: int = 1 << 60) -> list[tuple[int, NodeId, int]]:
-        return [one for one in self.seen if from_ms < one[0] <= to_ms]
+        return [event for event in self.seen if from_ms < event[0] <= to_ms]
 
     def term(self) -> int:
         """Return the highest term of any replica."""

@@ -109,7 +109,7 @@ def test_delayed_membership_change_keeps_enough_healthy_voters() -> None:
     cluster.roster.impair(other, "damaged")
     leader.unstall()
     cluster.scheduler.step(cluster.scheduler.now_us)
-    assert {one.voters for one in cluster.roster.relevant(1)} == {(1, 2, 3)}
+    assert {configuration.voters for configuration in cluster.roster.relevant(1)} == {(1, 2, 3)}
 
 
 RARE = {"read_rides_on_an_old_round": 103, "one_majority_of_a_joint_configuration": 8}

@@ -37,12 +37,12 @@ def failovers(seed: int, nodes: int) -> list[tuple[int, int]]:
         run.at(at_ms, kill)
     run.watch(run.look_for_leaders, 2)
     run.cluster.run().raise_if_failed()
-    found = []
+    outcomes = []
     for at_ms in kills_ms:
         elections = run.elections(at_ms, at_ms + DOWN_MS)
         last_notice_ms = max(ms for ms in noticed_ms if ms < at_ms + DOWN_MS)
-        found.append((len(elections), elections[-1][0] - last_notice_ms))
-    return found
+        outcomes.append((len(elections), elections[-1][0] - last_notice_ms))
+    return outcomes
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
@@ -51,6 +51,6 @@ def test_overlapping_campaigns_wait_for_no_timeout(seed: int, nodes: int) -> Non
     """The leader is killed ten times. Each failover takes less than an election timeout, and with three nodes it
     elects exactly one leader.
     """
-    found = failovers(seed, nodes)
-    assert max(ms for _, ms in found) < TIMEOUT_MS, found
-    assert nodes > 3 or {leaders for leaders, _ in found} == {1}, found
+    outcomes = failovers(seed, nodes)
+    assert max(ms for _, ms in outcomes) < TIMEOUT_MS, outcomes
+    assert nodes > 3 or {leaders for leaders, _ in outcomes} == {1}, outcomes

@@ -34,7 +34,7 @@ def watch(monkeypatch):
         for stream in streams:
             if view.lease_epochs[stream.rank] == stream.hello.lease_epoch:
                 counts["ended" if stream.state is StreamState.ENDED else "rewound" if stream.rewinding else "kept"] += 1
-        counts["sums carried over"] += sum(one.carried for one in self._rounds if one is not None)
+        counts["sums carried over"] += sum(round_.carried for round_ in self._rounds if round_ is not None)
 
     async def resolving(self, hello, rejection):
         if rejection.reason is Reason.VIEW_CHANGED:

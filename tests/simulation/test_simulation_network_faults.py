@@ -92,7 +92,7 @@ def test_fault_13_partial_partition_causes_at_most_one_election(shape: str) -> N
 def test_fault_14_congested_links_cause_limited_leader_changes(seed: int) -> None:
     """Links among five nodes are congested one by one. Elections are limited and stop after the congestion ends."""
     storm = _draw_storm(random.Random(seed), 1000, (1, 2, 3, 4, 5))
-    end_ms = max(one.at_ms + one.for_ms for one in storm)
+    end_ms = max(fault.at_ms + fault.for_ms for fault in storm)
     run = prepare(storm, seed=seed, nodes=5, load_ms=end_ms + 800).run((1000, end_ms))
     assert len(run.elections(1000, end_ms)) <= 2 + (end_ms - 1000) // (2 * TIMEOUT_MS)
     assert run.elections(end_ms + ELECTION_MS) == []

@@ -17,7 +17,7 @@ def with_protocol(protocol: str, options: SimulationOptions) -> SimulationOption
 
 
 def links(*pairs: tuple[int, int]) -> tuple[tuple[int, int], ...]:
-    return (*pairs, *((other, one) for one, other in pairs))
+    return (*pairs, *((target, source) for source, target in pairs))
 
 
 def commits(run: Run, from_ms: int, to_ms: int) -> list[int]:

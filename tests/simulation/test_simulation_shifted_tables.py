@@ -14,6 +14,8 @@ def test_shifted_tables_match_reference_run(seed, monkeypatch):
     draw = tables.draw_tables
     monkeypatch.setattr(lifecycle, "even_shifts", lambda spec, parts: [1, 2])
     monkeypatch.setattr(
-        tables, "draw_tables", lambda source: tuple(replace(one, shift=at) for at, one in enumerate(draw(source), 1))
+        tables,
+        "draw_tables",
+        lambda source: tuple(replace(table, shift=at) for at, table in enumerate(draw(source), 1)),
     )
     tables.run_tables_case(tables.draw_tables_case(seed, nodes=3)).raise_if_failed()

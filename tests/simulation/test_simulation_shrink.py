@@ -65,10 +65,10 @@ def test_sim_command_reports_failure_and_exits_1(
 
 def test_campaign_mixes_kinds_and_is_independent_of_job_count() -> None:
     seeds = range(3, 6)
-    one, _, _ = campaign.campaign(seeds)
-    two, _, _ = campaign.campaign(seeds, jobs=2)
-    assert one.as_json(0) == two.as_json(0)
-    assert one.seeds == len(seeds)
+    first, _, _ = campaign.campaign(seeds)
+    second, _, _ = campaign.campaign(seeds, jobs=2)
+    assert first.as_json(0) == second.as_json(0)
+    assert first.seeds == len(seeds)
     assert [campaign.kind_of(seed) for seed in seeds] == ["training", "ledger", "churn"]
 
 

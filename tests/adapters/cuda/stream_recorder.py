@@ -106,26 +106,26 @@ class Recorder:
         with self._lock:
             if given.get("pin_memory"):
                 self._pinned.add(self._key(result))
-            if not (on_device := [one for one in tensors if one.is_cuda]):
+            if not (on_device := [operand for operand in tensors if operand.is_cuda]):
                 self._access(name, None, self._host, reads, _tensors(changed))
                 return
             stream = torch.cuda.current_stream(on_device[0].device)
             clock = self._clocks[stream]
             clock |= self._host
             clock[stream] += 1
-            self.operators.append((name, {one.dtype for one in on_device}))
-            for tensor in (one for one in created if one.is_cuda):
+            self.operators.append((name, {operand.dtype for operand in on_device}))
+            for tensor in (output for output in created if output.is_cuda):
                 self._owner.setdefault(self._key(tensor), stream)
                 self.counts["largest result"] = max(self.counts["largest result"], tensor.nbytes)
             self._foreign |= {
                 (key, stream) for key in map(self._key, on_device) if self._owner.get(key, stream) != stream
             }
             self._access(name, stream, clock, reads, _tensors(changed) + created)
-            on_host = [one for one in tensors if one.is_cpu and (one.dim() or "copy" in name)]
+            on_host = [operand for operand in tensors if operand.is_cpu and (operand.dim() or "copy" in name)]
             if on_host:
                 direction = (_tensors(changed) + created)[0].device.type
                 self.counts[f"copies to {direction}"] += len(on_host)
-                self.counts[f"bytes to {direction}"] += sum(one.nbytes for one in on_host)
+                self.counts[f"bytes to {direction}"] += sum(operand.nbytes for operand in on_host)
             if on_host and given.get("non_blocking") and self._pinned.issuperset(map(self._key, on_host)):
                 self.copy_streams.add(stream)
             else:
@@ -145,7 +145,7 @@ class Recorder:
 
 
 def _tensors(values):
-    return [one for one in tree_leaves(values) if isinstance(one, torch.Tensor) and one.numel()]
+    return [leaf for leaf in tree_leaves(values) if isinstance(leaf, torch.Tensor) and leaf.numel()]
 
 
 class _Operators(TorchDispatchMode):

@@ -19,7 +19,7 @@ def test_a_step_matches_the_cpu_and_its_hooks_run_on_another_thread():
     for net, inputs in ((here, batch), (there, batch.to(DEVICE))):
         net(inputs).square().mean().backward()
         torch.optim.SGD(net.parameters(), lr=0.1).step()
-    assert {str(one.device) for one in there.state_dict().values()} == {DEVICE}
+    assert {str(tensor.device) for tensor in there.state_dict().values()} == {DEVICE}
     torch.testing.assert_close(there.cpu().state_dict(), here.state_dict())
     assert len(threads) == 1
     assert threads != [threading.current_thread()]

@@ -116,7 +116,7 @@ def test_training_on_a_user_stream_has_no_races(servers, monkeypatch):
 def test_recorder_detects_a_missing_synchronization_call(servers, monkeypatch, call, fault):
     setattr(recorder := Recorder(), call, lambda *_: None)
     record(servers, monkeypatch, layers(4), recorder)
-    assert any(fault in one for one in recorder.faults)
+    assert any(fault in message for message in recorder.faults)
 
 
 def test_the_gradients_of_tables_do_not_make_backward_wait(servers, monkeypatch):

@@ -163,7 +163,7 @@ def test_check_gpu_detects_incomplete_copies(monkeypatch, capsys, broken):
     monkeypatch.setattr(gpu_check, "WIDTH", 64)
     monkeypatch.setattr(staging, "BUCKET_BYTES", 40_000)
     if broken:  # The host reads a bucket before its copy has arrived.
-        monkeypatch.setattr(staging._Download, "wait", lambda self: [one.zero_() for one in self.values.values()])
+        monkeypatch.setattr(staging._Download, "wait", lambda self: [tensor.zero_() for tensor in self.values.values()])
     assert main(["check-gpu", "--device", DEVICE, "--json"]) == broken
     problems = json.loads(capsys.readouterr().out)["cases"].values()
     assert ["differs from the result of SGD" in problem for problem in problems] == [broken] * len(gpu_check.CASES)

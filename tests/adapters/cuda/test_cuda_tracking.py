@@ -27,7 +27,7 @@ def trained(job, steps, device):
             losses.sum().backward()
             optimizer.step()
             progress["losses"] += losses.detach()
-    assert [str(one.device) for one in progress.values()] == [device, "cpu"]
+    assert [str(tensor.device) for tensor in progress.values()] == [device, "cpu"]
     return progress["losses"].tolist()
 
 

@@ -72,13 +72,13 @@ class Release:
         self.run("helm", "upgrade", "--install", "paramserver", str(chart.CHART), "-f", "-", stdin=yaml.dump(values))
 
     def objects(self, kind: str) -> dict[str, Any]:
-        found = json.loads(self.run("kubectl", "get", kind, "-o", "json"))["items"]
-        return {one["metadata"]["name"]: one["spec"] for one in found}
+        items = json.loads(self.run("kubectl", "get", kind, "-o", "json"))["items"]
+        return {item["metadata"]["name"]: item["spec"] for item in items}
 
     def container(self, kind: str) -> dict[str, Any]:
         (spec,) = self.objects(kind).values()
         (container,) = spec.get("jobTemplate", {"spec": spec})["spec"]["template"]["spec"]["containers"]
-        return {**container, "env": {one["name"]: one.get("value") for one in container["env"]}}
+        return {**container, "env": {variable["name"]: variable.get("value") for variable in container["env"]}}
 
 
 def test_the_plain_manifests_are_what_helm_renders() -> None:
@@ -121,7 +121,7 @@ def test_numbers_in_a_values_file_stay_as_written(api: Daemons) -> None:
         backup={"enabled": True, "keepDays": 1_000_000},
     )
     server, worker, backup = map(release.container, ("statefulset", "job", "cronjob"))
-    assert {one["image"] for one in (server, worker, backup)} == {"paramserver:20260101"}
+    assert {container["image"] for container in (server, worker, backup)} == {"paramserver:20260101"}
     names = ("PARAMSERVER_WINDOW_BYTES", "SHARE", "PARAMSERVER_PREFER_AFTER_MS", "ON")
     assert [server["env"][name] for name in names] == ["268435456", "0.5", "0", "true"]
     assert (worker["command"], worker["env"]["STEPS"]) == (

@@ -80,8 +80,8 @@ class Job:
         """Wait for the end, and return the final state."""
 
         def state() -> str | None:
-            found = self._slurm.run("squeue", "-h", "--states=all", "-j", self.id, "-o", "%T").strip()
-            return None if found in ("", "PENDING", "CONFIGURING", "RUNNING", "COMPLETING") else found
+            job_state = self._slurm.run("squeue", "-h", "--states=all", "-j", self.id, "-o", "%T").strip()
+            return None if job_state in ("", "PENDING", "CONFIGURING", "RUNNING", "COMPLETING") else job_state
 
         return wait_for(state, "the job to end", 240, 0.5)
 

@@ -65,11 +65,14 @@ def test_ray_restarts_a_worker_and_nothing_is_lost(cluster: Cluster, tmp_path: P
         try:
             if kill:
                 cluster.wait_for(lambda: bool(PROGRESS_LINE.search(child.output())), "the first steps", TIMEOUT_S)
-                found = PROGRESS_LINE.findall(child.output())[0]
-                os.kill(int(found[0]), signal.SIGKILL)
+                first_progress = PROGRESS_LINE.findall(child.output())[0]
+                os.kill(int(first_progress[0]), signal.SIGKILL)
             digest = child.await_line(f"{WORKERS} workers took {STEPS} steps, digest ", TIMEOUT_S)
             if kill:
-                assert len({pid for pid, rank, _ in PROGRESS_LINE.findall(child.output()) if rank == found[1]}) == 2
+                assert (
+                    len({pid for pid, rank, _ in PROGRESS_LINE.findall(child.output()) if rank == first_progress[1]})
+                    == 2
+                )
         finally:
             child.terminate()
         return digest

@@ -51,7 +51,7 @@ def flower(cluster, tmp_path_factory):
             yield os.environ | environment
         finally:
             started = [psutil.Process(child.pid) for child in children if child.running]
-            for process in [*started, *(one for parent in started for one in parent.children(recursive=True))]:
+            for process in [*started, *(child for parent in started for child in parent.children(recursive=True))]:
                 with contextlib.suppress(psutil.NoSuchProcess):
                     process.kill()
 
@@ -95,5 +95,5 @@ def test_run_is_bit_identical_after_the_server_app_and_a_server_are_killed(clust
     cluster.restart(victim)
 
     assert after[-1]["final"] == expected[-1]["final"]
-    sampled = [one["trained"] for one in expected[:-1]]
-    assert [one["trained"] for one in before + after[:-1]] == sampled[:2] + sampled[1:]
+    sampled = [report["trained"] for report in expected[:-1]]
+    assert [report["trained"] for report in before + after[:-1]] == sampled[:2] + sampled[1:]

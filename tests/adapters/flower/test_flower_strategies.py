@@ -56,7 +56,9 @@ class Grid:
         self.exchanges += 1
         if self.exchanges == self.crash_at:
             raise Crash
-        return [regression.reply(one, one.metadata.dst_node_id) for one in sorted(messages, key=destination)]
+        return [
+            regression.reply(message, message.metadata.dst_node_id) for message in sorted(messages, key=destination)
+        ]
 
 
 def destination(message):
@@ -138,8 +140,8 @@ def test_a_run_of_format_1_resumes(client):
         publisher.publish(paramserver.load_weights(FIXTURE), version=2)
     resumed = start(Durable(flwr.FedAdam(), "stored", servers=client), grid := Grid())
     assert grid.exchanges == 5
-    for (_, dtype, found), (_, _, expected) in zip(resumed[0], start(flwr.FedAdam())[0], strict=True):
-        np.testing.assert_allclose(np.frombuffer(found, dtype), np.frombuffer(expected, dtype), rtol=1e-4)
+    for (_, dtype, actual), (_, _, expected) in zip(resumed[0], start(flwr.FedAdam())[0], strict=True):
+        np.testing.assert_allclose(np.frombuffer(actual, dtype), np.frombuffer(expected, dtype), rtol=1e-4)
 
 
 class Failing(Grid):
@@ -170,8 +172,8 @@ def test_rounds_without_a_result_are_repeated_by_the_next_run(client, kind, how,
 
 
 def test_run_continues_after_a_failed_round_like_plain_flower(client):
-    found = start(Durable(STRATEGIES["FedAdam"](), "hiccup", servers=client), Failing({2}))
-    assert found == start(STRATEGIES["FedAdam"](), Failing({2}))
+    result = start(Durable(STRATEGIES["FedAdam"](), "hiccup", servers=client), Failing({2}))
+    assert result == start(STRATEGIES["FedAdam"](), Failing({2}))
 
 
 class Keeping(flwr.FedAdam):
@@ -201,7 +203,7 @@ def nested():
 
 def assert_restored(strategy):
     assert repr(strategy.kept) == repr(nested())
-    assert [type(one) for one in strategy.kept.values()] == [type(one) for one in nested().values()]
+    assert [type(value) for value in strategy.kept.values()] == [type(value) for value in nested().values()]
     assert type(strategy.kept["recent"][0]) is MetricRecord
     assert (strategy.losses[1]["train"], strategy.losses[1]["new"], strategy.losses[9]["new"]) == ([0.5], [], [])
     assert not hasattr(strategy, "warm_up")
@@ -270,8 +272,8 @@ def test_other_initial_values_are_ignored_with_a_warning(client, caplog, monkeyp
     for arrays, rounds, warns in (None, 1, False), (other, 1, True), (other, 2, True), (None, 2, False):
         caplog.clear()
         monkeypatch.setattr(STARTED, set())
-        found = start(Durable(flwr.FedAvg(), "trials", servers=client), arrays=arrays, rounds=rounds)
-        assert found[0] == start(flwr.FedAvg(), rounds=rounds)[0]
+        result = start(Durable(flwr.FedAvg(), "trials", servers=client), arrays=arrays, rounds=rounds)
+        assert result[0] == start(flwr.FedAvg(), rounds=rounds)[0]
         assert ("Ignoring initial_arrays" in caplog.text) == warns
 
 
@@ -319,7 +321,7 @@ def test_unstorable_state_raises_with_the_attribute_name(client):
 
     with pytest.raises(InvalidArgument, match=r"strategy\.late was assigned during the run"):
         start(Durable(strategy, "locked", servers=client, ignore=["guard"]), evaluate_fn=assign)
-    assert [one.version for one in client.describe("locked").published] == [0]
+    assert [published.version for published in client.describe("locked").published] == [0]
 
 
 @pytest.mark.parametrize("cause", ["share an object", "function that changed"])
@@ -394,7 +396,7 @@ def test_a_diverged_round_is_not_stored(client):
     huge = ArrayRecord({**regression.initial(), "w": Array(np.full(8, 3e38, np.float32))})
     with pytest.raises(NonFinite, match=r"'[wb]'"), np.errstate(all="ignore"):
         start(Durable(flwr.FedAvg(), "diverged", servers=client), arrays=huge)
-    assert [one.version for one in client.describe("diverged").published] == [0]
+    assert [published.version for published in client.describe("diverged").published] == [0]
 
 
 def test_a_second_server_app_cannot_write_while_the_first_runs(servers):

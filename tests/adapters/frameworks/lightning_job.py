@@ -162,7 +162,7 @@ def run(directory: Path, name: str) -> None:
 
 
 if __name__ == "__main__":
-    for one in sys.argv[2:]:
-        run(Path(sys.argv[1]).resolve() / one, one)
+    for scenario in sys.argv[2:]:
+        run(Path(sys.argv[1]).resolve() / scenario, scenario)
     if "ddp" in sys.argv[2:]:
         exit_without_teardown()

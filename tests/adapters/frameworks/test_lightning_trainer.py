@@ -231,10 +231,12 @@ def test_a_job_moves_from_plain_lightning_and_back(servers, tmp_path, file, step
     """A run starts from a plain Lightning checkpoint and is interrupted twice. Its weights and saved optimizer state
     match plain Lightning.
     """
-    plain, calm, moved = (Run(one, tmp_path, use_distributed_sampler=False) for one in (None, servers, servers))
+    plain, calm, moved = (
+        Run(endpoints, tmp_path, use_distributed_sampler=False) for endpoints in (None, servers, servers)
+    )
     plain.fit(ModelCheckpoint(plain.directory, "{step}", every_n_train_steps=1, save_top_k=-1), max_epochs=2)
     path = plain.directory / f"{file}.ckpt"
-    stock, expected = (one.fit(ckpt_path=path)["weights"] for one in (plain, calm))
+    stock, expected = (run.fit(ckpt_path=path)["weights"] for run in (plain, calm))
     for name in ("net.0.weight", "net.1.weight"):  # Adam amplifies rounding errors in the bias before the BatchNorm.
         torch.testing.assert_close(expected[name], stock[name], rtol=1e-3, atol=1e-4)
     kill = Kill(moved.directory, [f"on_after_backward:0:{at}" for at in (step, step + 2)], interrupt)
@@ -242,7 +244,7 @@ def test_a_job_moves_from_plain_lightning_and_back(servers, tmp_path, file, step
         with pytest.raises(Interrupted):
             moved.fit(kill, ckpt_path=path)
     assert_identical(moved.fit(ckpt_path=path)["weights"], expected)
-    ours, theirs = (torch.load(one.directory / "epoch=2-step=15.ckpt")["optimizer_states"][0] for one in (moved, plain))
+    ours, theirs = (torch.load(run.directory / "epoch=2-step=15.ckpt")["optimizer_states"][0] for run in (moved, plain))
     torch.testing.assert_close(ours["state"], theirs["state"], rtol=1e-3, atol=1e-4)
 
 
@@ -252,12 +254,12 @@ def test_a_moved_job_with_loader_workers_resumes_in_the_same_order(servers, tmp_
     def loader():
         return DataLoader(Samples(20), batch_size=4, shuffle=True, num_workers=1)
 
-    plain, calm, moved = (Run(one, tmp_path, loader, max_epochs=2) for one in (None, servers, servers))
+    plain, calm, moved = (Run(endpoints, tmp_path, loader, max_epochs=2) for endpoints in (None, servers, servers))
     plain.fit(max_epochs=1)
     (path,) = plain.directory.glob("*.ckpt")
     with pytest.raises(Interrupted):
         moved.fit(Kill(moved.directory, ["on_after_backward:0:7"], interrupt), ckpt_path=path)
-    assert_identical(*(one.fit(ckpt_path=path)["weights"] for one in (moved, calm)))
+    assert_identical(*(run.fit(ckpt_path=path)["weights"] for run in (moved, calm)))
 
 
 def test_ckpt_path_is_not_compared_with_a_replica_that_is_behind():

@@ -101,7 +101,9 @@ def seq2seq(port, output, **options):
     rows = [{"input_ids": row, "labels": row.flip(0)} for row in torch.randint(2, 32, (16, 6))]
     args = config(output, predict_with_generate=True, generation_max_length=4, eval_strategy="epoch", **SETTINGS)
     data = {"train_dataset": rows, "eval_dataset": rows[:2]}
-    return trainer(model, args, compute_metrics=lambda found: {"sum": found.predictions.sum()}, **data, **options)
+    return trainer(
+        model, args, compute_metrics=lambda evaluation: {"sum": evaluation.predictions.sum()}, **data, **options
+    )
 
 
 @dataclasses.dataclass
@@ -170,7 +172,10 @@ def test_ported_classes_can_be_ported_again_and_derived_from():
     config = fault_tolerant(trl.SFTConfig)
     assert fault_tolerant(config) is config
     derived = dataclasses.dataclass(type("Derived", (config,), {}))
-    defaults = [{field.name: field.default for field in dataclasses.fields(one)} for one in (derived, trl.SFTConfig)]
+    defaults = [
+        {field.name: field.default for field in dataclasses.fields(config_class)}
+        for config_class in (derived, trl.SFTConfig)
+    ]
     assert defaults[0] == defaults[1]
 
 
@@ -270,7 +275,7 @@ def test_two_ranks_match_ddp_through_a_killed_server_and_worker(tmp_path):
             for system in ("ours", "ddp")
         )
         assert metric in ddp.log_history[0]
-        assert_close(*(history(SimpleNamespace(state=one)) for one in (ours, ddp)))
+        assert_close(*(history(SimpleNamespace(state=state)) for state in (ours, ddp)))
     adapters = [load_file(tmp_path / f"example-{system}/adapter_model.safetensors") for system in ("ours", "ddp")]
     torch.testing.assert_close(*adapters, rtol=1e-3, atol=1e-5)
     tuned = peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "example-ours")

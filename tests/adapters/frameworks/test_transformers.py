@@ -286,13 +286,13 @@ def test_killed_workers_change_nothing_and_the_example_runs(tmp_path: Path) -> N
     assert "warning: rank" not in output
     expected = torch.load(tmp_path / "intact-0.pt")
     for rank in (0, 1):
-        found = torch.load(tmp_path / f"killed-{rank}.pt")
-        torch.testing.assert_close(found["weights"], expected["weights"], rtol=0, atol=0)
-        assert found["history"][:-1] == expected["history"][:-1]
-        assert found["history"][-1] == pytest.approx(expected["history"][-1])
+        actual = torch.load(tmp_path / f"killed-{rank}.pt")
+        torch.testing.assert_close(actual["weights"], expected["weights"], rtol=0, atol=0)
+        assert actual["history"][:-1] == expected["history"][:-1]
+        assert actual["history"][-1] == pytest.approx(expected["history"][-1])
     for step in (3, 6, 9):
         killed, intact = (tmp_path / run / f"checkpoint-{step}" for run in ("killed", "intact"))
-        weights = [load_file(one / "model.safetensors") for one in (killed, intact)]
+        weights = [load_file(directory / "model.safetensors") for directory in (killed, intact)]
         torch.testing.assert_close(*weights, rtol=0, atol=0)
         assert json.loads((killed / "trainer_state.json").read_text())["global_step"] == step
     tuned = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "tuned")

@@ -46,7 +46,9 @@ def gradient(params, step, rank):
 def by_optax(transformation, ranks):
     params, state = PARAMS, transformation.init(PARAMS)
     for step in range(STEPS):
-        mean = jax.tree.map(lambda *leaves: sum(leaves) / ranks, *(gradient(params, step, one) for one in range(ranks)))
+        mean = jax.tree.map(
+            lambda *leaves: sum(leaves) / ranks, *(gradient(params, step, rank) for rank in range(ranks))
+        )
         updates, state = transformation.update(mean, state, params)
         params = optax.apply_updates(params, updates)
     return params
@@ -71,9 +73,9 @@ def on_servers(client, inner, ranks, around=lambda opt: opt, stops=(STEPS,)):
         return list(pool.map(train, range(ranks)))[-1]
 
 
-def assert_close(found, expected, rtol=1e-4):
-    for one, other in zip(jax.tree.leaves(found), jax.tree.leaves(expected), strict=True):
-        np.testing.assert_allclose(one, other, rtol=rtol, atol=rtol / 10)
+def assert_close(actual, expected, rtol=1e-4):
+    for leaf, expected_leaf in zip(jax.tree.leaves(actual), jax.tree.leaves(expected), strict=True):
+        np.testing.assert_allclose(leaf, expected_leaf, rtol=rtol, atol=rtol / 10)
 
 
 @pytest.mark.parametrize(
@@ -158,7 +160,7 @@ def test_update_rejects_parameters_that_differ_from_the_servers(client):
     name = next(names)
     opt = optimizer(client, name, optax.sgd(0.1))
     updates, state = opt.update(PARAMS, opt.init(PARAMS), PARAMS)
-    halved = optax.apply_updates(PARAMS, jax.tree.map(lambda one: one / 2, updates))
+    halved = optax.apply_updates(PARAMS, jax.tree.map(lambda update: update / 2, updates))
     with pytest.raises(errors.FailedPrecondition, match=r"leaf 'dense.bias'.*differs from the servers'"):
         opt.update(PARAMS, state, halved)
     opt.model.close()

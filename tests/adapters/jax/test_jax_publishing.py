@@ -14,5 +14,5 @@ from paramserver.worker.publish.contents import NamedTensors, packed
 def test_packed_array_keeps_its_values(dtype: str) -> None:
     expected = jnp.arange(-6, 6).reshape(3, 4).astype(dtype)
     for given in (expected, np.asarray(expected)):
-        found = NamedTensors(packed({"w": given}, None, NonFinite.REJECT).raw)["w"]
-        np.testing.assert_array_equal(np.asarray(found, np.float32), np.asarray(expected, np.float32))
+        actual = NamedTensors(packed({"w": given}, None, NonFinite.REJECT).raw)["w"]
+        np.testing.assert_array_equal(np.asarray(actual, np.float32), np.asarray(expected, np.float32))

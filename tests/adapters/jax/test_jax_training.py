@@ -74,9 +74,9 @@ def optax_reference(transformation: optax.GradientTransformation, ranks: int) ->
     state = transformation.init(params)
     losses = []
     for step in range(STEPS):
-        found = [loss_and_gradient(params, *batch(rank, step)) for rank in range(ranks)]
-        losses.append(float(found[0][0]))
-        mean = jax.tree.map(lambda *grads: sum(grads) / ranks, *(grads for _, grads in found))
+        per_rank = [loss_and_gradient(params, *batch(rank, step)) for rank in range(ranks)]
+        losses.append(float(per_rank[0][0]))
+        mean = jax.tree.map(lambda *grads: sum(grads) / ranks, *(grads for _, grads in per_rank))
         updates, state = transformation.update(mean, state, params)
         params = optax.apply_updates(params, updates)
     return losses, params
@@ -109,12 +109,12 @@ def on_servers(
         return losses, params, opt.model.pull().digest()
 
 
-def assert_matches(found: tuple[list[float], Any], expected: tuple[list[float], Any]) -> None:
+def assert_matches(actual: tuple[list[float], Any], expected: tuple[list[float], Any]) -> None:
     assert expected[0][-1] < 0.9 * expected[0][0], "the reference loss must fall"
-    np.testing.assert_allclose(found[0], expected[0], rtol=RTOL)
-    for one, other in zip(jax.tree.leaves(found[1]), jax.tree.leaves(expected[1]), strict=True):
+    np.testing.assert_allclose(actual[0], expected[0], rtol=RTOL)
+    for leaf, expected_leaf in zip(jax.tree.leaves(actual[1]), jax.tree.leaves(expected[1]), strict=True):
         # Scale the tolerance by the tensor's magnitude, because a relative tolerance fails for weights near zero.
-        np.testing.assert_allclose(one, other, rtol=RTOL, atol=RTOL * float(jnp.abs(other).max()))
+        np.testing.assert_allclose(leaf, expected_leaf, rtol=RTOL, atol=RTOL * float(jnp.abs(expected_leaf).max()))
 
 
 @pytest.mark.parametrize(("optimizer", "reference"), [SGD, ADAM], ids=["sgd", "adam"])
@@ -159,8 +159,8 @@ def test_training_is_bit_identical_when_a_server_is_killed(cluster: Cluster) -> 
     assert killed
     assert losses == baseline[0]
     assert digest == baseline[2]
-    for one, other in zip(jax.tree.leaves(params), jax.tree.leaves(baseline[1]), strict=True):
-        assert np.array_equal(one, other)
+    for leaf, expected_leaf in zip(jax.tree.leaves(params), jax.tree.leaves(baseline[1]), strict=True):
+        assert np.array_equal(leaf, expected_leaf)
 
 
 # --- examples/embed_jax.py
@@ -246,7 +246,7 @@ def test_asynchronous_ranks_match_one_shared_optax_optimizer(cluster: Cluster, m
     with paramserver.connect(cluster.endpoints, timeout=TIMEOUT_S) as client:
         options = {"optimizer": paramserver.adam(0.1), "ranks": 2, "mode": mode}
         ranks = [paramserver.jax.optimizer(client, f"in turn {mode}", rank=rank, **options) for rank in (0, 1)]
-        states, seen = [one.init(shared) for one in ranks], [one.pull() for one in ranks]
+        states, seen = [optimizer.init(shared) for optimizer in ranks], [optimizer.pull() for optimizer in ranks]
         for rank in (0, 0, 1, 0, 1):
             grads = jax.grad(lambda params: jnp.sum(params["w"] ** 2))(seen[rank])
             updates, moments = reference.update(grads, moments)

@@ -60,8 +60,8 @@ def equal(tree: Any, value: float) -> bool:
     wanted = params_of(value)
     assert jax.tree.structure(tree) == jax.tree.structure(wanted)
     return all(
-        isinstance(one, jax.Array) and one.dtype == jnp.float32 and np.array_equal(one, other)
-        for one, other in zip(jax.tree.leaves(tree), jax.tree.leaves(wanted), strict=True)
+        isinstance(leaf, jax.Array) and leaf.dtype == jnp.float32 and np.array_equal(leaf, expected_leaf)
+        for leaf, expected_leaf in zip(jax.tree.leaves(tree), jax.tree.leaves(wanted), strict=True)
     )
 
 
@@ -111,7 +111,7 @@ def test_leaves_are_named_by_their_paths(tree: Any, names: list[str]) -> None:
     assert list(named(tree)) == names
     back = rebuilt(named(tree), like=tree)
     assert jax.tree.structure(back) == jax.tree.structure(tree)
-    assert jax.tree.all(jax.tree.map(lambda one, other: np.array_equal(one, other), back, tree))
+    assert jax.tree.all(jax.tree.map(lambda leaf, expected_leaf: np.array_equal(leaf, expected_leaf), back, tree))
 
 
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16, jnp.float32, np.float64])

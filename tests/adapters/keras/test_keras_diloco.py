@@ -41,8 +41,8 @@ def model_of(seed=0, frozen=False, optimizer=None, **options):
 
 
 def assert_close(model, expected):
-    for found, wanted in zip(model.get_weights(), expected, strict=True):
-        np.testing.assert_allclose(found, wanted, atol=1e-5)
+    for actual, wanted in zip(model.get_weights(), expected, strict=True):
+        np.testing.assert_allclose(actual, wanted, atol=1e-5)
 
 
 def test_the_run_averages_weights_and_statistics_with_another_worker(run, client):
@@ -63,11 +63,11 @@ def test_the_run_averages_weights_and_statistics_with_another_worker(run, client
         joins = keras.callbacks.LambdaCallback(on_epoch_begin=lambda epoch, _: epoch or other(pool))
         model.fit(X, Y, epochs=2, callbacks=[diloco, joins], **FIT)
     for _ in range(2):
-        theirs = [one.numpy() * one.trainable for one in plain.weights]
+        theirs = [weight.numpy() * weight.trainable for weight in plain.weights]
         plain.fit(X, Y, **FIT)
-        plain.set_weights([(one + their) / 2 for one, their in zip(plain.get_weights(), theirs, strict=True)])
+        plain.set_weights([(own + their) / 2 for own, their in zip(plain.get_weights(), theirs, strict=True)])
     assert_close(model, plain.get_weights())
-    assert not any(one.held for one in client.describe(run["name"]).ranks[:1])
+    assert not any(rank.held for rank in client.describe(run["name"]).ranks[:1])
 
 
 @pytest.mark.parametrize("steps_per_execution", [1, 2])

@@ -42,9 +42,9 @@ def test_mirrored_language_model_produces_identical_logits(checkpoint: Path, tmp
             assert entry.run([*mirror, "--beside", str(checkpoint), "--servers", cluster.endpoints]) == 0
             latest = tmp_path / "mirror/latest"
             prompt = AutoTokenizer.from_pretrained(latest)("The capital of France is", return_tensors="pt")
-            found = AutoModelForCausalLM.from_pretrained(latest)
+            loaded = AutoModelForCausalLM.from_pretrained(latest)
             with torch.no_grad():
-                logits.append(found(**prompt).logits)
+                logits.append(loaded(**prompt).logits)
                 assert torch.equal(logits[-1], trained(**prompt).logits)
                 for tensor in trained.parameters():
                     tensor.mul_(1.01)

@@ -38,12 +38,12 @@ def test_from_pretrained_loads_the_newest_mirrored_version(tmp_path: Path) -> No
                 publisher.publish(model.state_dict(), version=version)
                 mirror = ["weights", "mirror", "policy", str(tmp_path / "mirror"), "--count", "1"]
                 assert entry.run([*mirror, "--beside", str(tmp_path / "begun"), "--servers", cluster.endpoints]) == 0
-                found, loading_info = AutoModelForCausalLM.from_pretrained(
+                loaded, loading_info = AutoModelForCausalLM.from_pretrained(
                     tmp_path / "mirror/latest", output_loading_info=True
                 )
                 assert not any(loading_info.values()), loading_info
-                assert found.dtype == torch.bfloat16
+                assert loaded.dtype == torch.bfloat16
                 for name, tensor in model.state_dict().items():
-                    assert torch.equal(found.state_dict()[name], tensor), name
+                    assert torch.equal(loaded.state_dict()[name], tensor), name
                 tokens = torch.tensor([[1, 2, 3]])
-                assert torch.equal(found(tokens).logits, model(tokens).logits)
+                assert torch.equal(loaded(tokens).logits, model(tokens).logits)

@@ -20,7 +20,9 @@ from tests.adapters.llm.vllm_helpers import cluster as cluster
 
 
 def test_vllm_plugin_registers_the_backend() -> None:
-    (plugin,) = [one for one in entry_points(group="vllm.general_plugins") if one.name == "paramserver"]
+    (plugin,) = [
+        entry_point for entry_point in entry_points(group="vllm.general_plugins") if entry_point.name == "paramserver"
+    ]
     for _ in range(2):  # vLLM may load a plugin more than once
         plugin.load()()
     assert paramserver.vllm.BACKEND in WeightTransferEngineFactory._registry

@@ -62,7 +62,7 @@ class Served:
 
     def assert_current(self) -> None:
         mine, theirs = self.weights(), self.trained.state_dict()
-        merged = torch.cat([theirs[f"{LAYER}self_attn.{one}_proj.weight"] for one in "qkv"])
+        merged = torch.cat([theirs[f"{LAYER}self_attn.{projection}_proj.weight"] for projection in "qkv"])
         assert torch.equal(mine[f"{LAYER}self_attn.qkv_proj.weight"], merged)
         assert torch.equal(mine["lm_head.weight"][:70], theirs["lm_head.weight"])
 
@@ -116,16 +116,16 @@ def test_incompatible_version_is_rejected_and_changes_nothing(serve: Callable[..
         ("mlp.up_proj.weight", torch.ones(16, 64), r"cannot load tensor '.*up_proj\.weight' of shape \(16, 64\)"),
         ("mlp.up_proj.weight", torch.ones(48, 64), r"larger than vLLM's model expects: .*up_proj"),
     ):
-        state = {key: one for key, one in (served.step() | {LAYER + name: tensor}).items() if one is not None}
+        state = {key: value for key, value in (served.step() | {LAYER + name: tensor}).items() if value is not None}
         with served.unchanged(), pytest.raises(InvalidArgument, match=cause):
             served.update(state)
-    served.update({f"module._orig_mod.{name}": one for name, one in served.step().items()})
+    served.update({f"module._orig_mod.{name}": value for name, value in served.step().items()})
     served.assert_current()
 
 
 def test_a_tied_head_may_be_left_out(serve: Callable[..., Served]) -> None:
     served = serve(tie_word_embeddings=True)
-    served.update({name: one for name, one in served.step().items() if name != "lm_head.weight"})
+    served.update({name: tensor for name, tensor in served.step().items() if name != "lm_head.weight"})
     served.assert_current()
 
 
@@ -137,7 +137,7 @@ def test_a_failure_in_the_middle_of_a_layer_restores_the_weights(
     tensors = served.worker.engine._tensors
 
     def out_of_memory(weights: paramserver.Weights) -> Iterator[tuple[str, torch.Tensor]]:
-        yield from itertools.takewhile(lambda one: one[0] != f"{LAYER}self_attn.v_proj.weight", tensors(weights))
+        yield from itertools.takewhile(lambda item: item[0] != f"{LAYER}self_attn.v_proj.weight", tensors(weights))
         raise torch.OutOfMemoryError
 
     with monkeypatch.context() as patch:
@@ -151,7 +151,7 @@ def test_a_failure_in_the_middle_of_a_layer_restores_the_weights(
 def test_experts_need_the_names_of_the_checkpoint(serve: Callable[..., Served]) -> None:
     """Mixtral rejects a version that lacks an expert, or that uses the fused in-memory names of Transformers 5."""
     served = serve("mixtral", num_local_experts=4)
-    without_one = {name: one for name, one in served.step().items() if "experts.2.w3" not in name}
+    without_one = {name: tensor for name, tensor in served.step().items() if "experts.2.w3" not in name}
     for state in (served.trained.state_dict(), without_one):
         with served.unchanged(), pytest.raises(InvalidArgument, match="vLLM's weights are unchanged"):
             served.update(state)

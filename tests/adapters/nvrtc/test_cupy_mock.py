@@ -20,9 +20,12 @@ Parameter = inspect.Parameter
 def real_parameters(real: Any) -> list[tuple[str, str | None]] | None:
     """(name, default) of each parameter. Cython puts signatures, with C types, into docstrings."""
     try:
-        found = inspect.signature(real).parameters.values()
-        if all(one.kind is not Parameter.VAR_POSITIONAL for one in found):
-            return [(one.name, None if one.default is one.empty else repr(one.default)) for one in found]
+        parameters = inspect.signature(real).parameters.values()
+        if all(parameter.kind is not Parameter.VAR_POSITIONAL for parameter in parameters):
+            return [
+                (parameter.name, None if parameter.default is parameter.empty else repr(parameter.default))
+                for parameter in parameters
+            ]
     except ValueError:
         pass
     if not (match := re.match(r"\s*[\w.]+\((.*?)\)(?: ->.*)?$", real.__doc__ or "", re.MULTILINE)):
@@ -34,21 +37,21 @@ def real_parameters(real: Any) -> list[tuple[str, str | None]] | None:
 def differences(path: str, mock: Any, real: Any) -> Iterator[str]:
     """The calls that the mock accepts and CuPy would reject or read differently."""
     ours = [parameter for parameter in inspect.signature(mock).parameters.values() if parameter.name != "self"]
-    if any(one.kind is Parameter.VAR_POSITIONAL for one in ours):
+    if any(parameter.kind is Parameter.VAR_POSITIONAL for parameter in ours):
         return  # NumPy checks these arguments
     if (theirs := real_parameters(real)) is None:
         yield f"{path}: CuPy's signature is unknown"
         return
     defaults = {name: default for name, default in theirs if name != "self"}
     names = list(defaults)
-    for position, one in enumerate(ours):
-        if one.kind is Parameter.KEYWORD_ONLY:
-            name = one.name if one.name in names else None
+    for position, parameter in enumerate(ours):
+        if parameter.kind is Parameter.KEYWORD_ONLY:
+            name = parameter.name if parameter.name in names else None
         else:
             name = names[position] if position < len(names) else None
-        if name is None or (name != one.name and one.kind is not Parameter.POSITIONAL_ONLY):
-            yield f"{path}: {one.name} is not at this position in {names}"
-        elif one.default is not one.empty and repr(one.default) != defaults[name]:
+        if name is None or (name != parameter.name and parameter.kind is not Parameter.POSITIONAL_ONLY):
+            yield f"{path}: {parameter.name} is not at this position in {names}"
+        elif parameter.default is not parameter.empty and repr(parameter.default) != defaults[name]:
             yield f"{path}: the default of {name} is {defaults[name]}"
     yield from (f"{path}: {name} is required" for name in names[len(ours) :] if defaults[name] is None)
 
@@ -77,14 +80,14 @@ def test_mock_names_and_signatures_match_cupy() -> None:
     with installed():
         mock = sys.modules["cupy"]
         pointer = type(mock.zeros(1).data)
-        found = [*walk("cupy", mock, cupy, seen), *walk("MemoryPointer", pointer, cupy.cuda.MemoryPointer, seen)]
-    assert found == []
+        mismatches = [*walk("cupy", mock, cupy, seen), *walk("MemoryPointer", pointer, cupy.cuda.MemoryPointer, seen)]
+    assert mismatches == []
     assert {"cupy.ndarray.get", "cupy.cuda.Stream.wait_event", "MemoryPointer.memset_async"} <= set(seen)
 
 
 def test_a_wrong_mock_is_caught() -> None:
     mock = SimpleNamespace(Event=lambda disable_timing=False: None, Stream=lambda null=True: None, Queue=None)
-    assert [one.split()[0] for one in walk("cuda", mock, cupy.cuda, [])] == [
+    assert [mismatch.split()[0] for mismatch in walk("cuda", mock, cupy.cuda, [])] == [
         "cuda.Event:",
         "cuda.Stream:",
         "cuda.Queue",

@@ -47,21 +47,23 @@ def entries(ptx: bytes) -> dict[str, str]:
 
 def arithmetic(kernel: str) -> Counter[str]:
     """The floating-point instructions of a kernel, except those that only move bits."""
-    found = re.findall(r"^\s*(?:@!?%p\d+\s+)?([a-z][\w.]*\.b?f(?:16|32|64)[\w.]*)\s", kernel, re.MULTILINE)
-    return Counter(one for one in found if not one.startswith(("ld.", "st.", "mov.", "selp.")))
+    instructions = re.findall(r"^\s*(?:@!?%p\d+\s+)?([a-z][\w.]*\.b?f(?:16|32|64)[\w.]*)\s", kernel, re.MULTILINE)
+    return Counter(
+        instruction for instruction in instructions if not instruction.startswith(("ld.", "st.", "mov.", "selp."))
+    )
 
 
 def problems(ptx: bytes) -> list[str]:
-    found = []
+    messages = []
     for name, kernel in entries(ptx).items():
         used = set(arithmetic(kernel))
-        found += [f"{name} uses {one}" for one in sorted(used - ALLOWED.get(name, set()))]
-        found += [f"{name} lacks {one}" for one in sorted(REQUIRED.get(name, set()) - used)]
+        messages += [f"{name} uses {instruction}" for instruction in sorted(used - ALLOWED.get(name, set()))]
+        messages += [f"{name} lacks {instruction}" for instruction in sorted(REQUIRED.get(name, set()) - used)]
         if any("0f33800000" not in operands for operands in re.findall(r"mul\.ftz\.f32(.*);", kernel)):
-            found.append(f"{name} flushes a product to zero")
+            messages.append(f"{name} flushes a product to zero")
         if re.search(r"\.shared|\bbar(rier)?\.|\bshfl\.|\bcall\b", kernel):
-            found.append(f"{name} depends on other threads or functions")
-    return found
+            messages.append(f"{name} depends on other threads or functions")
+    return messages
 
 
 @pytest.mark.parametrize("architecture", ARCHITECTURES.values(), ids=ARCHITECTURES)
@@ -71,7 +73,7 @@ def test_kernels_compile_with_exact_arithmetic_and_expected_signatures(architect
     ptx = build(kernels.SOURCE, architecture, "ptx")
     assert problems(ptx) == []
     parameters = {name: re.findall(r"\.param \.(\w+)", text.partition(")")[0]) for name, text in entries(ptx).items()}
-    assert parameters == {name: [PARAMETER_TYPES[one] for one in SIGNATURES[name]] for name in kernels.NAMES}
+    assert parameters == {name: [PARAMETER_TYPES[kind] for kind in SIGNATURES[name]] for name in kernels.NAMES}
 
 
 @pytest.mark.parametrize(

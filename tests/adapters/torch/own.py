@@ -38,11 +38,14 @@ class Average:
 
 
 def result_of(net, average):
-    return {**{name: one.detach().clone() for name, one in net.named_parameters()}, "average": average.values}
+    return {
+        **{name: parameter.detach().clone() for name, parameter in net.named_parameters()},
+        "average": average.values,
+    }
 
 
-def assert_same(found, expected):
-    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+def assert_same(actual, expected):
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
 
 def reference(make, steps, ranks=2):
@@ -55,8 +58,8 @@ def reference(make, steps, ranks=2):
         for parameter, *gradients in zip(net.parameters(), *own, strict=True):
             parameter.grad = sum(gradients) / ranks
         torch.nn.utils.clip_grad_norm_(net.parameters(), 0.5)
-        for one in (*optimizers, *schedulers):
-            one.step()
+        for optimizer_or_scheduler in (*optimizers, *schedulers):
+            optimizer_or_scheduler.step()
         average.update()
     return result_of(net, average)
 

@@ -77,11 +77,13 @@ class Processes:
 
     def run(self, function, **arguments) -> list:
         outcomes = self.attempt(function, **arguments)
-        assert not [one["trace"] for one in outcomes if "error" in one], next(filter(None, map(_trace, outcomes)))
-        return [one["result"] for one in outcomes]
+        assert not [outcome["trace"] for outcome in outcomes if "error" in outcome], next(
+            filter(None, map(_trace, outcomes))
+        )
+        return [outcome["result"] for outcome in outcomes]
 
     def errors(self, function, **arguments) -> list[str]:
-        return [one.get("error", "") for one in self.attempt(function, **arguments)]
+        return [outcome.get("error", "") for outcome in self.attempt(function, **arguments)]
 
     def close(self) -> None:
         for child in self.children:

@@ -126,7 +126,7 @@ class Training:
             after_step(step + 1)
 
     def result(self):
-        moments = (one for state in self.optimizer.state_dict()["state"].values() for one in state.values())
+        moments = (moment for state in self.optimizer.state_dict()["state"].values() for moment in state.values())
         shared = digest([*self.net.parameters(), *self.average.parameters(), *moments])
         return {"shared": shared, "buffers": digest(self.net.buffers()), "totals": self.totals}
 

@@ -52,8 +52,8 @@ def test_stale_gradients_are_applied_in_turn_with_each_ranks_own_schedule(server
     for turn, rank in enumerate((0, 0, 1, 0, 1, 1, 0)):
         if turn == 4:  # both resume from a checkpoint, at different steps
             ranks[0].optimizer.model.save(tmp_path / "saved.npz")
-            for one in ranks:
-                one.optimizer.close()
+            for worker in ranks:
+                worker.optimizer.close()
             with paramserver.connect(servers) as client:
                 client.load(tmp_path / "saved.npz")
             ranks, seen = [Rank(servers, name, rank, mode) for rank in (0, 1)], [copy.deepcopy(shared) for _ in seen]
@@ -65,8 +65,8 @@ def test_stale_gradients_are_applied_in_turn_with_each_ranks_own_schedule(server
         seen[rank], steps[rank] = copy.deepcopy(shared), steps[rank] + 1
         ranks[rank].train(steps[rank])
         torch.testing.assert_close(ranks[rank].net.state_dict(), shared.state_dict())
-    for one in ranks:
-        one.optimizer.close()
+    for worker in ranks:
+        worker.optimizer.close()
 
 
 def test_weights_that_a_late_rank_loads_do_not_replace_the_trained_model(servers):
@@ -118,5 +118,5 @@ def test_a_process_group_is_one_rank_that_waits_for_no_other(servers, tmp_path):
         backward(alone, 0, step)
         torch.optim.SGD(alone.parameters(), 0.5).step()
     with contextlib.closing(Processes(2, tmp_path)) as processes:
-        for found in processes.run(train_as_group, servers=servers):
-            torch.testing.assert_close(dict(found), dict(alone.state_dict()))
+        for state in processes.run(train_as_group, servers=servers):
+            torch.testing.assert_close(dict(state), dict(alone.state_dict()))

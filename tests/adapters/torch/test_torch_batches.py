@@ -92,8 +92,10 @@ def test_out_of_order_loader_workers_cause_a_warning(servers, caplog):
 @pytest.mark.parametrize("make_loader", [sampled, lambda: StatefulDataLoader(Noisy(), 2, shuffle=True)])
 def test_a_finished_run_continues_with_more_epochs(servers, make_loader):
     job = Job(servers)
-    found = batches_of(job, lambda *given: by_epochs(*given, 1), make_loader) | batches_of(job, by_epochs, make_loader)
-    assert found == batches_of(Job(servers), by_epochs, make_loader)
+    resumed = batches_of(job, lambda *given: by_epochs(*given, 1), make_loader) | batches_of(
+        job, by_epochs, make_loader
+    )
+    assert resumed == batches_of(Job(servers), by_epochs, make_loader)
 
 
 def fetching_after_the_step(optimizer, loader):

@@ -257,10 +257,10 @@ def test_elastic_worker_keeps_its_schedule_after_rank_0_leaves(servers, form):
     reference = Net()
     with optimizer:
         assert optimizer.model.rank == 1
-        for net, one in ((nets[1], optimizer), (reference, torch.optim.SGD(reference.parameters(), 0.1))):
-            scheduler = torch.optim.lr_scheduler.ExponentialLR(one, 0.5)
+        for net, its_optimizer in ((nets[1], optimizer), (reference, torch.optim.SGD(reference.parameters(), 0.1))):
+            scheduler = torch.optim.lr_scheduler.ExponentialLR(its_optimizer, 0.5)
             for step in range(4):
-                step_once(net, one, step)
+                step_once(net, its_optimizer, step)
                 scheduler.step()
     assert_close(nets[1], reference)
 

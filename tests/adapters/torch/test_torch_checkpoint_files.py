@@ -22,8 +22,8 @@ ADAM = {"state": {0: {"exp_avg": torch.ones(3)}}, "param_groups": [{"lr": 0.1}]}
 
 
 def assert_is_the_model(path: Path, key: str | None = None) -> None:
-    found = NamedTensors(packed(read(path, key), None, NonFinite.REJECT).raw).torch()
-    torch.testing.assert_close(found, dict(STATE), rtol=0, atol=0)
+    loaded = NamedTensors(packed(read(path, key), None, NonFinite.REJECT).raw).torch()
+    torch.testing.assert_close(loaded, dict(STATE), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,7 @@ def batch(seed, lengths=(0, 4)):
 
 
 def flat(output):
-    parts = [one.values() for one in output.values()] if isinstance(output, dict) else [output.values()]
+    parts = [jagged.values() for jagged in output.values()] if isinstance(output, dict) else [output.values()]
     return torch.cat([part.flatten() for part in parts]).cpu()
 
 
@@ -76,9 +76,9 @@ def test_bags_train_like_torchrec(client, weighted, width, any_key):
     with distributed(client, ours) as optimizer:
         assert len(optimizer.model.tables) == (1 if weighted else 2)
         for seed, lengths in enumerate([(0, 4), (1, 2), (0, 1), (0, 4), (1, 2)]):
-            found, expected = step(ours, optimizer, batch(seed, lengths)), step(theirs, stock, batch(seed, lengths))
-            assert (found.keys(), found.length_per_key()) == (expected.keys(), expected.length_per_key())
-            torch.testing.assert_close(found.values().cpu(), expected.values())
+            actual, expected = step(ours, optimizer, batch(seed, lengths)), step(theirs, stock, batch(seed, lengths))
+            assert (actual.keys(), actual.length_per_key()) == (expected.keys(), expected.length_per_key())
+            torch.testing.assert_close(actual.values().cpu(), expected.values())
 
 
 def test_sequences_train_like_torchrec(client):
@@ -90,7 +90,10 @@ def test_sequences_train_like_torchrec(client):
         for seed, lengths in enumerate([(0, 4), (0, 1), (0, 4)]):
             outputs = step(ours, optimizer, batch(seed, lengths)), step(theirs, stock, batch(seed, lengths))
             torch.testing.assert_close(
-                *({name: (one.values(), one.lengths(), one.weights()) for name, one in own.items()} for own in outputs)
+                *(
+                    {name: (jagged.values(), jagged.lengths(), jagged.weights()) for name, jagged in own.items()}
+                    for own in outputs
+                )
             )
 
 
@@ -107,7 +110,7 @@ def test_plain_tensors_and_any_key_need_no_torchrec(client, monkeypatch):
         optimizer.step()
         attach_tables(bags := EmbeddingBagCollection(PLAIN, any_key=True), optimizer.model.tables)
         pooled = bags({"a": keys, "b": (keys.flatten(), torch.tensor([0, 4]))})
-        assert {name: one[:, 0].tolist() for name, one in pooled.items()} == {"a": [1, 5], "b": [0, 22]}
+        assert {name: rows[:, 0].tolist() for name, rows in pooled.items()} == {"a": [1, 5], "b": [0, 22]}
 
 
 def test_stored_rows_are_matched_by_table_name(client):
@@ -168,14 +171,14 @@ def test_prefetched_rows_are_bit_identical_and_need_no_lookup(client, monkeypatc
     monkeypatch.setattr("paramserver.worker.tables.lanes.SILENCE_S", 60)
     monkeypatch.setattr("paramserver.worker.tables.lanes.REOPEN_S", 0)
     ahead, plain = (EmbeddingBagCollection(PLAIN, buckets=4) for _ in range(2))
-    with distributed(client, ahead) as one, distributed(client, plain) as other:
+    with distributed(client, ahead) as ahead_optimizer, distributed(client, plain) as plain_optimizer:
 
         def lookups_in_step(seed, announced=None):
-            expected = flat(step(plain, other, batch(seed)))
+            expected = flat(step(plain, plain_optimizer, batch(seed)))
             if announced is not None:
                 ahead.prefetch(batch(announced))
             lookups.clear()
-            assert torch.equal(flat(step(ahead, one, batch(seed))), expected)
+            assert torch.equal(flat(step(ahead, ahead_optimizer, batch(seed))), expected)
             count = len(lookups)
             with torch.no_grad():  # An evaluation between two steps keeps the announced rows.
                 assert torch.equal(flat(ahead(batch(999))), flat(plain(batch(999))))

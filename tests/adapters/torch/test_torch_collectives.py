@@ -260,19 +260,19 @@ def test_a_restart_passes_through_finished_loops_and_a_loop_that_was_left_early(
             raise Crash
 
     def script(rank):
-        found = []
+        totals = []
         with launch.training(rank) as (optimizer, step):
             optimizer.track()
             for until in (2, 4, 100):
-                found.append(total(optimizer.model.step))
+                totals.append(total(optimizer.model.step))
                 for number in optimizer.model.steps(until):
                     step()
                     crash(rank, number)
                     if total(number) == 10:
                         break
-            found.append(total(optimizer.model.step))
+            totals.append(total(optimizer.model.step))
         crash(rank, "closed")
-        return [*found, total(7)]
+        return [*totals, total(7)]
 
     assert launch.start(script) == [[0, 4, 8, 12, 14]] * 2
     assert not crashes

@@ -62,8 +62,8 @@ def run_concurrently(*workers: Callable[[], None], ready: threading.Barrier | No
         raise failed[0]
 
 
-def max_difference(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> float:
-    return max((one[name] - other[name]).abs().max().item() for name in one)
+def max_difference(first: dict[str, torch.Tensor], second: dict[str, torch.Tensor]) -> float:
+    return max((first[name] - second[name]).abs().max().item() for name in first)
 
 
 def train_workers(
@@ -98,9 +98,9 @@ def train_workers(
 
 def test_two_workers_match_a_single_process_reference(cluster: Cluster) -> None:
     """After four rounds, both workers match PyTorch's Nesterov SGD applied to their mean pseudo-gradient."""
-    found, rounds = train_workers(cluster, "two", 2, 4 * SYNC_EVERY)
+    weights, rounds = train_workers(cluster, "two", 2, 4 * SYNC_EVERY)
     assert rounds == [4, 4]
-    assert max_difference(found[0], found[1]) == 0
+    assert max_difference(weights[0], weights[1]) == 0
     kept = net_of(seed=0)
     outer = torch.optim.SGD(kept.parameters(), lr=0.7, momentum=0.9, nesterov=True)
     nets = [net_of(seed=0), net_of(seed=0)]
@@ -109,21 +109,21 @@ def test_two_workers_match_a_single_process_reference(cluster: Cluster) -> None:
         for rank, net in enumerate(nets):
             for step in range(first, first + SYNC_EVERY):
                 local_step(net, inners[rank], 100 * rank + step)
-        for one, *theirs in zip(kept.parameters(), *(net.parameters() for net in nets), strict=True):
-            one.grad = one.detach() - (theirs[0].detach() + theirs[1].detach()) / 2
+        for parameter, *theirs in zip(kept.parameters(), *(net.parameters() for net in nets), strict=True):
+            parameter.grad = parameter.detach() - (theirs[0].detach() + theirs[1].detach()) / 2
         outer.step()
         for net in nets:
             net.load_state_dict(kept.state_dict())
-    assert max_difference(found[0], values(kept)) < 1e-5
+    assert max_difference(weights[0], values(kept)) < 1e-5
 
 
 def test_local_sgd_with_one_worker_matches_plain_training(cluster: Cluster) -> None:
-    found, _ = train_workers(cluster, "alone", 1, 3 * SYNC_EVERY, outer=paramserver.sgd(1.0))
+    weights, _ = train_workers(cluster, "alone", 1, 3 * SYNC_EVERY, outer=paramserver.sgd(1.0))
     net = net_of(seed=0)
     inner = inner_of(net)
     for step in range(3 * SYNC_EVERY):
         local_step(net, inner, step)
-    assert max_difference(found[0], values(net)) < 1e-6
+    assert max_difference(weights[0], values(net)) < 1e-6
 
 
 def test_finished_run_logs_that_there_is_nothing_to_train(cluster: Cluster, caplog: Any, monkeypatch: Any) -> None:
@@ -145,12 +145,12 @@ def test_finished_run_logs_that_there_is_nothing_to_train(cluster: Cluster, capl
 def test_workers_stay_close_with_fragments_and_delay(cluster: Cluster, options: dict[str, Any]) -> None:
     """After 20 steps, the two workers' weights are closer to each other than to the initial weights."""
     name = "-".join(map(str, options.values()))
-    found, rounds = train_workers(cluster, f"parts{name}", 2, 4 * SYNC_EVERY, codec="int8", **options)
+    weights, rounds = train_workers(cluster, f"parts{name}", 2, 4 * SYNC_EVERY, codec="int8", **options)
     assert rounds[0] >= 3
     start = values(net_of(seed=0))
     assert (
-        0 < max_difference(found[0], found[1]) < max_difference(found[0], start)
-        or max_difference(found[0], found[1]) == 0
+        0 < max_difference(weights[0], weights[1]) < max_difference(weights[0], start)
+        or max_difference(weights[0], weights[1]) == 0
     )
 
 
@@ -166,7 +166,7 @@ def test_changing_the_number_of_fragments_is_rejected(cluster: Cluster, begun: i
             InvalidArgument, match=f"fragments {asked}: the run '{name}' has {begun}.*fragments={begun}"
         ):
             DiLoCo(net, inner_of(net), fragments=asked, **options)
-        assert [model.name for model in client.models()] == [one.name for one in before]
+        assert [model.name for model in client.models()] == [model.name for model in before]
         DiLoCo(net, inner_of(net), fragments=begun, **options).close()
 
 
@@ -186,13 +186,13 @@ def test_late_worker_carries_or_drops_its_steps(cluster: Cluster, late: str, cap
         "outer": paramserver.sgd(1.0),
         "late": late,
     }
-    one, other = (torch.optim.SGD(net.parameters(), lr=0.5) for net in (slow, quick))
-    with DiLoCo(slow, one, **options) as behind, DiLoCo(quick, other, **options) as ahead:
+    slow_inner, quick_inner = (torch.optim.SGD(net.parameters(), lr=0.5) for net in (slow, quick))
+    with DiLoCo(slow, slow_inner, **options) as behind, DiLoCo(quick, quick_inner, **options) as ahead:
         for step in range(3):
-            local_step(quick, other, step)
+            local_step(quick, quick_inner, step)
         assert ahead.round == 3
         before, newest = values(slow), values(quick)
-        local_step(slow, one, 7)  # This step belongs to round 0, which has finished.
+        local_step(slow, slow_inner, 7)  # This step belongs to round 0, which has finished.
         assert behind.round == 3
         moved = net_of()
         moved.load_state_dict(before)
@@ -311,7 +311,9 @@ def test_alpha_mixes_local_and_global_weights_without_a_delay(cluster: Cluster) 
             local_step(net, inner, step)
             local_step(plain, optimizer, step)
     assert (
-        max_difference(values(net), {name: 0.75 * start[name] + 0.25 * one for name, one in values(plain).items()})
+        max_difference(
+            values(net), {name: 0.75 * start[name] + 0.25 * tensor for name, tensor in values(plain).items()}
+        )
         < 1e-6
     )
     assert max_difference(values(net), start) > 1e-5

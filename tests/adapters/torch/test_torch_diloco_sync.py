@@ -67,17 +67,17 @@ def test_buffers_are_averaged_exactly_whatever_the_codec_and_outer_optimizer(run
                 step(net, inner, number, rank)
             return net, before, diloco.models[0].rank
 
-    found = both(work)
-    (one, first, _), (other, second, _) = found
-    assert_equal(one, other)
+    results = both(work)
+    (first_net, first, _), (second_net, second, _) = results
+    assert_equal(first_net, second_net)
     for name in ("norm.running_mean", "norm.running_var"):
-        torch.testing.assert_close(one.get_buffer(name), (first[name] + 3 * second[name]) / 4)
-    assert torch.equal(one.mask, torch.tensor([0.1, -torch.inf]))
-    lowest = min(found, key=lambda worker: worker[2])
-    assert one.norm.num_batches_tracked == lowest[1]["norm.num_batches_tracked"]
+        torch.testing.assert_close(first_net.get_buffer(name), (first[name] + 3 * second[name]) / 4)
+    assert torch.equal(first_net.mask, torch.tensor([0.1, -torch.inf]))
+    lowest = min(results, key=lambda worker: worker[2])
+    assert first_net.norm.num_batches_tracked == lowest[1]["norm.num_batches_tracked"]
     newcomer = Net(seed=1, norm=True)
     newcomer.register_buffer("mask", torch.zeros(2))
-    assert_equal(joined(newcomer, **options), one)
+    assert_equal(joined(newcomer, **options), first_net)
 
 
 def test_the_outer_learning_rate_of_a_run_with_buffers_can_change(run):
@@ -94,7 +94,7 @@ def test_the_outer_learning_rate_of_a_run_with_buffers_can_change(run):
 
 
 def test_run_created_without_buffers_resumes_with_a_warning(run, client, caplog):
-    old = {name: one.detach().numpy() for name, one in Net(norm=True).named_parameters()}
+    old = {name: parameter.detach().numpy() for name, parameter in Net(norm=True).named_parameters()}
     client.model(run["name"], old, optimizer=AVERAGE, mode=paramserver.rounds(), initial=old)
     net = joined(Net(seed=1, norm=True), outer=AVERAGE, **run)
     assert_equal(net, Net(norm=True))
@@ -151,9 +151,9 @@ def test_stored_layer_can_be_frozen_and_unfrozen(run):
     inner, optimizer = sgd(net), sgd(plain)
     with DiLoCo(net, inner, **options):
         for number in range(3):
-            for one, its_optimizer in ((net, inner), (plain, optimizer)):
-                one.branch.requires_grad_(number > 0)
-                step(one, its_optimizer, number)
+            for module, its_optimizer in ((net, inner), (plain, optimizer)):
+                module.branch.requires_grad_(number > 0)
+                step(module, its_optimizer, number)
     assert_close(joined(Net(seed=2), **options), plain)
 
 
@@ -290,13 +290,13 @@ def test_a_late_worker_catches_up_with_all_fragments_at_once(run):
     """A worker is 16 steps behind. Its first exchange brings all three fragments up to date."""
     options = run | {"sync_every": 6, "fragments": 3, "grace": 0}
     slow, quick = Net(), Net()
-    one, other = sgd(slow), sgd(quick)
-    with DiLoCo(slow, one, **options) as behind:
-        with DiLoCo(quick, other, **options):
+    slow_inner, quick_inner = sgd(slow), sgd(quick)
+    with DiLoCo(slow, slow_inner, **options) as behind:
+        with DiLoCo(quick, quick_inner, **options):
             for number in range(16):
-                step(quick, other, number)
+                step(quick, quick_inner, number)
         for number in range(2):
-            step(slow, one, number)
+            step(slow, slow_inner, number)
         assert (behind.round, behind.global_step) == (2, 16)
         assert_equal(slow, joined(Net(), **options))
 

@@ -159,8 +159,8 @@ def test_a_table_follows_the_schedule_of_its_group_like_sparse_adam(client, own)
             for net in (ours, theirs):
                 net.zero_grad(set_to_none=False)  # Adam must not move the rows of earlier steps
                 net(keys_of(step)).backward()
-            for one in (optimizer, *stocks, *schedulers):
-                one.step()
+            for optimizer_or_scheduler in (optimizer, *stocks, *schedulers):
+                optimizer_or_scheduler.step()
         assert_same(optimizer, ours, theirs)
         optimizer.param_groups[1]["betas"] = (0.5, 0.9)
         if not own:

@@ -104,8 +104,8 @@ def of_single_workers(processes, servers):
     return processes.run(train_diloco, layout=SINGLES, kind="plain", servers=servers, name="singles")[0]["weights"]
 
 
-def assert_close(found, expected, atol=1e-5):
-    torch.testing.assert_close(found, expected, rtol=0, atol=atol, check_device=False)
+def assert_close(actual, expected, atol=1e-5):
+    torch.testing.assert_close(actual, expected, rtol=0, atol=atol, check_device=False)
 
 
 @pytest.mark.parametrize(("kind", "layout"), [("ddp", PAIRS), ("fsdp", PAIRS), ("fsdp", UNEVEN)])
@@ -116,7 +116,7 @@ def test_groups_train_like_single_workers_and_send_the_model_once(processes, run
     for result in results:
         assert_close(result["weights"], of_single_workers)
         assert_close(result["weights"], results[0]["weights"], atol=0)
-    assert [one["models"] for one in results] == [rank in (layout[0][0], layout[1][0]) for rank in range(4)]
+    assert [result["models"] for result in results] == [rank in (layout[0][0], layout[1][0]) for rank in range(4)]
     with paramserver.connect(run["servers"]) as client:
         sizes = [
             [[member.size_bytes for member in round_record.members] for round_record in client.rounds(name)]
@@ -261,7 +261,7 @@ def test_a_run_with_the_old_names_of_a_ddp_module_resumes(processes, run, min_wo
     """A run with `module.` prefixes keeps its tensor names. With `min_workers=2`, each process stays a separate
     worker.
     """
-    old = {f"module.{name}": one.detach().numpy() / 2 for name, one in Net().named_parameters()}
+    old = {f"module.{name}": parameter.detach().numpy() / 2 for name, parameter in Net().named_parameters()}
     outer, mode = paramserver.momentum(0.7, 0.9, nesterov=True), paramserver.rounds(min_workers=min_workers, grace=60)
     with paramserver.connect(run["servers"]) as client:
         client.model(run["name"], old, optimizer=outer, mode=mode, initial=old)

@@ -45,28 +45,34 @@ SERVERS, ORIGINAL = {"servers wrapper", "servers original"}, {"servers original"
 ALWAYS = SERVERS | ORIGINAL | {"workers wrapper"}
 HOOKS = [f"register_{kind}state_dict_{when}_hook" for kind in ("", "load_") for when in ("pre", "post")]
 TABLE = {  # Maps each use of a member to (action, cases that raise).
-    "defaults": (lambda one: one.defaults["lr"], ()),
+    "defaults": (lambda optimizer: optimizer.defaults["lr"], ()),
     "param_groups changed": (slower, ()),
     "param_groups replaced": (
-        lambda one: setattr(one, "param_groups", [g | {"lr": 0.1} for g in one.param_groups]),
+        lambda optimizer: setattr(optimizer, "param_groups", [g | {"lr": 0.1} for g in optimizer.param_groups]),
         (),
     ),
-    "param_groups shortened": (lambda one: one.param_groups[-1]["params"].pop(), ALWAYS),
+    "param_groups shortened": (lambda optimizer: optimizer.param_groups[-1]["params"].pop(), ALWAYS),
     "add_param_group": (add_group, ALWAYS),
-    "state read": (lambda one: copy.deepcopy(one.state[last(one)]), ()),
-    "state extended": (lambda one: one.state[last(one)].update(mine=1), ()),
-    "state cleared": (lambda one: one.state.clear(), SERVERS),
-    "state popped": (lambda one: one.state.pop(last(one)), SERVERS),
-    "state zeroed": (lambda one: len([entry["exp_avg"].data.zero_() for entry in one.state.values()]), SERVERS),
-    "state replaced": (lambda one: setattr(one, "state", defaultdict(dict)), SERVERS),
-    "state_dict": (lambda one: copy.deepcopy(one.state_dict()["state"]), ()),
+    "state read": (lambda optimizer: copy.deepcopy(optimizer.state[last(optimizer)]), ()),
+    "state extended": (lambda optimizer: optimizer.state[last(optimizer)].update(mine=1), ()),
+    "state cleared": (lambda optimizer: optimizer.state.clear(), SERVERS),
+    "state popped": (lambda optimizer: optimizer.state.pop(last(optimizer)), SERVERS),
+    "state zeroed": (
+        lambda optimizer: len([entry["exp_avg"].data.zero_() for entry in optimizer.state.values()]),
+        SERVERS,
+    ),
+    "state replaced": (lambda optimizer: setattr(optimizer, "state", defaultdict(dict)), SERVERS),
+    "state_dict": (lambda optimizer: copy.deepcopy(optimizer.state_dict()["state"]), ()),
     "load_state_dict": (reload, ()),
-    "load_state_dict without state": (lambda one: reload(one, state={}), SERVERS),
-    "step": (lambda one: one.step(), ORIGINAL),
-    "zero_grad": (lambda one: (one.zero_grad(), last(one).grad), ()),
-    "profile_hook_step": (lambda one: one.profile_hook_step(lambda _: 7)(one), ORIGINAL),
-    "register_step_pre_hook": (lambda one: bool(one.register_step_pre_hook(slower)), {"servers original"}),
-    "register_step_post_hook": (lambda one: bool(one.register_step_post_hook(slower)), {"servers original"}),
+    "load_state_dict without state": (lambda optimizer: reload(optimizer, state={}), SERVERS),
+    "step": (lambda optimizer: optimizer.step(), ORIGINAL),
+    "zero_grad": (lambda optimizer: (optimizer.zero_grad(), last(optimizer).grad), ()),
+    "profile_hook_step": (lambda optimizer: optimizer.profile_hook_step(lambda _: 7)(optimizer), ORIGINAL),
+    "register_step_pre_hook": (lambda optimizer: bool(optimizer.register_step_pre_hook(slower)), {"servers original"}),
+    "register_step_post_hook": (
+        lambda optimizer: bool(optimizer.register_step_post_hook(slower)),
+        {"servers original"},
+    ),
     **{name: (hooked(name), ()) for name in HOOKS},
 }
 
@@ -89,7 +95,7 @@ def around(use, net, optimizer, target):
 def test_a_member_works_or_raises(one_server, row, where):
     """Each use of the wrapper or the original optimizer matches PyTorch, or raises before another step is applied."""
     (use, raises), net, expected = TABLE[row], Net(), Net()
-    original, plain = (torch.optim.AdamW(groups_of(one), 0.01) for one in (net, expected))
+    original, plain = (torch.optim.AdamW(groups_of(module), 0.01) for module in (net, expected))
     optimizer = Job(one_server).wrap(original, net, update_on=where.split()[0])
     target = original if where in ORIGINAL else optimizer
     if where in raises:
@@ -107,8 +113,8 @@ def test_a_list_of_optimizers_acts_as_one(one_server, row):
     net, expected = Net(), Net()
     plain = torch.optim.AdamW(groups_of(expected), 0.01)
     with Job(one_server).wrap([torch.optim.AdamW([group], 0.01) for group in groups_of(net)], net) as optimizer:
-        found = around(TABLE[row][0], net, optimizer, optimizer)
-    torch.testing.assert_close(found, around(TABLE[row][0], expected, plain, plain))
+        actual = around(TABLE[row][0], net, optimizer, optimizer)
+    torch.testing.assert_close(actual, around(TABLE[row][0], expected, plain, plain))
     assert_equal(net, expected)
 
 
@@ -120,12 +126,12 @@ def test_get_state_dict_does_not_take_a_step(one_server, kind, where):
     original, plain = kind(net.parameters()), kind(expected.parameters())
 
     def collect(module):
-        return lambda one: (one.zero_grad(), copy.deepcopy(get_state_dict(module, one)[1]["state"]))
+        return lambda target: (target.zero_grad(), copy.deepcopy(get_state_dict(module, target)[1]["state"]))
 
     with Job(one_server).wrap(original, net, update_on=where.split()[0]) as optimizer:
-        found = around(collect(net), net, optimizer, original if where in ORIGINAL else optimizer)
+        actual = around(collect(net), net, optimizer, original if where in ORIGINAL else optimizer)
         assert optimizer.model.step == 3
-    torch.testing.assert_close(found, around(collect(expected), expected, plain, plain))
+    torch.testing.assert_close(actual, around(collect(expected), expected, plain, plain))
 
 
 class SharpnessAware(torch.optim.SGD):

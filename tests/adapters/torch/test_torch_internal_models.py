@@ -89,7 +89,9 @@ def test_backup_restores_more_models_than_the_pin_limit(tmp_path):
     with Cluster(1) as cluster, paramserver.connect(cluster.endpoints) as client:
         backup("restore", cluster)
         torch.testing.assert_close([train_kind(client, *model, steps=2) for model in models], expected, rtol=0, atol=0)
-        assert [paramserver.Subscriber(client, f"published{one}").pull()["w"][0] for one in numbers] == list(numbers)
+        assert [paramserver.Subscriber(client, f"published{number}").pull()["w"][0] for number in numbers] == list(
+            numbers
+        )
 
 
 def test_a_token_for_a_model_covers_its_epochs_model():

@@ -17,12 +17,12 @@ def test_backward_end_waits_for_the_outer_pass_unless_nested(nested, expected):
     """With reentrant checkpointing, the callback runs after the outer pass, or after the inner pass if `nested` is
     set.
     """
-    inputs, layer, found = torch.ones(2, requires_grad=True), torch.nn.Linear(2, 2), []
-    end = internals.BackwardEnd(lambda: found.append(inputs.grad is not None), nested=nested)
+    inputs, layer, had_gradient = torch.ones(2, requires_grad=True), torch.nn.Linear(2, 2), []
+    end = internals.BackwardEnd(lambda: had_gradient.append(inputs.grad is not None), nested=nested)
     for parameter in layer.parameters():
         parameter.register_hook(lambda _: end.watch())
     checkpoint(layer, inputs * 2, use_reentrant=True).sum().backward()
-    assert found == expected
+    assert had_gradient == expected
 
 
 def test_the_last_callback_runs_after_those_that_were_queued_later():
@@ -86,12 +86,12 @@ def test_distributed_helpers_expose_the_store_shards_and_ddp_buckets(monkeypatch
 
 
 def test_autograd_grad_differs_from_backward():
-    weight, found = torch.ones((), requires_grad=True), []
+    weight, in_autograd_grad = torch.ones((), requires_grad=True), []
     loss = weight + 1
-    loss.register_hook(lambda _: found.append(internals.in_autograd_grad(loss.grad_fn.next_functions[0][0])))
+    loss.register_hook(lambda _: in_autograd_grad.append(internals.in_autograd_grad(loss.grad_fn.next_functions[0][0])))
     torch.autograd.grad(loss, weight, retain_graph=True)
     loss.backward()
-    assert found == [True, False]
+    assert in_autograd_grad == [True, False]
 
 
 def test_a_loaders_workers_are_stopped():

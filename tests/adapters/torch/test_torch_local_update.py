@@ -71,7 +71,7 @@ def mean_of_both_ranks(net, backward):
         copy.load_state_dict(net.state_dict())
         backward(copy, rank)
         gradients.append([parameter.grad for parameter in copy.parameters()])
-    given = [[one for one in pair if one is not None] for pair in zip(*gradients, strict=True)]
+    given = [[gradient for gradient in pair if gradient is not None] for pair in zip(*gradients, strict=True)]
     return [sum(pair) / 2 if pair else None for pair in given]
 
 

@@ -180,11 +180,11 @@ def test_ported_loops_match_ddp_through_kills(tmp_path):
     assert job.output().count("was killed by SIGKILL") == len(KILLS)
     for rank in range(2):
         expected = dict(map(json.loads, (tmp_path / f"ddp-{rank}.log").read_text().splitlines()))
-        found = defaultdict(list)
+        actual = defaultdict(list)
         for key, value in map(json.loads, (tmp_path / f"ported-{rank}.log").read_text().splitlines()):
-            found[key].append(value)
-        assert found.keys() == expected.keys()
-        for key, values in found.items():
+            actual[key].append(value)
+        assert actual.keys() == expected.keys()
+        for key, values in actual.items():
             assert values == [pytest.approx(expected[key], rel=1e-4, abs=2e-5)] * len(values), key
     assert expected["timm rate"] < 0.1, "the schedule depends on a reduced value"
 

@@ -26,12 +26,12 @@ def test_state_dict_round_trips_with_exact_dtypes_and_values() -> None:
         "e4m3": torch.randn(9).to(torch.float8_e4m3fn),
         "e5m2": torch.randn(2, 3).to(torch.float8_e5m2),
     }
-    found = round_trip(state)
-    assert found.keys() == state.keys()
+    actual = round_trip(state)
+    assert actual.keys() == state.keys()
     for name, expected in state.items():
-        assert (found[name].dtype, found[name].shape) == (expected.dtype, expected.shape), name
-        assert torch.equal(found[name].double(), expected.double()), name
-    model.load_state_dict({name: found[name] for name in model.state_dict()})
+        assert (actual[name].dtype, actual[name].shape) == (expected.dtype, expected.shape), name
+        assert torch.equal(actual[name].double(), expected.double()), name
+    model.load_state_dict({name: actual[name] for name in model.state_dict()})
 
 
 def test_every_float8_value_decodes_as_in_pytorch() -> None:

@@ -53,11 +53,13 @@ def test_only_rank_0_sends_the_learning_rate(monkeypatch: pytest.MonkeyPatch) ->
     with client_of(cluster) as client, client_of(cluster) as second:
         first = optimizer_of(client, net_of(), rank=0, ranks=2)
         other = optimizer_of(second, net_of(), rank=1, ranks=2)
-        for one in (first, other):
-            rank = one.model.rank
-            monkeypatch.setattr(one.model, "set_learning_rate", lambda *_, rank=rank, **__: rate_calls.append(rank))
-            one.param_groups[0]["lr"] = 0.25
-            one._participant.settings.for_step(replaying=False)
+        for optimizer in (first, other):
+            rank = optimizer.model.rank
+            monkeypatch.setattr(
+                optimizer.model, "set_learning_rate", lambda *_, rank=rank, **__: rate_calls.append(rank)
+            )
+            optimizer.param_groups[0]["lr"] = 0.25
+            optimizer._participant.settings.for_step(replaying=False)
         assert rate_calls == [0]
 
 
@@ -70,14 +72,14 @@ def test_broadcast_buffers_copies_rank_0s_buffers_once() -> None:
         net(torch.randn(16, 64))  # moves the running statistics
         return net
 
-    cluster, found = FakeCluster(), {}
+    cluster, buffers = FakeCluster(), {}
     nets = [net_with(seed) for seed in (1, 2)]
     mean = nets[0][1].running_mean.clone()
 
     def run(rank: int) -> None:
         with client_of(cluster) as client, optimizer_of(client, nets[rank], rank=rank, ranks=2) as optimizer:
             optimizer.broadcast_buffers(nets[rank])
-            found[rank] = {name: value.clone() for name, value in nets[rank].named_buffers()}
+            buffers[rank] = {name: value.clone() for name, value in nets[rank].named_buffers()}
             standard_step(nets[rank], optimizer, rank)
 
     threads = [threading.Thread(target=run, args=(rank,)) for rank in (1, 0)]
@@ -85,9 +87,9 @@ def test_broadcast_buffers_copies_rank_0s_buffers_once() -> None:
         thread.start()
     for thread in threads:
         thread.join(30)
-    assert torch.equal(found[1]["1.running_mean"], mean)
-    assert torch.equal(found[1]["1.num_batches_tracked"], torch.tensor(1))
-    assert found[1]["1.num_batches_tracked"].dtype == torch.int64
+    assert torch.equal(buffers[1]["1.running_mean"], mean)
+    assert torch.equal(buffers[1]["1.num_batches_tracked"], torch.tensor(1))
+    assert buffers[1]["1.num_batches_tracked"].dtype == torch.int64
     assert torch.equal(nets[0][0].weight, nets[1][0].weight)
     assert not torch.equal(nets[0][1].running_mean, nets[1][1].running_mean)
 

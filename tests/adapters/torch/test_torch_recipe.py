@@ -97,7 +97,7 @@ def test_scheduler_attached_before_wrapping_still_works(servers, recwarn):
     """A scheduler on the original optimizer controls the wrapper's rate, and PyTorch issues no scheduler warning."""
     nets = Net(), Net()
     stock, reference = (torch.optim.SGD(net.parameters(), 0.1) for net in nets)
-    schedulers = [lr_scheduler.ExponentialLR(one, 0.5) for one in (stock, reference)]
+    schedulers = [lr_scheduler.ExponentialLR(scheduled, 0.5) for scheduled in (stock, reference)]
     with Job(servers).wrap(stock, nets[0]) as ours:
         ours.load_state_dict(ours.state_dict())
         for step in range(3):
@@ -105,7 +105,7 @@ def test_scheduler_attached_before_wrapping_still_works(servers, recwarn):
                 step_once(net, optimizer, step)
                 scheduler.step()
     assert_close(*nets)
-    assert not [one for one in recwarn if "lr_scheduler" in str(one.message)]
+    assert not [warning for warning in recwarn if "lr_scheduler" in str(warning.message)]
 
 
 def test_paramservers_own_optimizer_takes_groups_and_max_grad_norm(servers):
@@ -113,8 +113,8 @@ def test_paramservers_own_optimizer_takes_groups_and_max_grad_norm(servers):
     with clipping.
     """
     net, reference = Net(), Net()
-    groups = [{**one, "params": [(n, p) for n, p in net.named_parameters() if any(p is q for q in one["params"])]}
-              for one in groups_of(net)]  # fmt: skip
+    groups = [{**group, "params": [(n, p) for n, p in net.named_parameters() if any(p is q for q in group["params"])]}
+              for group in groups_of(net)]  # fmt: skip
     with Job(servers).wrap(paramserver.adamw(0.01), groups, max_grad_norm=0.5) as optimizer:
         train(net, optimizer, [0], 1.0)
     train(reference, torch.optim.AdamW(groups_of(reference), 0.01), [0], 1.0, max_norm=0.5)
@@ -189,7 +189,7 @@ def test_all_ranks_get_exact_copies_of_rank_0s_buffers(servers, codecs):
             for step in range(4):
                 optimizer.zero_grad()
                 loss_of(net, step, rank).backward()
-                own = {name: one.clone() for name, one in net.named_buffers()}
+                own = {name: buffer.clone() for name, buffer in net.named_buffers()}
                 optimizer.step()
         return net, own
 

@@ -79,8 +79,8 @@ def test_rehearsal_detects_untracked_state(one_server, monkeypatch, capsys, tmp_
             run_identity._openings.first.clear()
             with pytest.raises(Killed) if attempt else contextlib.nullcontext():
                 exec(source, {"__name__": "__main__", "contextlib": contextlib})
-        found = (Observation(*json.loads(file.read_text())) for file in directory.glob("*.json"))
-        return {(one.step, one.rank, "gpt"): one for one in found}
+        observations = (Observation(*json.loads(file.read_text())) for file in directory.glob("*.json"))
+        return {(observation.step, observation.rank, "gpt"): observation for observation in observations}
 
     monkeypatch.setenv("PARAMSERVER_SERVERS", one_server)
     monkeypatch.setenv("RANK", "0")

@@ -59,7 +59,7 @@ def test_restart_is_exact_when_epoch_setup_code_runs_again(one_server, capsys, c
     for step in (2, 4, 6):
         with pytest.raises(Killed):
             train(job, code, place, shuffles, step)
-    assert_same(*(train(one, code, place, shuffles, None) for one in (job, Job(one_server))))
+    assert_same(*(train(each_job, code, place, shuffles, None) for each_job in (job, Job(one_server))))
     assert f"rank 0 resumes {job.name!r} at step 5" in capsys.readouterr().err
 
 

@@ -29,9 +29,9 @@ def assert_matches_reference(optimizer, reference, *, every_row=False):
         gradients = draw.standard_normal((len(keys), DIM), np.float32)
         store.apply([summed(spec, distinct(keys), gradients)], divisor=2)
         step(torch.from_numpy(keys), torch.from_numpy(gradients).double() / 2)
-    found = store.lookup(ALL)[1]
-    np.testing.assert_allclose(found, weights.detach().numpy(), rtol=2e-5, atol=1e-5)  # float32 against float64
-    return found
+    rows = store.lookup(ALL)[1]
+    np.testing.assert_allclose(rows, weights.detach().numpy(), rtol=2e-5, atol=1e-5)  # float32 against float64
+    return rows
 
 
 def in_torch(kind, *, sparse=True, **options):

@@ -126,11 +126,11 @@ def test_plain_values_and_unusual_tensors_are_restored_without_sharing_memory(se
     best = types.SimpleNamespace(loss=float("inf"), note="é")
     with Run(name, servers=servers, values=values, best=best, scale=torch.tensor(2.0)) as run:
         list(run.steps(1))
-    found, restored, scale = {}, types.SimpleNamespace(), nn.Parameter(torch.tensor(0.0))
-    Run(name, servers=servers, values=found, best=restored, scale=scale).close()
-    torch.testing.assert_close(found, values, rtol=0, atol=0, check_stride=True)
+    restored_values, restored, scale = {}, types.SimpleNamespace(), nn.Parameter(torch.tensor(0.0))
+    Run(name, servers=servers, values=restored_values, best=restored, scale=scale).close()
+    torch.testing.assert_close(restored_values, values, rtol=0, atol=0, check_stride=True)
     assert (restored, scale.item()) == (best, 2)
-    assert found["twins"][0].data_ptr() != found["twins"][1].data_ptr()
+    assert restored_values["twins"][0].data_ptr() != restored_values["twins"][1].data_ptr()
 
 
 def test_frozen_weights_are_not_stored_and_must_be_unchanged(servers, name):
@@ -346,8 +346,8 @@ def test_plain_pytorch_resumes_exactly_from_a_saved_run(servers, name, tmp_path)
     take_step(**original)
     assert main(["model", "save", name, str(tmp_path / "run.pt"), "--servers", servers]) == 0
     saved, job = torch.load(tmp_path / "run.pt"), linear()
-    for key, one in job.items():
-        one.load_state_dict(saved[key])
+    for key, stateful in job.items():
+        stateful.load_state_dict(saved[key])
     torch.set_rng_state(saved["random"][0]["torch"])
     random.setstate(saved["random"][0]["python"])
     np.random.set_state(saved["random"][0]["numpy"])
@@ -376,7 +376,7 @@ def test_a_run_is_shown_exported_backed_up_and_deleted(name, tmp_path, capsys):
         assert train(name, cluster.endpoints) == (7, train()[1])
         command("model", "export", name, tmp_path / "weights.safetensors")
         (job := Training()).run(name, cluster.endpoints).close()
-    expected = {key: one for key, one in job.net.state_dict().items() if not key.startswith("frozen")}
+    expected = {key: tensor for key, tensor in job.net.state_dict().items() if not key.startswith("frozen")}
     exported = paramserver.load_weights(tmp_path / "weights.safetensors").torch()
     torch.testing.assert_close(exported, expected, rtol=0, atol=0)
 
@@ -422,7 +422,7 @@ def test_closing_a_run_stops_the_workers_of_its_stateful_loader(servers, name):
     with job.run(name, servers):
         next(iter(job.loader))
         workers = set(multiprocessing.active_children()) - before
-    assert [one.is_alive() for one in workers] == [False, False]
+    assert [worker.is_alive() for worker in workers] == [False, False]
 
 
 def test_a_signal_for_all_processes_lets_the_loaders_workers_finish_the_step(servers, name):

@@ -47,7 +47,7 @@ def test_job_resumes_with_a_different_world_size_and_sharding(three, servers, tm
 
     With four ranks on three servers, the ranks pass the blocks to each other.
     """
-    names = [name for name, one in Training().net.named_parameters() if one.requires_grad]
+    names = [name for name, parameter in Training().net.named_parameters() if parameter.requires_grad]
     _, expected, _ = restore_and_step(servers, None)
     with contextlib.closing(Processes(4, tmp_path)) as four, paramserver.connect(servers) as client:
         for ranks, wrap in ((three, "fsdp"), (four, "hsdp"), (three, "ddp"), (four, "ddp"), (four, "fsdp")):

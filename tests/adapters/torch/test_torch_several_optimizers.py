@@ -44,7 +44,9 @@ def gan(jobs, tracked, loop, losses, kill=None, critic_steps=1, rank=0):
             name: stack.enter_context(job.wrap(torch.optim.Adam(net.parameters(), 0.01), net, rank))
             for job, (name, net) in zip(jobs, nets.items(), strict=True)
         }
-        schedulers = {name: torch.optim.lr_scheduler.ExponentialLR(one, 0.8) for name, one in optimizers.items()}
+        schedulers = {
+            name: torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8) for name, optimizer in optimizers.items()
+        }
         if len(tracked) == 1:
             optimizers[tracked[0]].track(loader=loader, draw=rng, **schedulers)
         else:

@@ -126,7 +126,7 @@ def test_every_entry_point_rejects_the_tensor_by_name(case: str) -> None:
 def test_detached_fsdp_shards_are_recognized_by_their_names(use_orig_params: bool) -> None:
     net = fsdp1(use_orig_params=use_orig_params)
     with pytest.raises(InvalidArgument, match=r"FSDP.*full state dict"):
-        packed({name: one.detach() for name, one in net.named_parameters()}, None, REJECT)
+        packed({name: parameter.detach() for name, parameter in net.named_parameters()}, None, REJECT)
 
 
 def test_complete_tensors_are_accepted() -> None:
@@ -138,6 +138,6 @@ def test_complete_tensors_are_accepted() -> None:
         "subclass": torch.ones(SIZE).as_subclass(Tagged),
         "expanded": torch.ones(1).expand(SIZE),
     }
-    found = NamedTensors(packed({**tensors, "empty": torch.ones(0, 3)}, None, REJECT).raw)
-    assert [name for name in tensors if not np.array_equal(found[name], np.ones(SIZE))] == []
-    assert found["empty"].shape == (0, 3)
+    unpacked = NamedTensors(packed({**tensors, "empty": torch.ones(0, 3)}, None, REJECT).raw)
+    assert [name for name in tensors if not np.array_equal(unpacked[name], np.ones(SIZE))] == []
+    assert unpacked["empty"].shape == (0, 3)

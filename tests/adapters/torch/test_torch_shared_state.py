@@ -57,8 +57,8 @@ def test_result_is_bit_identical_after_a_kill_at_every_stage(servers, expected, 
     points += [(5, "weights")] if place == "workers" else []
     run = Run(servers, kills=[(rank, *point) for rank in ranks for point in points], **PLACES[place])
     run.marks = marks
-    for found in run.train(STEPS):
-        assert_same(found, expected[place])
+    for actual in run.train(STEPS):
+        assert_same(actual, expected[place])
     assert not run.kills
 
 
@@ -152,7 +152,7 @@ def test_readers_get_only_the_weights_of_each_step(servers, tmp_path, caplog):
     ):
         for step in optimizer.model.steps(2):
             step_once(net, optimizer, step)
-        name, weights = optimizer.model.name, {key: one.cpu() for key, one in net.state_dict().items()}
+        name, weights = optimizer.model.name, {key: tensor.cpu() for key, tensor in net.state_dict().items()}
         followed = paramserver.Subscriber(client, name).pull(min_version=2)
         assert followed.version == 2
         assert_same({key: followed.torch()[key] for key in weights}, weights)

@@ -56,7 +56,7 @@ def make(kind="single", group=None, dtype="float32", seed=0):
     net.to(devices.own(), getattr(torch, dtype))
     if kind in ("fsdp", "columns"):
         mesh = DeviceMesh.from_group(group, devices.TYPE)
-        by_columns = lambda one: Shard(1) if kind == "columns" and one.shape == (1, 1500) else None  # noqa: E731
+        by_columns = lambda parameter: Shard(1) if kind == "columns" and parameter.shape == (1, 1500) else None  # noqa: E731
         return fully_shard(net, mesh=mesh, shard_placement_fn=by_columns)
     net.to(memory_format=torch.channels_last)
     return DistributedDataParallel(net, process_group=group) if kind == "ddp" else net
@@ -65,25 +65,28 @@ def make(kind="single", group=None, dtype="float32", seed=0):
 @torch.no_grad()
 def set_gradients(net, step, nan_at=None):
     """The first layer has no gradient in step 2."""
-    for at, one in enumerate(net.parameters()):
-        one.grad = None
-        if one.requires_grad and (step != 2 or at > 1):
-            values = torch.randn(one.shape, generator=torch.Generator().manual_seed(100 * step + at))
+    for at, parameter in enumerate(net.parameters()):
+        parameter.grad = None
+        if parameter.requires_grad and (step != 2 or at > 1):
+            values = torch.randn(parameter.shape, generator=torch.Generator().manual_seed(100 * step + at))
             if nan_at is not None and not at:
                 values.view(-1)[nan_at] = torch.nan
-            one.grad = torch.zeros_like(one)
-            set_local_part(one.grad, values)
+            parameter.grad = torch.zeros_like(parameter)
+            set_local_part(parameter.grad, values)
     for buffer in net.buffers():
         buffer.add_(step % 2)
 
 
 def full_state_dict(net):
     state = getattr(net, "module", net).state_dict()
-    return {name: (one.full_tensor() if isinstance(one, DTensor) else one).cpu().clone() for name, one in state.items()}
+    return {
+        name: (tensor.full_tensor() if isinstance(tensor, DTensor) else tensor).cpu().clone()
+        for name, tensor in state.items()
+    }
 
 
-def assert_identical(found, expected):
-    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+def assert_identical(actual, expected):
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
 
 def optimizer_for(net, mode=None, **options):
@@ -123,7 +126,7 @@ def test_steps_match_a_single_process(processes, run, kind, options):
     for result in results:
         assert_identical(result["weights"], expected["weights"])
         assert result["norms"] == expected["norms"]
-    held = [one["held"] for one in results]
+    held = [result["held"] for result in results]
     with paramserver.connect(run["servers"]) as client:
         assert sum(held) == client.model(run["name"]).pull().flat.size
     assert sorted(held)[0] == 0 < sorted(held)[1]  # the cluster has three data groups
@@ -151,15 +154,15 @@ def train_rounds(kind="single", dtype="float32", before_step=lambda *_: None, **
 )
 def test_rounds_match_a_single_process(processes, run, kind, options):
     expected = single_process_result(train_rounds, run, **options)
-    for one in processes.run(train_rounds, kind=kind, **run, **options):
-        assert_identical(one, expected)
+    for weights in processes.run(train_rounds, kind=kind, **run, **options):
+        assert_identical(weights, expected)
 
 
 def test_the_norm_of_a_rank_covers_all_shares(processes, run):
     """`clip_norm` and `reject_norm` use the norm of the complete gradient, not the norm of one share."""
     expected = single_process_result(train_rounds, run, clip_norm=0.5, codec="fp32")
-    for one in processes.run(train_rounds, kind="fsdp", clip_norm=0.5, codec="fp32", **run):
-        torch.testing.assert_close(one, expected)
+    for weights in processes.run(train_rounds, kind="fsdp", clip_norm=0.5, codec="fp32", **run):
+        torch.testing.assert_close(weights, expected)
     for error in processes.errors(train, kind="fsdp", reject_norm=1.0, **{**run, "name": "rejected norm"}):
         assert "NormTooLarge" in error
         assert "most of it in tensor '0.weight'" in error
@@ -183,8 +186,8 @@ def with_nan_first(**options):
 def test_nan_in_any_share_rejects_the_entire_step(processes, run):
     """A NaN in each share in turn raises in every process. The final weights equal a fault-free run."""
     expected = single_process_result(train, run)
-    for one in processes.run(with_nan_first, kind="fsdp", **run):
-        assert_identical(one["weights"], expected["weights"])
+    for result in processes.run(with_nan_first, kind="fsdp", **run):
+        assert_identical(result["weights"], expected["weights"])
 
 
 def lose_lease(model):
@@ -210,12 +213,12 @@ def with_lost_lease(rounds, **options):
 def test_group_reclaims_its_rank_after_losing_the_lease(processes, run):
     """The lease is lost in step 1. Both synchronous training and DiLoCo finish with bit-identical weights."""
     expected = single_process_result(train, run, max_grad_norm=1.0)
-    for one in processes.run(with_lost_lease, rounds=False, max_grad_norm=1.0, **run):
-        assert_identical(one["weights"], expected["weights"])
+    for result in processes.run(with_lost_lease, rounds=False, max_grad_norm=1.0, **run):
+        assert_identical(result["weights"], expected["weights"])
     run["name"] += " in rounds"
     expected = single_process_result(train_rounds, run)
-    for one in processes.run(with_lost_lease, rounds=True, **run):
-        assert_identical(one, expected)
+    for result in processes.run(with_lost_lease, rounds=True, **run):
+        assert_identical(result, expected)
 
 
 def train_with_single_process_peer(case, **options):
@@ -272,8 +275,8 @@ def test_weights_that_are_loaded_later_become_the_initial_ones_once(processes, r
     """The script loads weights after wrapping, at every start. Only the first load takes effect."""
     expected = single_process_result(load_after_the_constructor, run, kind="single", until=STEPS)
     processes.run(load_after_the_constructor, kind="fsdp", until=1, **run)
-    for one in processes.run(load_after_the_constructor, kind="ddp", until=STEPS, **run):
-        assert_identical(one, expected)
+    for weights in processes.run(load_after_the_constructor, kind="ddp", until=STEPS, **run):
+        assert_identical(weights, expected)
 
 
 def without_a_route(**options):
@@ -287,7 +290,7 @@ def without_a_route(**options):
 def test_the_others_take_the_share_of_a_process_that_cannot_reach_the_servers(processes, run):
     expected = single_process_result(train, run)
     results = processes.run(without_a_route, kind="fsdp", **run)
-    assert [bool(one["held"]) for one in results] == [True, False, True, False]
+    assert [bool(result["held"]) for result in results] == [True, False, True, False]
     for result in results:
         assert_identical(result["weights"], expected["weights"])
 
@@ -314,5 +317,5 @@ def test_a_group_resumes_bit_identically_after_a_server_and_one_process_were_kil
         expected = single_process_result(train, run)
         pair.start(die_in_step_1, server=cluster.servers[2].pid, kind="fsdp", **run)
         assert "another process of this group has exited; restart all" in pair.outcome(0)["error"]
-        for one in processes.run(train, kind="fsdp", **run):
-            assert_identical(one["weights"], expected["weights"])
+        for result in processes.run(train, kind="fsdp", **run):
+            assert_identical(result["weights"], expected["weights"])

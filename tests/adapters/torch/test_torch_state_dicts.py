@@ -192,10 +192,10 @@ def processes(tmp_path_factory):
 def test_fsdp2_moves_through_distributed_checkpoints(processes, one_server, tmp_path):
     """An FSDP2 job moves to the servers and back through distributed checkpoints, and matches six plain steps."""
     legs = [("", (0, 2)), (one_server, (2, 3)), (one_server, (2, 4)), ("", (4, 6)), ("", (0, 6))]
-    *_, found, expected = (
+    *_, actual, expected = (
         processes.run(sharded_leg, servers=servers, directory=str(tmp_path), steps=steps) for servers, steps in legs
     )
-    torch.testing.assert_close(found, expected)
+    torch.testing.assert_close(actual, expected)
 
 
 def test_a_process_group_resumes_its_epochs_and_plain_values(processes, one_server):

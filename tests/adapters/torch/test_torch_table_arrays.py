@@ -22,8 +22,8 @@ def test_lookups_and_pushes_take_tensors_and_train_like_a_sparse_embedding(serve
             keys = keys.to(DEVICE)
             rows = table.lookup(keys).requires_grad_()
             optimizer.zero_grad()
-            for found in (rows, local(keys)):
-                (found - 1).square().sum().backward()
+            for embeddings in (rows, local(keys)):
+                (embeddings - 1).square().sum().backward()
             optimizer.step()
             model.push(rows={"ids": (keys, rows.grad)}).result()
         torch.testing.assert_close(table.lookup(everything), local.weight.detach())

@@ -127,18 +127,18 @@ def script(job, loop, sampled, losses, kill=None):
 )
 def test_script_killed_in_every_step_is_bit_identical(servers, loop, sampled, place):
     """After a crash in each of nine steps, the weights, losses, norms and tracked state equal a fault-free run."""
-    expected, found = set(), set()
+    expected, actual = set(), set()
     reference, *rest = script(Job(servers), loop, sampled, expected)
     job = Job(servers)
     for step in range(STEPS):
         with pytest.raises(Killed):
-            script(job, loop, sampled, found, (step, place))
+            script(job, loop, sampled, actual, (step, place))
     for _ in range(2):  # the second time the job has finished already
-        net, *others = script(job, loop, sampled, found)
+        net, *others = script(job, loop, sampled, actual)
         assert_equal(net, reference)
         assert others == rest
     assert len(expected) == STEPS
-    assert found == expected
+    assert actual == expected
 
 
 @pytest.mark.parametrize("persistent", [False, True])
@@ -159,12 +159,12 @@ def test_a_loader_with_worker_processes_continues_with_the_same_batch(servers, p
                         loader.load_state_dict({})  # ends the worker, for which the garbage collector would wait 5 s
                         return
 
-    expected, found, job = set(), set(), Job(servers)
+    expected, actual, job = set(), set(), Job(servers)
     run(Job(servers), expected, None)
     for until in (2, 4, None):
-        run(job, found, until)
-    assert found == expected
-    assert len(found) == 9
+        run(job, actual, until)
+    assert actual == expected
+    assert len(actual) == 9
 
 
 def test_uneven_accumulation_resumes_only_with_optimizer_enumerate(servers):

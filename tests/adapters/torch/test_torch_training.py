@@ -58,10 +58,10 @@ def loss_of(net: torch.nn.Module, step: int, rank: int) -> torch.Tensor:
     return torch.nn.functional.cross_entropy(net(images), labels)
 
 
-def distances(one: torch.nn.Module, other: torch.nn.Module) -> dict[str, float]:
+def distances(net: torch.nn.Module, other: torch.nn.Module) -> dict[str, float]:
     """Return each tensor's distance from the other module's tensor, relative to that tensor's norm."""
     theirs = dict(other.named_parameters())
-    return {name: ((mine - theirs[name]).norm() / theirs[name].norm()).item() for name, mine in one.named_parameters()}
+    return {name: ((mine - theirs[name]).norm() / theirs[name].norm()).item() for name, mine in net.named_parameters()}
 
 
 Run = tuple[list[torch.nn.Module], list[list[float]]]
@@ -146,9 +146,11 @@ def test_training_matches_single_process_pytorch(
     (reference,), expected = reference_run(theirs, ranks, schedule)
     assert losses == [pytest.approx(of_rank, rel=1e-5) for of_rank in expected]
     for net in nets:
-        found = distances(net, reference)
-        assert max(found.values()) <= 1e-5, found
-    assert all(distances(net, nets[0])[one] == 0 for net in nets for one in distances(net, nets[0]))
+        distance_by_name = distances(net, reference)
+        assert max(distance_by_name.values()) <= 1e-5, distance_by_name
+    assert all(
+        distances(net, nets[0])[parameter_name] == 0 for net in nets for parameter_name in distances(net, nets[0])
+    )
     moved = distances(net_of(), reference)
     assert min(moved.values()) > 1e-2, "training must change every tensor"
 
@@ -184,8 +186,8 @@ def test_schedule_continues_after_a_restart(cluster: Cluster) -> None:
         loss_of(reference, step, 0).backward()
         theirs.step()
         scheduler.step()
-    found = distances(net, reference)
-    assert max(found.values()) <= 1e-5, found
+    distance_by_name = distances(net, reference)
+    assert max(distance_by_name.values()) <= 1e-5, distance_by_name
 
 
 def test_rank_with_different_shapes_is_rejected(cluster: Cluster) -> None:
@@ -286,7 +288,7 @@ def test_example_is_bit_identical_after_a_server_and_a_worker_are_killed(cluster
     losses, digests = parse_output("".join(lines))
     expected, undisturbed = parse_output(reference)
     assert len(expected) == 2 * LAUNCHED_STEPS
-    assert all(losses[one] == expected[one] for one in losses)
+    assert all(losses[step] == expected[step] for step in losses)
     # The killed worker may have completed a step without printing its loss.
     assert len(expected) - 1 <= len(losses) <= len(expected)
     assert digests == undisturbed

@@ -230,7 +230,7 @@ def test_a_model_in_the_released_order_resumes_and_skips_its_frozen_blocks(serve
     order = [name for name, _ in net.named_parameters()][::-1]
     with monkeypatch.context() as released:
         released.setattr(
-            ModuleWeights, "specs", lambda self: sorted(specs(self), key=lambda one: order.index(one.name))
+            ModuleWeights, "specs", lambda self: sorted(specs(self), key=lambda spec: order.index(spec.name))
         )
         with job.wrap(adamw(net, everything=True), net) as optimizer:
             train(net, optimizer, range(2))
@@ -252,7 +252,9 @@ def test_servers_that_report_no_checksum_give_the_same_result(servers, monkeypat
     monkeypatch.setattr(
         GroupStep,
         "handle_answer",
-        lambda self, one: original_handle_answer(self, one if len(one.payload) else replace(one, crc=0)),
+        lambda self, response: original_handle_answer(
+            self, response if len(response.payload) else replace(response, crc=0)
+        ),
     )
     test_a_parameter_may_be_unfrozen_later_on_one_rank_and_across_a_restart(servers)
 

@@ -384,7 +384,7 @@ def test_lists_and_other_plain_attributes_survive_a_restart_of_all_ranks(servers
     assert not run.kills
 
 
-@pytest.mark.parametrize(("key", "one"), [(lambda one: one, 1), (id, 1), (id, torch.ones(()))])
+@pytest.mark.parametrize(("key", "one"), [(lambda parameter: parameter, 1), (id, 1), (id, torch.ones(()))])
 def test_per_parameter_state_in_an_attribute_is_rejected(servers, key, one):
     """An optimizer keeps per-parameter values in `self.counts` instead of `self.state`. Training raises and names
     the attribute.

@@ -37,7 +37,7 @@ def test_costs_from_one_run_predict_other_checkpoint_intervals():
     costs = simulated(0.5, 6, interval=12, save_s=0.4)["costs"]
     assert costs == pytest.approx({"step_s": 0.5, "save_s": 0.4, "restart_s": 6.25}, rel=0.05)
     rate, interval = failures.ddp(costs, 30)
-    rates = {one: simulated(0.5, 6, one, 0.4)["with kills"]["mean"] for one in (2, interval, 40)}
+    rates = {candidate: simulated(0.5, 6, candidate, 0.4)["with kills"]["mean"] for candidate in (2, interval, 40)}
     assert max(rates, key=rates.get) == interval
     assert rate == pytest.approx(rates[interval], rel=0.04)
 

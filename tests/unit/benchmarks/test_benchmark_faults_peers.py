@@ -45,8 +45,8 @@ def test_unacknowledged_update_is_optional_and_retry_must_count_once() -> None:
 
 
 def test_losses_are_unknown_when_final_counts_are_missing() -> None:
-    found = judge.counted([worker(0, *steps(1.0, 2.0), final=[2] * 4), worker(1, *steps(1.0, 2.0))])
-    assert found == {"acknowledged": 4, "lost": None, "duplicated": None}
+    counts = judge.counted([worker(0, *steps(1.0, 2.0), final=[2] * 4), worker(1, *steps(1.0, 2.0))])
+    assert counts == {"acknowledged": 4, "lost": None, "duplicated": None}
 
 
 def test_stall_is_longest_gap_after_fault_minus_median_step() -> None:
@@ -109,9 +109,9 @@ def test_unavailable_peers_are_reported_as_missing(monkeypatch: pytest.MonkeyPat
     for peer in command.PEERS:
         monkeypatch.setattr(peer, "versions", staticmethod(missing))
     options = argparse.Namespace(peers=None, faults="kill_server", repetitions=1, seed=1, jobs=1, quick=True)
-    found = command.run(options)
-    assert found["episodes"] == []
-    assert found["missing"] == {peer.name: "install it" for peer in command.PEERS}
+    result = command.run(options)
+    assert result["episodes"] == []
+    assert result["missing"] == {peer.name: "install it" for peer in command.PEERS}
     with pytest.raises(SystemExit, match="no peer gloo; there are: torch-rpc"):
         command.run(argparse.Namespace(**{**vars(options), "peers": "gloo"}))
 
@@ -149,8 +149,8 @@ def test_paramserver_rows_come_from_valid_chaos_faults() -> None:
         fault(kind="kill_worker", invalid="no load"),
         fault(kind="delay"), fault(kind="kill_worker", error="DeadlineExceeded", lost=2),
     )  # fmt: skip
-    found = report.from_chaos(json.loads(json.dumps(to_json(result(faults=faults)))))
-    assert [(one["fault"], one["seen"], one["lost"]) for one in found] == [
+    episodes = report.from_chaos(json.loads(json.dumps(to_json(result(faults=faults)))))
+    assert [(row["fault"], row["seen"], row["lost"]) for row in episodes] == [
         ("kill_server", "nothing", 0), ("pause_server", "hang", 0), ("kill_worker", "error", 2),
     ]  # fmt: skip
-    assert [one["stall_ms"] for one in found] == [41.5, 41.5, 41.5]
+    assert [row["stall_ms"] for row in episodes] == [41.5, 41.5, 41.5]

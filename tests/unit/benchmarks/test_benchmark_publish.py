@@ -48,9 +48,9 @@ def test_separately_run_parts_are_merged_into_one_result(tmp_path: Path, monkeyp
     for part in ("deltas", "crowd"):
         monkeypatch.setattr("sys.argv", ["publish", "--quick", "--parts", part, "--out", str(out)])
         publish.main()
-    found = json.loads(out.read_text())
-    assert list(found["parts"]) == ["deltas", "crowd"]
-    figures = {one["name"]: one["met"] for one in found["figures"]}
+    result = json.loads(out.read_text())
+    assert list(result["parts"]) == ["deltas", "crowd"]
+    figures = {figure["name"]: figure["met"] for figure in result["figures"]}
     assert figures["same_bits"]
     assert figures["smaller"]
     assert figures["crowded"]

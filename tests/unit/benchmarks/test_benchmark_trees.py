@@ -36,8 +36,8 @@ def test_freeze_and_thaw_affect_only_the_processes_of_one_tree() -> None:
     tree, other = Tree(), Tree()
     environment = {"PATH": "/usr/bin"}
     running = [
-        subprocess.Popen([sys.executable, "-c", PARENT], stdin=subprocess.PIPE, env=environment | one.environment)
-        for one in (tree, other)
+        subprocess.Popen([sys.executable, "-c", PARENT], stdin=subprocess.PIPE, env=environment | each_tree.environment)
+        for each_tree in (tree, other)
     ]
     try:
         assert running[0].pid in wait_for_states(tree, "S", 2)

@@ -79,9 +79,9 @@ def test_failed_system_takes_no_turns_and_reports_its_error() -> None:
     with Recorded(Case(model_mb=1, workers=1), 0.01) as good, Recorded(Case(model_mb=1, workers=1), 0.01) as bad:
         assert isinstance(bad, Recorded)
         bad.failing = True
-        one, other = interleaved([good, bad], Effort(rounds=2, seconds=0.01, warm_up_mb=1))
-    assert (len(one.turns), one.failure) == (2, "")
-    assert (len(other.turns), other.failure) == (0, "it fails")
+        succeeded, failed = interleaved([good, bad], Effort(rounds=2, seconds=0.01, warm_up_mb=1))
+    assert (len(succeeded.turns), succeeded.failure) == (2, "")
+    assert (len(failed.turns), failed.failure) == (0, "it fails")
 
 
 def test_ratio_is_the_median_of_per_round_ratios() -> None:
@@ -112,18 +112,18 @@ def test_unavailable_peer_is_reported_as_missing(monkeypatch: pytest.MonkeyPatch
         raise Unavailable(environment.INSTALL)
 
     def ours_only(make: object, others: dict, effort: object, found: Found, what: str) -> tuple[Turns, list[Turns]]:
-        for name, one in others.items():
+        for name, make_peer in others.items():
             with pytest.raises(Unavailable) as why:
-                one()
+                make_peer()
             found.missing[f"{name} {what}"] = str(why.value)
         return turns("paramserver", [1.0]), []
 
     monkeypatch.setattr("benchmarks.push_pull.peers.torch_rpc.interpreter", nowhere)
     monkeypatch.setattr("benchmarks.push_pull.comparing.side_by_side", ours_only)
-    found = compare(Case(model_mb=1, workers=1), OurOptions(), peers=["torch-rpc"], effort=Effort())
+    comparison = compare(Case(model_mb=1, workers=1), OurOptions(), peers=["torch-rpc"], effort=Effort())
     install = "make install-peers"
-    assert found.missing == {"torch-rpc fp32_1mb_w1": install, "torch-rpc-plain fp32_1mb_w1": install}
-    assert [row["system"] for row in found.rows] == ["paramserver"]
+    assert comparison.missing == {"torch-rpc fp32_1mb_w1": install, "torch-rpc-plain fp32_1mb_w1": install}
+    assert [row["system"] for row in comparison.rows] == ["paramserver"]
 
 
 def test_rank_takes_and_records_the_steps_that_the_gate_grants(tmp_path: Path) -> None:
@@ -153,7 +153,7 @@ def test_invalid_flags_exit_with_status_2(flags: list[str]) -> None:
 def test_a_table_has_one_line_per_system() -> None:
     """Results for three replicas, one replica and gloo become three table rows, each with its own label and figure."""
     systems = [turns("paramserver", [100.0], 3), turns("paramserver", [200.0], 1), turns("gloo", [300.0], 1)]
-    _, _, *lines = report.figures({"rows": [rows.row(one) for one in systems]})
+    _, _, *lines = report.figures({"rows": [rows.row(system) for system in systems]})
     assert [line.strip("| ").split(" | ")[:3] for line in lines] == [
         ["2", "paramserver, 3 replicas", "100"],
         ["2", "paramserver, 1 replica", "200"],

@@ -28,7 +28,7 @@ def node(number: int, **fields: Any) -> NodeView:
 
 
 def group(number: int, leader: int, *nodes: int, learner: int = 0) -> GroupView:
-    members = [MemberView(one, one, "voter", 9) for one in nodes]
+    members = [MemberView(node_id, node_id, "voter", 9) for node_id in nodes]
     if learner:
         members.append(MemberView(65_536, learner, "learner", 3))
     return GroupView(number, leader, 4, tuple(members))

@@ -26,9 +26,9 @@ def start(path: str) -> tuple[Wal, Recovery]:
     disk = OsFileSystem()
     identity = load_or_create(disk, path, CLUSTER, 1)
     identity.remember_peer(2, b"p" * 16)
-    found = Wal.open(disk, f"{path}/wal", identity.identity(), OPTIONS)
+    opened = Wal.open(disk, f"{path}/wal", identity.identity(), OPTIONS)
     identity.activate()
-    return found
+    return opened
 
 
 def corrupt_last_record(path: str, kind: Kind) -> None:
@@ -36,7 +36,7 @@ def corrupt_last_record(path: str, kind: Kind) -> None:
     for number in segment_numbers(OsFileSystem(), f"{path}/wal"):
         segment = Path(segment_path(f"{path}/wal", number))
         data = bytearray(segment.read_bytes())
-        hits = [one for one in find_headers(bytes(data), 0, number) if one.kind is kind and one.group == 1]
+        hits = [header for header in find_headers(bytes(data), 0, number) if header.kind is kind and header.group == 1]
         if hits:
             data[hits[-1].payload_offset] ^= 4
             segment.write_bytes(data)

@@ -121,12 +121,14 @@ def test_help_shows_required_values_and_defaults() -> None:
     assert "(default 0.5)" in text
 
 
-@pytest.mark.parametrize("command", [one for one in entry.COMMANDS if has_servers(one)], ids=lambda one: one.name)
+@pytest.mark.parametrize(
+    "command", [command for command in entry.COMMANDS if has_servers(command)], ids=lambda command: command.name
+)
 def test_servers_may_come_from_the_environment(command: entry.Command, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every command with --servers falls back to PARAMSERVER_SERVERS and validates it. The flag takes precedence."""
 
     def found(*args: str) -> tuple[flags.Values, list[str]]:
-        some = tuple(one for one in entry.module_of(command).FLAGS if one.key == "servers")
+        some = tuple(flag for flag in entry.module_of(command).FLAGS if flag.key == "servers")
         parser = argparse.ArgumentParser()
         flags.add(parser, some)
         return flags.read(some, *parser.parse_known_args(args))
@@ -151,7 +153,11 @@ def test_server_help_has_sections_and_the_defaults_of_the_configuration(
 ) -> None:
     """The help groups flags into common, security and tuning sections. It reads the same defaults as `NodeConfig`."""
     declared = {name.lower(): value for name, value in vars(defaults).items() if not name.startswith("_")}
-    used = {one.name: one.default for one in fields(config.NodeConfig) if one.default and one.default is not MISSING}
+    used = {
+        field.name: field.default
+        for field in fields(config.NodeConfig)
+        if field.default and field.default is not MISSING
+    }
     assert declared == used
     monkeypatch.setattr(defaults, "LEASE_MS", 4321)
     monkeypatch.setattr(defaults, "SEGMENT_BYTES", 3 << 20)

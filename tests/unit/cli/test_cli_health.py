@@ -28,7 +28,10 @@ def test_group_is_healthy_only_if_its_leader_is_serving() -> None:
     """Group 1 counts as served by node 1 until that leader reports that it is not serving."""
     responses = cluster({1: 100, 2: 100})
     assert health.serving(responses, None) == {0: 0, 1: 1}, "no node hosts group 0 here"
-    not_serving = [replace(one, groups=(replace(one.groups[0], serving=False),)) for one in responses[:2]]  # type: ignore[union-attr]
+    not_serving = [
+        replace(response, groups=(replace(response.groups[0], serving=False),))  # type: ignore[union-attr]
+        for response in responses[:2]
+    ]
     assert health.serving(not_serving, None)[1] == 0
 
 

@@ -90,8 +90,8 @@ def test_worker_gets_paramserver_and_torchrun_variables() -> None:
     workers.
     """
     plan = JobPlan(("x",), 4, SERVERS, Path("/s"), 3, 10.0)
-    found = plan.environment(2, 1, {"HOME": "/h", "RANK": "77"})
-    assert found == {
+    environment = plan.environment(2, 1, {"HOME": "/h", "RANK": "77"})
+    assert environment == {
         "HOME": "/h",
         "PARAMSERVER_SERVERS": SERVERS,
         "PARAMSERVER_RANK": "2",
@@ -292,9 +292,9 @@ def test_no_worker_outlives_a_killed_launcher() -> None:
         watched = [os.pidfd_open(pid) for pid in wait_for_pids(process, 2)]
         process.kill()
         # A pidfd becomes readable when its process exits.
-        ended = [bool(select.select([one], [], [], 20)[0]) for one in watched]
-    for one in watched:
-        os.close(one)
+        ended = [bool(select.select([pidfd], [], [], 20)[0]) for pidfd in watched]
+    for pidfd in watched:
+        os.close(pidfd)
     assert ended == [True, True]
 
 

@@ -25,14 +25,14 @@ def read(monkeypatch):
     """Returns a function that parses launch arguments into (settings, errors) without starting anything."""
 
     def read(*args, **environment):
-        found = []
+        captured = []
         monkeypatch.setattr(os, "environ", environment)
         monkeypatch.setattr(
-            launch, "run", lambda values, problems: found.extend((machines.read(values, problems), problems)) or 0
+            launch, "run", lambda values, problems: captured.extend((machines.read(values, problems), problems)) or 0
         )
         run(["launch", *args, "--", "true"])
         assert machines.SECRET not in environment
-        return found
+        return captured
 
     return read
 
@@ -79,15 +79,17 @@ def test_job_layout_comes_from_flags_or_the_scheduler(read, args, environment, e
     ],
 )
 def test_invalid_multi_machine_flags_report_one_error(read, args, problem):
-    (found,) = read(*args)[1]
-    assert problem in found
+    (message,) = read(*args)[1]
+    assert problem in message
 
 
 def test_a_process_group_is_one_rank_of_the_model():
     """Process 5 of 8 on machine 2 of 4 gets RANK 5 for PyTorch and PARAMSERVER_RANK 2 for the model."""
-    found = JobPlan(("x",), 8, "", Path("/s"), 3, 1, nodes=4, node_rank=2, master_port=29500).environment(5, 0, {})
+    environment = JobPlan(("x",), 8, "", Path("/s"), 3, 1, nodes=4, node_rank=2, master_port=29500).environment(
+        5, 0, {}
+    )
     names = ("RANK", "WORLD_SIZE", "PARAMSERVER_RANK", "PARAMSERVER_RANKS", "MASTER_ADDR", "MASTER_PORT")
-    assert [found[name] for name in names] == ["5", "8", "2", "4", "127.0.0.1", "29500"]
+    assert [environment[name] for name in names] == ["5", "8", "2", "4", "127.0.0.1", "29500"]
 
 
 def test_only_machines_with_the_same_secret_trust_each_other(tmp_path):

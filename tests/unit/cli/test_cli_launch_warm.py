@@ -46,8 +46,8 @@ def launch(directory, script, *flags, libraries=None, modules=None, command=("tr
 
 def report(launcher, number):
     """Wait for rank 0's nth run to report, and return its process ID and the script's `found` value."""
-    pid, found = launcher.expect(r"^\[0\] report (\d+) (.*)", number)
-    return int(pid), json.loads(found)
+    pid, text = launcher.expect(r"^\[0\] report (\d+) (.*)", number)
+    return int(pid), json.loads(text)
 
 
 def restarted(launcher, count, standbys=()):
@@ -60,9 +60,9 @@ def restarted(launcher, count, standbys=()):
         if standbys:
             launcher.expect(STANDBY, standbys[number - 1])
         os.kill(pid, signal.SIGKILL)
-    found = [report(launcher, number)[1] for number in range(1, count + 2)]
+    reports = [report(launcher, number)[1] for number in range(1, count + 2)]
     assert launcher.expect(rf"restart {count} of 9, process \d+(.*)") == (" (warm)" if standbys else "")
-    return found
+    return reports
 
 
 def compare_warm_and_cold(directory, script, count, standbys, **files):
@@ -97,7 +97,7 @@ found += [sys.stdout.seekable(), sys.stdin.read()]
     cold, output = compare_warm_and_cold(
         tmp_path, script, 2, (1, 1), libraries={"library": library}, modules=modules, command=command
     )
-    assert [one[8]["TORCHELASTIC_RESTART_COUNT"] for one in cold] == ["0", "1", "2"]
+    assert [worker_report[8]["TORCHELASTIC_RESTART_COUNT"] for worker_report in cold] == ["0", "1", "2"]
     assert "PARAMSERVER_HOOK" not in cold[0][8]
     assert output.count("[0] banner") == 3
     assert (tmp_path / "runs").read_text() == (tmp_path / "helper-runs").read_text() == "x" * 6
@@ -123,7 +123,7 @@ def test_standby_that_is_unsafe_to_fork_is_used_only_once(tmp_path, library, val
 
 def test_unseeded_generators_differ_in_every_fork(tmp_path):
     with launch(tmp_path, "import random, numpy.random\nfound = [random.random(), numpy.random.rand()]") as launcher:
-        assert len({value for found in restarted(launcher, 2, (1, 1)) for value in found}) == 6
+        assert len({value for values in restarted(launcher, 2, (1, 1)) for value in values}) == 6
 
 
 @pytest.mark.parametrize(
@@ -273,8 +273,10 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "1":
 
 
 def test_the_installations_own_sitecustomize_still_runs(tmp_path):
-    with launch(tmp_path, "import sitecustomize\nfound = sitecustomize.X", libraries={"sitecustomize": "X = 7"}) as one:
-        assert restarted(one, 1, (1,)) == [7, 7]
+    with launch(
+        tmp_path, "import sitecustomize\nfound = sitecustomize.X", libraries={"sitecustomize": "X = 7"}
+    ) as launcher:
+        assert restarted(launcher, 1, (1,)) == [7, 7]
 
 
 def test_a_shell_script_restarts_cold_and_this_is_reported_once(tmp_path):

@@ -45,7 +45,7 @@ def test_list_json_contains_nodes_and_moves(admin: ScriptedAdmin, capsys: pytest
     admin.views = (replace(HEALTHY, moves=(move(7, 1, 3, 4),)),)
     assert command("node", "list", "--json") == codes.OK
     shown = json.loads(capsys.readouterr().out)
-    assert [(one["node"], one["state"], one["up"]) for one in shown["nodes"]] == [
+    assert [(listed["node"], listed["state"], listed["up"]) for listed in shown["nodes"]] == [
         (number, "active", True) for number in (1, 2, 3)
     ]
     assert shown["moves"][0]["to_node"] == 4

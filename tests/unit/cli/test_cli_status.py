@@ -76,9 +76,9 @@ def test_json_contains_leaders_blocks_and_unreachable_nodes() -> None:
 def test_leader_with_the_highest_term_is_reported() -> None:
     """Two nodes claim leadership in terms 3 and 4, and the second is reported. A follower alone yields no leader."""
     newer = replace(FOLLOWER, groups=(replace(FOLLOWER.groups[0], role="leader", term=4),))
-    found = leader_of((NODE, newer), 1)
-    assert found is not None
-    assert found.node == 2
+    leader = leader_of((NODE, newer), 1)
+    assert leader is not None
+    assert leader.node == 2
     assert leaders((NODE, FOLLOWER)) == {1: 1}
     assert leader_of((FOLLOWER,), 1) is None
 
@@ -111,7 +111,7 @@ def test_status_shows_members_moves_and_node_states() -> None:
     assert ["6", "h:6", "UNREACHABLE", "(refused)"] in rows
     assert "group 1: replica 65536 on node 4 is becoming a voter" in shown
     placement = command.as_json(responses, view)["placement"]
-    assert [one["state"] for one in placement["nodes"]] == ["no leaders", "draining", "removed", "active"]
+    assert [listed["state"] for listed in placement["nodes"]] == ["no leaders", "draining", "removed", "active"]
     assert placement["moves"][0]["stage"] == "swap"
 
 

@@ -270,7 +270,7 @@ def test_commands_default_to_one_blas_thread(args: list[str]) -> None:
 def test_flags_that_conflict_with_the_mode_are_rejected(args: list[str], problem: str) -> None:
     with pytest.raises(UsageProblems) as caught:
         run_command(Command("worker", "", "paramserver.cli.worker"), ["--servers=127.0.0.1:7101", *args])
-    assert [problem in one for one in caught.value.problems] == [True]
+    assert [problem in message for message in caught.value.problems] == [True]
 
 
 def test_min_workers_requires_elastic() -> None:

@@ -22,14 +22,14 @@ def test_a_busy_loop_polls_once_per_batch_and_still_reads_its_sockets(monkeypatc
 
     async def main() -> None:
         nonlocal iterations
-        one, other = socket.socketpair()
-        with one, other:
-            asyncio.get_running_loop().add_reader(one, lambda: read_at.append(iterations))
-            other.send(b"x")
+        reader, writer = socket.socketpair()
+        with reader, writer:
+            asyncio.get_running_loop().add_reader(reader, lambda: read_at.append(iterations))
+            writer.send(b"x")
             while iterations < 100:
                 iterations += 1
                 await asyncio.sleep(0)
-            asyncio.get_running_loop().remove_reader(one)
+            asyncio.get_running_loop().remove_reader(reader)
 
     with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(polling.BatchingSelector())) as runner:
         runner.run(main())

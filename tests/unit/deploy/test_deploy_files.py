@@ -35,16 +35,18 @@ def test_compose_file_is_valid_and_its_mounted_paths_exist() -> None:
 
 def test_one_service_builds_the_image_and_none_pulls_it() -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
-    ours = {name: one for name, one in services.items() if one["image"] == "paramserver"}
-    assert [name for name, one in ours.items() if "build" in one] == ["certs"]
-    assert {one.get("pull_policy") for name, one in ours.items() if name != "certs"} == {"never"}
+    ours = {name: service for name, service in services.items() if service["image"] == "paramserver"}
+    assert [name for name, service in ours.items() if "build" in service] == ["certs"]
+    assert {service.get("pull_policy") for name, service in ours.items() if name != "certs"} == {"never"}
 
 
 def test_rendered_manifests_match_the_helm_chart() -> None:
     assert chart.is_current(), "python -m tools.chart write"
 
 
-@pytest.mark.parametrize("one", [*yaml.safe_load_all(chart.RENDERED.read_text())], ids=lambda one: one["kind"])
+@pytest.mark.parametrize(
+    "one", [*yaml.safe_load_all(chart.RENDERED.read_text())], ids=lambda manifest: manifest["kind"]
+)
 def test_manifest_matches_the_kubernetes_schema(one: dict[str, Any]) -> None:
     kubernetes_validate.validate(one, KUBERNETES, strict=True)
 
@@ -52,14 +54,17 @@ def test_manifest_matches_the_kubernetes_schema(one: dict[str, Any]) -> None:
 def test_the_job_is_valid_and_its_launcher_lists_its_pods(monkeypatch: pytest.MonkeyPatch) -> None:
     """`job.yaml` matches the Kubernetes schema, and its launch command parses to one host address per pod."""
     service, budget, job = yaml.safe_load_all((DEPLOY / "job.yaml").read_text())
-    for one in (service, budget, job):
-        kubernetes_validate.validate(one, KUBERNETES, strict=True)
+    for manifest in (service, budget, job):
+        kubernetes_validate.validate(manifest, KUBERNETES, strict=True)
     pod, count = job["spec"]["template"]["spec"], job["spec"]["completions"]
     assert (pod["subdomain"], budget["spec"]["minAvailable"]) == (service["metadata"]["name"], count - 1)
-    found = []
-    monkeypatch.setattr(launch, "run", lambda values, problems: found.extend((values["hosts"], problems)) or 0)
+    captured = []
+    monkeypatch.setattr(launch, "run", lambda values, problems: captured.extend((values["hosts"], problems)) or 0)
     run(pod["containers"][0]["command"][1:])
-    assert found == [tuple(f"{job['metadata']['name']}-{index}.{pod['subdomain']}:7101" for index in range(count)), []]
+    assert captured == [
+        tuple(f"{job['metadata']['name']}-{index}.{pod['subdomain']}:7101" for index in range(count)),
+        [],
+    ]
 
 
 def test_dashboard_alerts_and_manual_match_the_exported_metrics() -> None:
@@ -69,7 +74,7 @@ def test_dashboard_alerts_and_manual_match_the_exported_metrics() -> None:
     board = json.loads((DEPLOY / "grafana" / "paramserver.json").read_text())
     queries = [rule["expr"] for group in rules["groups"] for rule in group["rules"]]
     queries += [target["expr"] for panel in board["panels"] for target in panel["targets"]]
-    named = {name for one in queries for name in re.findall(r"\b(?:paramserver|process)_\w+", one)}
+    named = {name for query in queries for name in re.findall(r"\b(?:paramserver|process)_\w+", query)}
     assert len(named) > 10
     assert named - exported == set()
     page = (DEPLOY.parent / "docs" / "operate" / "monitoring.md").read_text()

@@ -66,9 +66,9 @@ def test_log_bit_flip_hits_a_committed_entry_and_is_detected(data_dir: str) -> N
         flips.add(flip.index)
         changed = {path for path, content in contents(data_dir).items() if content != before[path]}
         assert changed == {flip.path}
-        found = read_log(OsFileSystem(), f"{data_dir}/wal", None)
-        assert found.groups[1].damage
-        assert found.warnings
+        recovery = read_log(OsFileSystem(), f"{data_dir}/wal", None)
+        assert recovery.groups[1].damage
+        assert recovery.warnings
         data = bytearray(Path(flip.path).read_bytes())
         data[flip.offset] ^= 1 << flip.bit
         Path(flip.path).write_bytes(data)

@@ -97,7 +97,7 @@ def test_report_highlights_every_failed_check() -> None:
     assert "hang" in text
     assert look.outcome(wrong) == "hang, updates lost, updates applied twice, stale reads, weights differ"
     assert look.colour_of(wrong) == look.COLOURS["failed"]
-    assert [look.outcome(one) for one in (fault(), fault(invalid="no load"))] == [look.FINE, look.INVALID]
+    assert [look.outcome(injected) for injected in (fault(), fault(invalid="no load"))] == [look.FINE, look.INVALID]
 
 
 def test_missing_measurement_is_shown_as_a_dash() -> None:

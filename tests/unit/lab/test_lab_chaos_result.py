@@ -16,8 +16,8 @@ def as_json_data(value: Any) -> Any:
 
 
 def test_result_survives_a_json_round_trip() -> None:
-    one = result(growth=(GROWTH,), faults=(fault(), fault(kind="delay", stall_ms=None, notes=("so",))))
-    assert from_json(as_json_data(one)) == one
+    original = result(growth=(GROWTH,), faults=(fault(), fault(kind="delay", stall_ms=None, notes=("so",))))
+    assert from_json(as_json_data(original)) == original
 
 
 def test_invalid_result_is_rejected_with_the_field_path() -> None:

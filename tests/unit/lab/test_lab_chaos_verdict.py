@@ -47,10 +47,10 @@ def history() -> Observed:
 
 def injected_faults(**changes: Any) -> list[Struck]:
     """Return the records of two injected faults, with these changes to the first."""
-    found = []
+    faults = []
     before_s = 101.0
     for number, (start_s, end_s) in enumerate(INJECTED):
-        found.append(
+        faults.append(
             Struck(
                 kind="kill_leader",
                 repetition=number,
@@ -68,8 +68,8 @@ def injected_faults(**changes: Any) -> list[Struck]:
         )
         before_s = end_s + 1.0
     for name, value in changes.items():
-        setattr(found[0], name, value)
-    return found
+        setattr(faults[0], name, value)
+    return faults
 
 
 def judged(seen: Observed, some: list[Struck] | None = None) -> tuple[FaultResult, ...]:
@@ -207,7 +207,7 @@ def test_fault_without_enough_workload_is_invalid(tamper: Callable[[Observed], N
     tamper(seen)
     first = judged(seen)[0]
     assert message in first.invalid
-    assert any(f"invalid: {first.invalid}" in one for one in failures(seen))
+    assert any(f"invalid: {first.invalid}" in failure for failure in failures(seen))
     assert verdict.summary(judged(seen), ()).invalid >= 1
 
 
@@ -278,7 +278,7 @@ def test_stale_reads_before_and_after_all_faults_are_counted() -> None:
     seen = history()
     seen.reads.append(Read(101.5, 101.6, 1, 1, 0, 0))
     seen.reads.append(Read(108.9, 109.0, 1, 1, 0, 0))
-    assert [one.stale_reads for one in judged(seen)] == [1, 0]
+    assert [judged_fault.stale_reads for judged_fault in judged(seen)] == [1, 0]
     assert verdict.stale_beyond(injected_faults(), seen) == 1
     stage = Stage(
         name="processes", nodes=3, proxied=False, seams=False, start_ms=0, end_ms=1, undisturbed={}, final=(),
@@ -295,9 +295,9 @@ def test_stale_reads_before_and_after_all_faults_are_counted() -> None:
     ],
 )
 def test_failed_or_unchecked_injection_is_invalid(changes: dict[str, Any], message: str) -> None:
-    found = judged(history(), injected_faults(**changes))
-    assert message in found[0].invalid
-    counted = verdict.summary(found, ())
+    judged_faults = judged(history(), injected_faults(**changes))
+    assert message in judged_faults[0].invalid
+    counted = verdict.summary(judged_faults, ())
     assert (counted.faults, counted.invalid) == (1, 1)
 
 

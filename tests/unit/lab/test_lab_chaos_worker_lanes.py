@@ -19,9 +19,9 @@ def scene_with(lanes: int, struck: int) -> Mock:
     """Return a mock scene whose leader has `lanes` data connections, of which the fault affects `struck`."""
 
     def until(condition: Callable[[], int | None], what: str, _timeout_s: float) -> int:
-        if (found := condition()) is None:
+        if (value := condition()) is None:
             raise DeadlinePassed(what, "")
-        return found
+        return value
 
     scene = Mock(until=until, leader=lambda _draw: (1, 2))
     scene.cluster.faults(2).lanes.return_value = lanes

@@ -30,7 +30,7 @@ class Ends:
         for listener in self.listeners.values():
             listener.settimeout(SOON_S)
         self.sockets = SocketFolder(directory)
-        self.addresses = {node: address_of(one) for node, one in self.listeners.items()}
+        self.addresses = {node: address_of(listener) for node, listener in self.listeners.items()}
         self.open: list[socket.socket] = []
 
         def start(name: str, command: list[str]) -> Child:
@@ -41,23 +41,23 @@ class Ends:
         self.links = Links(self.addresses, sockets=self.sockets, start=start)
         self.links.start()
 
-    def dial_only(self, one: int, other: int) -> socket.socket:
-        host, _, port = self.links.dial(one)[self.addresses[other]].rpartition(":")
+    def dial_only(self, source: int, target: int) -> socket.socket:
+        host, _, port = self.links.dial(source)[self.addresses[target]].rpartition(":")
         near = socket.create_connection((host, int(port)), SOON_S)
         self.open.append(near)
         return near
 
-    def dial(self, one: int = 1, other: int = 2) -> tuple[socket.socket, socket.socket]:
-        near = self.dial_only(one, other)
-        far, _ = self.listeners[other].accept()
+    def dial(self, source: int = 1, target: int = 2) -> tuple[socket.socket, socket.socket]:
+        near = self.dial_only(source, target)
+        far, _ = self.listeners[target].accept()
         far.settimeout(SOON_S)
         self.open.append(far)
         return near, far
 
     def clean(self) -> None:
         self.links.heal()
-        for one in self.open:
-            one.close()
+        for connection in self.open:
+            connection.close()
         self.open.clear()
 
     def close(self) -> None:
@@ -196,16 +196,16 @@ def test_new_connection_waits_until_a_dropping_link_heals(ends: Ends) -> None:
 
 def test_one_way_fault_applies_regardless_of_which_node_connected(ends: Ends) -> None:
     """Traffic from node 1 to node 2 is discarded on both nodes' connections. Traffic in the other direction arrives."""
-    one, two = ends.dial(1, 2)
+    near, far = ends.dial(1, 2)
     three, four = ends.dial(2, 1)  # node 2 dialled; `four` is node 1's end
     ends.links.between(1, 2).cut("black_hole")
-    two.sendall(b"back")
+    far.sendall(b"back")
     three.sendall(b"back")
-    assert receive(one, 4) == b"back"
+    assert receive(near, 4) == b"back"
     assert receive(four, 4) == b"back"
-    one.sendall(b"forth")
+    near.sendall(b"forth")
     four.sendall(b"forth")
-    assert is_silent(two)
+    assert is_silent(far)
     assert is_silent(three)
 
 
@@ -356,7 +356,7 @@ def test_each_partition_type_cuts_the_expected_links(ends: Ends) -> None:
     links.heal()
     links.partition([1], [2, 3], mode="black_hole")
     assert set(links.faulty) == {(1, 2), (2, 1), (1, 3), (3, 1)}
-    assert {one.mode for one in links.faulty.values()} == {"black_hole"}
+    assert {condition.mode for condition in links.faulty.values()} == {"black_hole"}
 
 
 def test_invalid_fault_requests_are_rejected(ends: Ends) -> None:

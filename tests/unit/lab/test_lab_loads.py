@@ -47,23 +47,36 @@ NODES = (
 
 def test_group_size_counts_once_and_load_sums_over_replicas() -> None:
     """The leader serves pushes and a follower serves pulls. The load includes both, but the size counts one replica."""
-    one, two = loads.by_group(NODES)
-    assert (one.group, one.leader, one.blocks, one.weight_bytes, one.state_bytes) == (1, 1, 4, 4_000_000, 12_000_000)
-    assert (one.load.pushes, one.load.pulls, one.load.pulled_bytes, one.load.pushed_bytes) == (10, 3, 30, 500)
-    assert (two.group, two.leader, two.blocks, two.load.pushes) == (2, 2, 5, 10)
+    first, second = loads.by_group(NODES)
+    assert (first.group, first.leader, first.blocks, first.weight_bytes, first.state_bytes) == (
+        1,
+        1,
+        4,
+        4_000_000,
+        12_000_000,
+    )
+    assert (first.load.pushes, first.load.pulls, first.load.pulled_bytes, first.load.pushed_bytes) == (10, 3, 30, 500)
+    assert (second.group, second.leader, second.blocks, second.load.pushes) == (2, 2, 5, 10)
 
 
 def test_leaderless_group_reports_its_largest_replica() -> None:
-    (one,) = loads.by_group((node(1, state(1, 1, leader=0, blocks=1)), node(2, state(1, 2, leader=0, blocks=2))))
-    assert (one.leader, one.blocks) == (0, 2)
+    (group,) = loads.by_group((node(1, state(1, 1, leader=0, blocks=1)), node(2, state(1, 2, leader=0, blocks=2))))
+    assert (group.leader, group.blocks) == (0, 2)
 
 
 def test_node_totals_distinguish_hosted_and_led_groups() -> None:
     """Each node hosts two data groups and leads one. The metadata group is excluded from the totals."""
-    one, two = loads.by_node(NODES)
-    assert (one.node, one.zone, one.groups, one.leads, one.blocks, one.blocks_led) == (1, "east", 2, (1,), 9, 4)
-    assert (one.weight_bytes_led, one.state_bytes, one.load.pushes) == (4_000_000, 27_000_000, 10)
-    assert (two.leads, two.blocks_led, two.load.pushes, two.load.pulls) == ((2,), 5, 10, 3)
+    first, second = loads.by_node(NODES)
+    assert (first.node, first.zone, first.groups, first.leads, first.blocks, first.blocks_led) == (
+        1,
+        "east",
+        2,
+        (1,),
+        9,
+        4,
+    )
+    assert (first.weight_bytes_led, first.state_bytes, first.load.pushes) == (4_000_000, 27_000_000, 10)
+    assert (second.leads, second.blocks_led, second.load.pushes, second.load.pulls) == ((2,), 5, 10, 3)
 
 
 def test_status_text_and_json_include_group_and_node_load() -> None:

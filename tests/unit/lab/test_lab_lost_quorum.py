@@ -84,7 +84,7 @@ def test_failed_removed_or_replaced_replica_does_not_count_for_quorum() -> None:
         Stopped(group=1, voters=3, needed=2, forgetful=(), broken=(2, 3), silent=()),
     )
     elsewhere = replace(node_status(3), groups=(replace(STATE, replica=65_540),))
-    assert [one.broken for one in stopped((node_status(1, forgetful=True), node_status(2), elsewhere))] == [(3,)]
+    assert [group.broken for group in stopped((node_status(1, forgetful=True), node_status(2), elsewhere))] == [(3,)]
 
 
 def test_group_with_a_leader_is_not_reported_as_stopped() -> None:
@@ -105,11 +105,11 @@ def test_joint_configuration_needs_both_majorities() -> None:
         return tuple(node_status(number, forgetful=number in lost, **joint) for number in (1, 2, 4, 5))
 
     assert stopped(responses(5)) == ()
-    assert [(one.forgetful, one.outgoing) for one in stopped(responses(2))] == [((2,), True)]
-    assert [(one.forgetful, one.outgoing) for one in stopped(responses(4))] == [((4,), False)]
+    assert [(group.forgetful, group.outgoing) for group in stopped(responses(2))] == [((2,), True)]
+    assert [(group.forgetful, group.outgoing) for group in stopped(responses(4))] == [((4,), False)]
     assert "1 of its 2 outgoing voters may have" in stops(responses(2))[0]
     # Node 3's older configuration is ignored.
-    assert [one.forgetful for one in stopped((node_status(3), *responses(4)))] == [(4,)]
+    assert [group.forgetful for group in stopped((node_status(3), *responses(4)))] == [(4,)]
 
 
 def test_group_stops_if_only_a_diverged_snapshot_covers_an_entry() -> None:

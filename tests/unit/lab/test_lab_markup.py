@@ -46,7 +46,7 @@ def test_reports_escape_every_text_field() -> None:
     """A result's text fields contain markup and control characters. Both the Markdown table and the HTML page escape
     them.
     """
-    found = result(
+    chaos_result = result(
         suite=HOSTILE,
         command=HOSTILE,
         replay=HOSTILE,
@@ -57,12 +57,12 @@ def test_reports_escape_every_text_field() -> None:
         machine={"cpu": HOSTILE, "cores": 2},
         faults=(fault(error=HOSTILE, target=HOSTILE, invalid=""), fault(invalid=HOSTILE, notes=(HOSTILE,))),
     )
-    written = table(found)
+    written = table(chaos_result)
     assert "\n# all" not in written
     outside_code = re.sub("``.*?``", "", written)  # Markdown does not interpret code spans.
     for bad in ("\x1b", "\u202e", "\udcff", "<img", "|`", "[a]"):
         assert bad not in outside_code, bad
-    shown = page(found, ())
+    shown = page(chaos_result, ())
     for bad in ("\x1b", "\u202e", "\udcff", "<img src=x"):
         assert bad not in shown, bad
     shown.encode()

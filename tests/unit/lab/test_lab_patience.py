@@ -23,9 +23,9 @@ def test_time_waiting_for_a_cpu_does_not_count() -> None:
             assert not waiting.over
         assert sum(patience.queued_s().values()) > before_s
     finally:
-        for one in several:
-            one.kill()
-            one.wait()
+        for process in several:
+            process.kill()
+            process.wait()
 
 
 def test_timeout_expires_while_the_process_sleeps() -> None:

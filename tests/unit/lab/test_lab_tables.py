@@ -20,14 +20,14 @@ from paramserver.server.shard.tables.store.row_store import RowStore
 def counts(expiry=counted_rows.EXPIRY, factor_of_step_100=1):
     """Run 150 steps and return the numbers of missing and extra updates after each."""
     spec = replace(counted_rows.TABLE.named(counted_rows.NAME), expire_after_steps=expiry)
-    store, found = RowStore(spec, range(spec.buckets)), []
+    store, results = RowStore(spec, range(spec.buckets)), []
     for step in range(150):
         pushes = [counted_rows.gradient(rank, step)[spec.name] for rank in range(RANKS)]
         factor = factor_of_step_100 if step == 100 else 1
         store.apply([merged(spec, [summed(spec, distinct(keys), rows * factor) for keys, rows in pushes])])
         keys = counted_rows.keys_around(store.step)
-        found.append(counted_rows.check(keys, store.lookup(hashed(keys))[1], store.step))
-    return found
+        results.append(counted_rows.check(keys, store.lookup(hashed(keys))[1], store.step))
+    return results
 
 
 def test_row_check_detects_lost_updates_duplicates_and_wrong_expiry():

@@ -28,11 +28,11 @@ shapes = st.lists(
 
 @settings(SEEDED)
 @given(shapes)
-def test_unflatten_reverses_flatten(found: list[tuple[int, ...]]) -> None:
+def test_unflatten_reverses_flatten(tensor_shapes: list[tuple[int, ...]]) -> None:
     """Tensors of random shapes keep their order, shapes and values, and are returned as views of the flat array."""
-    place = layout(*found)
+    place = layout(*tensor_shapes)
     random = np.random.default_rng(0)
-    tensors = {f"t{number}": random.random(shape, dtype=np.float32) for number, shape in enumerate(found)}
+    tensors = {f"t{number}": random.random(shape, dtype=np.float32) for number, shape in enumerate(tensor_shapes)}
     flat = place.flatten(tensors)
     assert flat.shape == (place.elements,)
     back = place.unflatten(flat)
@@ -45,17 +45,17 @@ def test_unflatten_reverses_flatten(found: list[tuple[int, ...]]) -> None:
 
 @settings(SEEDED)
 @given(shapes)
-def test_every_element_is_in_exactly_one_block_and_one_tensor(found: list[tuple[int, ...]]) -> None:
+def test_every_element_is_in_exactly_one_block_and_one_tensor(tensor_shapes: list[tuple[int, ...]]) -> None:
     """For random shapes, the blocks cover the flat array without gaps, and each tensor's first and last offsets map
     back to it.
     """
-    place = layout(*found)
+    place = layout(*tensor_shapes)
     ends = [place.block_slice(block) for block in range(place.blocks)]
     assert ends[0].start == 0
     assert ends[-1].stop == place.elements
-    assert all(one.stop == other.start for one, other in pairwise(ends))
+    assert all(earlier.stop == later.start for earlier, later in pairwise(ends))
     assert sum(place.block_elements(block) for block in range(place.blocks)) == place.elements
-    for number in range(len(found)):
+    for number in range(len(tensor_shapes)):
         part = place.tensor_slice(number)
         assert place.tensor_at(part.start) == (f"t{number}", 0)
         assert place.tensor_at(part.stop - 1) == (f"t{number}", part.stop - part.start - 1)

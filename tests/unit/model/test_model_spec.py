@@ -78,8 +78,8 @@ def test_omitted_fields_get_defaults() -> None:
     message = spec_to_proto(spec())
     for field in ("reduction", "non_finite", "block_bytes"):
         message.ClearField(field)
-    found = spec_from_proto(message)
-    assert (found.reduction, found.non_finite, found.block_bytes) == (Reduction.MEAN, NonFinite.REJECT, 1 << 20)
+    decoded = spec_from_proto(message)
+    assert (decoded.reduction, decoded.non_finite, decoded.block_bytes) == (Reduction.MEAN, NonFinite.REJECT, 1 << 20)
 
 
 def test_all_problems_are_reported_at_once() -> None:
@@ -118,16 +118,16 @@ def test_original_optimizers_keep_their_protobuf_messages() -> None:
     """SGD, momentum and Adam keep their dedicated messages. Logs and snapshots contain them, and releases before
     AdamW read no other form.
     """
-    kinds = [spec_to_proto(replace(spec(), optimizer=one)).optimizer.WhichOneof("kind") for one in EXAMPLES]
+    kinds = [spec_to_proto(replace(spec(), optimizer=optimizer)).optimizer.WhichOneof("kind") for optimizer in EXAMPLES]
     assert kinds == ["sgd", "sgd", "momentum", "momentum", "adam", "adam", *["named"] * (len(EXAMPLES) - 6)]
 
 
 @pytest.mark.parametrize("optimizer", EXAMPLES, ids=str)
 def test_optimizer_string_parses_to_an_equal_optimizer(optimizer: OptimizerSpec) -> None:
-    found = optimizer_fields(str(optimizer))
-    kind = found.pop("kind")
+    fields = optimizer_fields(str(optimizer))
+    kind = fields.pop("kind")
     assert kind == type(optimizer).__name__.lower()
-    assert type(optimizer)(**found) == optimizer  # type: ignore[arg-type]
+    assert type(optimizer)(**fields) == optimizer  # type: ignore[arg-type]
 
 
 def test_unknown_optimizer_string_is_kept_verbatim() -> None:

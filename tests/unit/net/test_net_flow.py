@@ -24,10 +24,10 @@ def rates(windows, link, *, rounds, foreign_bytes=0):
     for _ in range(rounds):
         in_flight_bytes = sum(window.size for window in windows) + foreign_bytes
         delay_s = max(ROUND_TRIP_S, in_flight_bytes / link)
-        found = [window.size / delay_s for window in windows]
-        for window, rate in zip(windows, found, strict=True):
+        flow_rates = [window.size / delay_s for window in windows]
+        for window, rate in zip(windows, flow_rates, strict=True):
             window.update(rate, ROUND_TRIP_S)
-    return found, in_flight_bytes - link * ROUND_TRIP_S
+    return flow_rates, in_flight_bytes - link * ROUND_TRIP_S
 
 
 @pytest.mark.parametrize("mbit", [10, 1000, 25_000, 100_000])
@@ -69,8 +69,11 @@ def test_a_link_that_has_become_slower_gets_a_short_queue_again():
 
 
 def test_connections_within_a_host_have_no_flow_control():
-    with socket.create_server(("127.0.0.2", 0)) as listener, socket.create_connection(listener.getsockname()) as one:
-        assert flow.controlled(one, LANE_BYTES) is one
+    with (
+        socket.create_server(("127.0.0.2", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as connection,
+    ):
+        assert flow.controlled(connection, LANE_BYTES) is connection
 
 
 class MockSocket:

@@ -23,9 +23,9 @@ def described(cluster: bytes, *addresses: str, life: bytes = b"1") -> pb.Cluster
 
 def selected_cluster(answers: dict[str, pb.ClusterDescription]) -> bytes:
     """Return the ID of the selected cluster, and check that the order of responses does not matter."""
-    found = {one_cluster(dict(order)).cluster for order in permutations(answers.items())}
-    assert len(found) == 1
-    return found.pop()
+    cluster_ids = {one_cluster(dict(order)).cluster for order in permutations(answers.items())}
+    assert len(cluster_ids) == 1
+    return cluster_ids.pop()
 
 
 def rejection_message(answers: dict[str, pb.ClusterDescription]) -> str:

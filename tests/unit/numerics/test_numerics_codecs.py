@@ -180,8 +180,8 @@ def test_encoding_rounds_to_nearest_even(codec: Codec, bits: list[int]) -> None:
     canonical.
     """
     values = from_bits(*bits)
-    found = encoded_bits(codec, values)
-    for value, short in zip(values.tolist(), found, strict=True):
+    encoded = encoded_bits(codec, values)
+    for value, short in zip(values.tolist(), encoded, strict=True):
         if np.isnan(value):
             assert short == NAN[codec]
         elif np.isinf(value):
@@ -263,7 +263,7 @@ def test_encoding_into_a_buffer_leaves_adjacent_bytes_unchanged(codec: Codec) ->
 def test_threads_do_not_share_scratch_memory() -> None:
     """Two threads encode different blocks 50 times concurrently, and every result is correct."""
     values = [np.full(4 * PIECE_ELEMENTS, number, np.float32) for number in (1.5, -3.0)]
-    expected = [bytes(encode(Codec.BF16, one)) for one in values]
+    expected = [bytes(encode(Codec.BF16, array)) for array in values]
     wrong: list[int] = []
     begin = threading.Barrier(2)
 
@@ -297,8 +297,8 @@ def test_encoded_and_decoded_contributions_have_the_same_sum(kinds: list[Codec |
         parts.append(None if codec is None else codecs.received(codec, encode(codec, values), elements))
     total, reference = TreeSum(len(kinds)), TreeSum(len(kinds))
     for rank in range(len(kinds)):
-        one = parts[rank]
-        reference.add(rank, None if one is None else codecs.floats(one).copy())
+        part = parts[rank]
+        reference.add(rank, None if part is None else codecs.floats(part).copy())
     order = list(range(len(kinds)))
     random.shuffle(order)
     before = [bytes(part.payload) for part in parts if isinstance(part, Encoded)]
@@ -315,8 +315,8 @@ def test_sums_are_not_rounded_to_the_codec() -> None:
         codecs.received(Codec.BF16, encode(Codec.BF16, floats(number)), 1) for number in (1.0, 2.0**-8)
     ]
     total = TreeSum(2)
-    for rank, one in enumerate(encoded):
-        total.add(rank, one)
+    for rank, part in enumerate(encoded):
+        total.add(rank, part)
     assert total.finish(np.empty(1, np.float32)).tolist() == [1.00390625]
     assert tree_sum([floats(1.0), floats(2.0**-8)]).tolist() == [1.00390625]
 

@@ -17,7 +17,10 @@ from paramserver.server.memory import capacity
 )
 def test_memory_capacity_is_the_lowest_cgroup_limit(tmp_path, own, limits):
     assert capacity(tmp_path) > 4096
-    for name, text in {"proc/self/cgroup": own, **{f"sys/fs/cgroup/{at}": one for at, one in limits.items()}}.items():
+    for name, text in {
+        "proc/self/cgroup": own,
+        **{f"sys/fs/cgroup/{at}": limit for at, limit in limits.items()},
+    }.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     assert capacity(tmp_path) == 4096

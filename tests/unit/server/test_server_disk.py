@@ -30,9 +30,9 @@ def write_log(tmp_path: Path) -> tuple[NodeConfig, str, list[int]]:
     wal_directory = f"{config.data_dir}/wal"
     for number in segment_numbers(disk.wal._filesystem, wal_directory):
         path = segment_path(wal_directory, number)
-        found = [one for one in find_headers(Path(path).read_bytes(), 0, number) if one.kind is Kind.ENTRY]
-        if found:
-            return config, path, [one.payload_offset for one in found]
+        headers = [header for header in find_headers(Path(path).read_bytes(), 0, number) if header.kind is Kind.ENTRY]
+        if headers:
+            return config, path, [header.payload_offset for header in headers]
     raise AssertionError("nothing was written")
 
 

@@ -244,4 +244,4 @@ def test_node_persists_that_the_leader_sends_periodic_updates() -> None:
             await harness.hosting.directory(2, nodes((4, NodeState.ACTIVE)), {}, repeats=repeats)
 
     asyncio.run(scenario())
-    assert [one.repeats for one in saved] == [False, True]
+    assert [record.repeats for record in saved] == [False, True]

@@ -74,8 +74,8 @@ def test_each_request_gets_the_expected_status_and_message(request_: bytes, stat
         async with serving() as (_, port):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(request_)
-            found, _, text = await read_response(reader)
-            assert (found, cause in text) == (status, True), text
+            actual_status, _, text = await read_response(reader)
+            assert (actual_status, cause in text) == (status, True), text
             writer.close()
 
     run(work)

@@ -33,7 +33,7 @@ def skip_client_waits(monkeypatch: pytest.MonkeyPatch) -> Clock:
         def all_wait(self) -> bool:
             if self.awaited is None or self.awaited.is_set():
                 return False
-            return all(one.name != "paramserver-run-in-thread" for one in set(threading.enumerate()) - earlier)
+            return all(thread.name != "paramserver-run-in-thread" for thread in set(threading.enumerate()) - earlier)
 
         def wait(self, over: threading.Event, seconds: float) -> None:
             def begin() -> None:

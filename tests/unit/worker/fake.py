@@ -140,9 +140,9 @@ class FakeCluster:
     def kill(self, node: int) -> None:
         with self.lock:
             self.down.add(node)
-            for stream in [one for one in self.streams if one.node == node]:
+            for stream in [candidate for candidate in self.streams if candidate.node == node]:
                 stream.end(unavailable("Socket closed"))
-            for watcher in [one for one in self.watchers if one[0] == node]:
+            for watcher in [candidate for candidate in self.watchers if candidate[0] == node]:
                 self.watchers.remove(watcher)
                 watcher[1](unavailable("Socket closed"))
             for group, (leader, _) in self.leaders.items():
@@ -160,7 +160,9 @@ class FakeCluster:
             self.leaders[group] = (node, term + 1)
             self._drop_sums(group)
             if end_streams:
-                for stream in [one for one in self.streams if one.hello and one.hello.group == group]:
+                for stream in [
+                    candidate for candidate in self.streams if candidate.hello and candidate.hello.group == group
+                ]:
                     stream.end(self.not_leader(group, hint=False))
             if announce:
                 self.announce(group)
@@ -175,7 +177,9 @@ class FakeCluster:
         """Start a new view in all groups, which drops partial sums and closes the streams (S8 views)."""
         model.view += 1
         model.sums.clear()
-        for stream in [one for one in self.streams if one.hello and one.hello.model == model.number]:
+        for stream in [
+            candidate for candidate in self.streams if candidate.hello and candidate.hello.model == model.number
+        ]:
             stream.end(Refusal(Reason.VIEW_CHANGED, f"view {model.view}", view=model.view))
 
     def not_leader(self, group: int, hint: bool = True) -> Refusal:
@@ -185,7 +189,7 @@ class FakeCluster:
 
     def _drop_sums(self, group: int) -> None:
         for model in self.models.values():
-            for block in [one for one in model.sums if model.group_of(one) == group]:
+            for block in [index for index in model.sums if model.group_of(index) == group]:
                 del model.sums[block]
 
     # --- push streams
@@ -252,7 +256,13 @@ class FakeCluster:
         open_sum[rank] = frame
         needed = len(model.ranks)
         if model.spec.mode is Mode.ELASTIC:  # The fake has no lease expiry, so count the ranks with open streams.
-            needed = len({one.hello.rank for one in self.streams if one.hello and one.hello.model == model.number})
+            needed = len(
+                {
+                    open_stream.hello.rank
+                    for open_stream in self.streams
+                    if open_stream.hello and open_stream.hello.model == model.number
+                }
+            )
         if self.hold or len(open_sum) < needed:
             return
         del model.sums[block]
@@ -321,18 +331,18 @@ class FakeCluster:
             return self._authenticated(method, request)
 
     def node_at(self, address: str) -> int:
-        node = next(one for one, known in self.addresses.items() if known == address)
+        node = next(number for number, known in self.addresses.items() if known == address)
         if node in self.down:
             raise unavailable()
         return node
 
     def _describe_cluster(self, node: int) -> Any:
-        members = [pb.GroupMember(replica=one, node=one) for one in self.addresses]
+        members = [pb.GroupMember(replica=member, node=member) for member in self.addresses]
         return pb.ClusterDescription(
             cluster=CLUSTER,
             node=node,
             zone=self.zones.get(node, ""),
-            nodes=[pb.NodeDescription(node=one, address=address) for one, address in self.addresses.items()],
+            nodes=[pb.NodeDescription(node=member, address=address) for member, address in self.addresses.items()],
             groups=[
                 pb.GroupDescription(group=group, members=members, leader_node=leader, term=term)
                 for group, (leader, term) in self.leaders.items()
@@ -507,7 +517,7 @@ class FakeCluster:
 
     def push(self, address: str, method: PushMethod, deliver: Deliver) -> Stream:
         with self.lock:
-            node = next(one for one, known in self.addresses.items() if known == address)
+            node = next(number for number, known in self.addresses.items() if known == address)
             stream = Stream(self, node, method, deliver)
             if node in self.down:
                 stream.end(unavailable())

@@ -35,5 +35,7 @@ def test_versions_are_compared_as_numbers(monkeypatch):
 
 def test_extras_require_the_oldest_supported_versions_without_caps():
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    listed = {one for name in ("torch", "transformers", "lightning") for one in extras[name]} - {"paramserver[torch]"}
+    listed = {requirement for name in ("torch", "transformers", "lightning") for requirement in extras[name]} - {
+        "paramserver[torch]"
+    }
     assert listed == {f"{package}>={version}" for package, version in versions.OLDEST.items()}

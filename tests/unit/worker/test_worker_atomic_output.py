@@ -75,9 +75,9 @@ def test_timed_out_pull_leaves_out_untouched(client: Client, kind: str, want: di
     if isinstance(out, Tensors):
         assert (out.version, set(out.versions)) == (0, {0})
     Stuck.stuck = False
-    found = model.pull(out=out, **want)
-    assert found.version == 1
-    assert bits(out) == bits(found) != before
+    weights = model.pull(out=out, **want)
+    assert weights.version == 1
+    assert bits(out) == bits(weights) != before
 
 
 @pytest.mark.usefixtures("interruptible")
@@ -163,7 +163,9 @@ def test_responses_after_a_timeout_do_not_modify_out() -> None:
             for block, contributions in list(fake.sums.items()):
                 cluster.apply(fake, block, contributions)
                 stream = next(
-                    one for one in cluster.streams if one.hello and one.hello.group == fake.group_of(block) and number
+                    candidate
+                    for candidate in cluster.streams
+                    if candidate.hello and candidate.hello.group == fake.group_of(block) and number
                 )
                 cluster._answer(stream, fake, contributions[0], BlockStatus.APPLIED)
             fake.sums.clear()
@@ -222,10 +224,10 @@ def test_pull_rereads_blocks_that_training_has_overtaken(steps: int, monkeypatch
                             cluster.apply(fake, block, {})
 
         monkeypatch.setattr(Ahead, "train", staticmethod(train))
-        found = model.pull(min_version=0)
-        assert found.version == min(found.versions)
+        weights = model.pull(min_version=0)
+        assert weights.version == min(weights.versions)
         if not left[0]:
-            assert max(found.versions) - min(found.versions) <= 1
+            assert max(weights.versions) - min(weights.versions) <= 1
 
 
 def test_strict_numpy_error_state_does_not_interrupt_the_copy(client: Client) -> None:

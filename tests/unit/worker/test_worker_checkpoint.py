@@ -44,14 +44,17 @@ def sample_checkpoint(optimizer: OptimizerSpec | None = None, **more: Any) -> Ch
 
 def same(left: Checkpoint, right: Checkpoint) -> bool:
     bits = [
-        [one.weights.tobytes(), *(slot.tobytes() for slot in one.slots), one.scalars.tobytes()] for one in (left, right)
+        [side.weights.tobytes(), *(slot.tobytes() for slot in side.slots), side.scalars.tobytes()]
+        for side in (left, right)
     ]
-    metadata = [(one.spec, one.step, one.rates, one.origin) for one in (left, right)]
+    metadata = [(side.spec, side.step, side.rates, side.origin) for side in (left, right)]
     return bits[0] == bits[1] and metadata[0] == metadata[1]
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
-@pytest.mark.parametrize("optimizer", [one.examples()[-1] for one in OPTIMIZERS.values()], ids=str)
+@pytest.mark.parametrize(
+    "optimizer", [optimizer_class.examples()[-1] for optimizer_class in OPTIMIZERS.values()], ids=str
+)
 def test_checkpoint_round_trip_is_bit_identical(tmp_path: Path, suffix: str, optimizer: OptimizerSpec) -> None:
     """Weights, optimizer state and metadata survive in both file formats, and no temporary file remains."""
     kept = sample_checkpoint(optimizer, reduction=Reduction.SUM, non_finite=NonFinite.SKIP, log_codec=Codec.BF16)
@@ -70,10 +73,10 @@ def test_numpy_and_safetensors_can_read_checkpoint_weights(tmp_path: Path) -> No
     write(tmp_path / "a.npz", kept)
     expected = Layout(kept.spec).unflatten(kept.weights)
     with np.load(tmp_path / "a.npz", allow_pickle=False) as archive:
-        for found in (load_file(tmp_path / "a.safetensors"), archive):
+        for arrays in (load_file(tmp_path / "a.safetensors"), archive):
             for name, values in expected.items():
-                assert found[name].shape == values.shape
-                assert found[name].tobytes() == values.tobytes()
+                assert arrays[name].shape == values.shape
+                assert arrays[name].tobytes() == values.tobytes()
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)

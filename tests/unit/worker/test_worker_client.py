@@ -153,8 +153,8 @@ def test_a_model_is_initialized_once_and_never_reset() -> None:
     (M3 initial-values-once).
     """
     cluster = FakeCluster()
-    with client_of(cluster) as one:
-        model_of(one).push_pull(gradients(0)).result()
+    with client_of(cluster) as client:
+        model_of(client).push_pull(gradients(0)).result()
     with client_of(cluster) as other:
         called = []
         model = model_of(other, initial=lambda: called.append(1))
@@ -308,8 +308,8 @@ def test_skip_policy_skips_the_step_in_every_block() -> None:
 def test_claiming_a_held_rank_reports_its_holder_and_lease() -> None:
     """A second client claims rank 0 and gets RankTaken. It can still claim rank 1."""
     cluster = FakeCluster()
-    with client_of(cluster) as one, client_of(cluster) as other:
-        model_of(one, rank=0, ranks=2)
+    with client_of(cluster) as client, client_of(cluster) as other:
+        model_of(client, rank=0, ranks=2)
         with pytest.raises(errors.RankTaken) as caught:
             model_of(other, rank=0, ranks=2)
         assert "session 1" in caught.value.holder
@@ -354,15 +354,15 @@ def test_rank_any_takes_a_free_rank(tmp_path: Path) -> None:
     """
     cluster, mode = FakeCluster(), paramserver.bsp(elastic=True)
     path = tmp_path / "w.session"
-    with client_of(cluster, session_file=path) as one, client_of(cluster) as other:
-        assert model_of(one, rank="any", ranks=2, mode=mode).rank == 0
+    with client_of(cluster, session_file=path) as client, client_of(cluster) as other:
+        assert model_of(client, rank="any", ranks=2, mode=mode).rank == 0
         second = model_of(other, rank="any", ranks=2, mode=mode)
         assert second.rank == 1
         with pytest.raises(errors.ResourceExhausted, match="'demo' has 2 workers, which is its maximum"):
             model_of(other, rank="any", ranks=2, mode=mode)
         second.close()
-        assert model_of(one, rank="any", ranks=2, mode=mode).rank == 1
-        one._file.close()
+        assert model_of(client, rank="any", ranks=2, mode=mode).rank == 1
+        client._file.close()
         with client_of(cluster, session_file=path) as again:  # Restarts the first worker.
             assert model_of(again, rank="any", ranks=2, mode=mode).rank == 1, (
                 "the last rank recorded in the session file"
@@ -484,7 +484,7 @@ def test_finished_training_logs_how_to_start_over(caplog: pytest.LogCaptureFixtu
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         for step in model.steps(3):
-            model.push({name: np.ones(one.shape) for name, one in model.pull().items()}, step=step).result()
+            model.push({name: np.ones(array.shape) for name, array in model.pull().items()}, step=step).result()
         assert (model.step, caplog.messages) == (3, [])
         assert list(model.steps(3)) == []
     (message,) = caplog.messages

@@ -179,7 +179,7 @@ def test_initial_values_are_read_again_instead_of_kept():
     step = GroupStep(step=0, blocks=range(3), layout=layout, kind=PushKind.INITIAL, gradient=source, weights=None)
     for _ in range(2):
         assert b"".join(bytes(step.next_frame().payload) for _ in range(3)) == values.tobytes()
-        assert [one() is None for one in read] == [True] * len(read)
+        assert [reference() is None for reference in read] == [True] * len(read)
         step.rewind()
     assert len(read) == 6
 
@@ -211,11 +211,11 @@ def test_block_is_encoded_once_and_resent_unchanged(codec: Codec, monkeypatch: p
     step.rewind()
     again = [step.next_frame() for _ in range(3)]
     assert encoded == [codec] * 3
-    for one, other in zip(first, again, strict=True):
-        assert one is not None
-        assert other is not None
-        assert (one.codec, one.crc) == (other.codec, other.crc)
-        assert one.payload is other.payload
+    for frame, resent in zip(first, again, strict=True):
+        assert frame is not None
+        assert resent is not None
+        assert (frame.codec, frame.crc) == (resent.codec, resent.crc)
+        assert frame.payload is resent.payload
     assert isinstance(codecs.received(codec, first[0].payload, 1024), Encoded) == (codec is not Codec.FP32)  # type: ignore[union-attr]
 
 
@@ -240,7 +240,7 @@ def test_acknowledged_payload_is_freed() -> None:
         held.append(weakref.ref(frame.payload))
         del frame
     step.handle_answer(BlockFrame(block=1, step=0, version=1, status=BlockStatus.APPLIED))
-    assert [one() is not None for one in held] == [True, False]
+    assert [reference() is not None for reference in held] == [True, False]
 
 
 # --- conditional pulls

@@ -68,7 +68,7 @@ def test_residual_advances_only_for_acknowledged_blocks(codec: GradientCodec) ->
     acknowledge(again, 0, 2)
     feedback.begin(1)
     later = send_blocks(step_of(feedback, codec, 1, gradient))
-    assert [one == other for one, other in zip(first, later, strict=True)] == [False, True, False]
+    assert [old == new for old, new in zip(first, later, strict=True)] == [False, True, False]
     residual = gradient[:1024] - floats(received(codec, first[0], 1024))
     assert later[0] == bytes(encode(codec, gradient[:1024] + residual))
 
@@ -120,7 +120,7 @@ def test_compression_error_does_not_accumulate_over_steps(name: str) -> None:
         assert size == sum(payload_bytes(codec, elements) for elements in (1024,) * 4 + (905,))
         assert applied_once(cluster, steps)
     mean = weights.flat / np.float32(-0.5 * steps)
-    wanted = np.concatenate([one.ravel() for one in gradient.values()])
+    wanted = np.concatenate([array.ravel() for array in gradient.values()])
     relative_error = np.abs(mean - wanted).mean() / np.abs(wanted).mean()
     assert relative_error < (0.001 if name == "int8" else 0.5)
 

@@ -31,7 +31,7 @@ def path(tmp_path):
 def exported(arrays, path, *options):
     """Export the arrays with `Compression(*options)` and return each tensor's report by name."""
     weights = paramserver.Weights(NamedTensors(packed(arrays, None, paramserver.NonFinite.ALLOW).raw), 12, 3, "")
-    return {one.name: one for one in export(weights, path, Compression(*options))}
+    return {report.name: report for report in export(weights, path, Compression(*options))}
 
 
 def normal(*shape):
@@ -68,7 +68,7 @@ def test_reported_error_matches_the_loaded_weights(path, dtype, prune):
     assert np.array_equal(loaded["ids"], arrays["ids"])
     assert np.count_nonzero(loaded["bias"]) == 7
     assert np.count_nonzero(loaded["conv"] == 0) >= reports["conv"].pruned
-    assert sum(one.pruned for one in reports.values()) == round(prune * (315 + 99 + 99 + 78 + 16 + 36))
+    assert sum(report.pruned for report in reports.values()) == round(prune * (315 + 99 + 99 + 78 + 16 + 36))
 
 
 @pytest.mark.parametrize("tied", [None, [("wte", "head")]], ids=["published", "trained"])
@@ -101,7 +101,7 @@ def test_tensors_that_are_equal_by_chance_are_not_tied(path):
 
 def test_pruning_removes_exactly_the_smallest_elements_even_with_ties(path):
     exported({"v": np.array([[3.0, -1, 1, 1]]), "w": np.array([[-4, 1, 0.5, 2]])}, path, None, 0.5)
-    assert [one.tolist() for one in paramserver.load_weights(path).values()] == [[[3, 0, 0, 0]], [[-4, 1, 0, 2]]]
+    assert [array.tolist() for array in paramserver.load_weights(path).values()] == [[[3, 0, 0, 0]], [[-4, 1, 0, 2]]]
 
 
 @pytest.mark.parametrize(("fraction", "size", "count"), [(0.37, 810, 300), (0.29, 100, 29), (0.5, 5, 2), (0.5, 7, 4)])
@@ -158,7 +158,7 @@ def test_rejected_weights_leave_the_old_file(path, arrays, options, error, cause
     path.write_bytes(b"old")
     with pytest.raises(error, match=cause):
         exported(arrays, path, *options)
-    assert [(one, one.read_bytes()) for one in path.parent.iterdir()] == [(path, b"old")]
+    assert [(file, file.read_bytes()) for file in path.parent.iterdir()] == [(path, b"old")]
 
 
 def test_no_flipped_bit_or_truncation_changes_the_weights_unnoticed(path):

@@ -30,13 +30,13 @@ def in_child(calls: dict[str, Callable[[], Any]]) -> dict[str, str]:
     child = os.fork()
     if child == 0:
         try:
-            found = {}
+            outcomes = {}
             for name, call in calls.items():
                 try:
-                    found[name] = f"returned {call()!r}"
+                    outcomes[name] = f"returned {call()!r}"
                 except BaseException as error:
-                    found[name] = f"{type(error).__name__}: {error}"
-            os.write(writing, json.dumps(found).encode())
+                    outcomes[name] = f"{type(error).__name__}: {error}"
+            os.write(writing, json.dumps(outcomes).encode())
         finally:
             os._exit(0)
     os.close(writing)
@@ -103,12 +103,12 @@ def test_every_call_in_a_forked_child_raises_forked() -> None:
         for kind in (Client, Model, Future, Handover):
             missing = {f"{kind.__name__}.{name}" for name in public(kind) - ALLOWED_IN_CHILD} - set(calls)
             assert not missing, "add every new public method to this test"
-        found = in_child({**calls, "close": client.close, "model close": model.close})
-        assert {name: text for name, text in found.items() if not text.startswith("Forked: ")} == {
+        outcomes = in_child({**calls, "close": client.close, "model close": model.close})
+        assert {name: text for name, text in outcomes.items() if not text.startswith("Forked: ")} == {
             "close": "returned None",
             "model close": "returned None",
         }
-        assert all("connect() in the child" in found[name] for name in calls)
+        assert all("connect() in the child" in outcomes[name] for name in calls)
         for name, gradient in gradients(1).items():
             opened.put(name, gradient)
         assert opened.finish().result().version == 2, "the parent must be unaffected"
@@ -116,9 +116,9 @@ def test_every_call_in_a_forked_child_raises_forked() -> None:
 
 def test_a_child_cannot_connect_while_a_client_of_its_parent_is_open() -> None:
     with client_of(FakeCluster()):
-        found = in_child({"connect": lambda: client_of(FakeCluster())})["connect"]
-    assert found.startswith("Forked: this process was forked while a client was open")
-    assert '"spawn"' in found
+        outcome = in_child({"connect": lambda: client_of(FakeCluster())})["connect"]
+    assert outcome.startswith("Forked: this process was forked while a client was open")
+    assert '"spawn"' in outcome
 
 
 def test_a_connect_that_times_out_after_a_fork_names_the_fork(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,14 +129,18 @@ def test_a_connect_that_times_out_after_a_fork_names_the_fork(monkeypatch: pytes
 
 def test_every_error_class_is_exported_and_documented() -> None:
     """Each class has a code, a `retryable` flag and a docstring, and formats its message as cause and hint."""
-    found = [one for _, one in inspect.getmembers(errors, inspect.isclass) if one.__module__ == "paramserver.errors"]
-    assert {one.__name__ for one in found} == set(paramserver.errors.__all__)
-    for one in found:
-        assert getattr(paramserver.errors, one.__name__) is one
-        assert issubclass(one, paramserver.errors.ParameterServerError)
-        assert one.code.isupper()
-        assert isinstance(one.retryable, bool)
-        assert one.__doc__
-        assert f" {one.__name__} " in f" {(paramserver.errors.__doc__ or '').replace(chr(10), ' ')} "
-        error = one("it broke", "mend it")
+    error_classes = [
+        error_class
+        for _, error_class in inspect.getmembers(errors, inspect.isclass)
+        if error_class.__module__ == "paramserver.errors"
+    ]
+    assert {error_class.__name__ for error_class in error_classes} == set(paramserver.errors.__all__)
+    for error_class in error_classes:
+        assert getattr(paramserver.errors, error_class.__name__) is error_class
+        assert issubclass(error_class, paramserver.errors.ParameterServerError)
+        assert error_class.code.isupper()
+        assert isinstance(error_class.retryable, bool)
+        assert error_class.__doc__
+        assert f" {error_class.__name__} " in f" {(paramserver.errors.__doc__ or '').replace(chr(10), ' ')} "
+        error = error_class("it broke", "mend it")
         assert (error.cause, error.hint, str(error)) == ("it broke", "mend it", "it broke; mend it")

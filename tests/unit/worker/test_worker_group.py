@@ -21,10 +21,10 @@ class Threads(group.WorkerGroup):
     def _all_gather(self, data):
         self._slots[self.index] = data
         self._barrier.wait(60)
-        found = list(self._slots)
+        values = list(self._slots)
         self._barrier.wait(60)
         self.calls.release()
-        return found
+        return values
 
     def _broadcast(self, data):
         return self._all_gather(data)[0]
@@ -50,12 +50,14 @@ def after_calls(member, count, result):
 
 def test_collective_calls_keep_completing_while_the_first_process_waits(members):
     """The first process's function returns only after three collective calls. All processes then get its result."""
-    assert run_on_all(members, lambda one: one.decide(lambda: after_calls(members[1], 3, "done"))) == ["done"] * 3
+    assert run_on_all(members, lambda member: member.decide(lambda: after_calls(members[1], 3, "done"))) == ["done"] * 3
 
 
 def test_processes_that_take_different_times_collect_all_results(members):
-    found = run_on_all(members, lambda one: one.collect(lambda: after_calls(one, 2 * one.index, one.index)))
-    assert found == [[0, 1, 2]] * 3
+    results = run_on_all(
+        members, lambda member: member.collect(lambda: after_calls(member, 2 * member.index, member.index))
+    )
+    assert results == [[0, 1, 2]] * 3
 
 
 def test_an_error_after_a_long_wait_reaches_every_process(members):
@@ -66,9 +68,9 @@ def test_an_error_after_a_long_wait_reaches_every_process(members):
     def time_out():
         raise errors.DeadlineExceeded(after_calls(members[1], 2, "too late"))
 
-    def attempt(one):
+    def attempt(member):
         with pytest.raises(errors.DeadlineExceeded, match="too late"):
-            one.decide(time_out)
-        return one.decide(lambda: 7)
+            member.decide(time_out)
+        return member.decide(lambda: 7)
 
     assert run_on_all(members, attempt) == [7] * 3

@@ -30,7 +30,7 @@ def test_networks_use_only_functions_shared_by_numpy_and_cupy(name: str, precisi
     """
     images = np.random.default_rng(1).random((5, 8, 8), np.float32)
     labels = np.arange(5)
-    found = []
+    results = []
     for xp in (np, namespace()):
         network: NeuralNetwork = build(name, (8, 8), 10, (16,), xp)
         if precision == "mixed":
@@ -38,8 +38,8 @@ def test_networks_use_only_functions_shared_by_numpy_and_cupy(name: str, precisi
         weights = network.initial(1)
         loss, gradient = network.loss_and_gradient(weights, images, labels)
         evaluation = evaluate(network, weights, images, labels, classes=10, xp=xp)
-        found.append((loss, gradient, evaluation))
-    (loss, gradient, evaluation), (other_loss, other, other_evaluation) = found
+        results.append((loss, gradient, evaluation))
+    (loss, gradient, evaluation), (other_loss, other, other_evaluation) = results
     if precision == "fp32":
         assert loss == other_loss
         assert all(array.tobytes() == other[key].tobytes() for key, array in gradient.items())

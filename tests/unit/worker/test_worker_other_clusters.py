@@ -42,13 +42,13 @@ class SharedNetwork(FakeNetwork):
         """The number of identity checks at each address in `taken`."""
 
     def _judge(self, address: str) -> None:
-        found = self.taken.get(address)
-        if found is not None:
+        description = self.taken.get(address)
+        if description is not None:
             self.asked[address] += 1
-            directory_ids = frozenset(node.node_uuid for node in found.nodes if node.node_uuid)
+            directory_ids = frozenset(node.node_uuid for node in description.nodes if node.node_uuid)
             named = named_in(self.metadata())
             assert named is not None, f"{address} received a request without a cluster ID"
-            check(named, ClusterIdentity(found.cluster, directory_ids), address)
+            check(named, ClusterIdentity(description.cluster, directory_ids), address)
 
     async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         if address in self.taken and method is Method.DESCRIBE_CLUSTER and not self.metadata():

@@ -27,10 +27,10 @@ def test_part_lists_its_blocks_spans_and_gaps() -> None:
     """A set of tensors maps to the blocks that hold it. Gaps are the ranges in those blocks that belong to other
     tensors.
     """
-    found = parts().of(["a"])
-    assert found.blocks == FIRST
-    assert found.spans == (slice(0, 2048),)
-    assert found.gaps == (slice(2000, 2048),)
+    selection = parts().of(["a"])
+    assert selection.blocks == FIRST
+    assert selection.spans == (slice(0, 2048),)
+    assert selection.gaps == (slice(2000, 2048),)
     ends = parts().of(["c", "a"])
     assert ends.names == ("a", "c")
     assert ends.blocks == FIRST | LAST
@@ -55,18 +55,18 @@ def test_partial_pull_requests_only_the_needed_blocks() -> None:
         model = model_of(client)
         model.push_pull(gradients(0)).result()
         cluster.pulls.clear()
-        found = model.pull(["a"])
-        assert list(found) == ["a"]
-        assert np.array_equal(found["a"], initial()["a"] - LEARNING_RATE * gradients(0)["a"])
-        assert (found.version, found.versions, found.whole) == (1, (1, 1), False)
+        weights = model.pull(["a"])
+        assert list(weights) == ["a"]
+        assert np.array_equal(weights["a"], initial()["a"] - LEARNING_RATE * gradients(0)["a"])
+        assert (weights.version, weights.versions, weights.whole) == (1, (1, 1), False)
         asked = {request.group: list(request.blocks) for _, request in cluster.pulls}
         assert asked == {1: [], 2: [1]}, "all blocks of group 1, and one of group 2"
-        assert found.digest() == model.pull(["a"]).digest() != model.pull(["b"]).digest()
-        assert model.pull(["a"], out=found) is found
+        assert weights.digest() == model.pull(["a"]).digest() != model.pull(["b"]).digest()
+        assert model.pull(["a"], out=weights) is weights
         with pytest.raises(errors.InvalidArgument, match="these names"):
-            model.pull(["b"], out=found)
+            model.pull(["b"], out=weights)
         with pytest.raises(errors.InvalidArgument, match="these names"):
-            model.push_pull(gradients(1), out=found)
+            model.push_pull(gradients(1), out=weights)
         assert model.pull(["c"], if_newer_than=1) is None
 
 

@@ -61,7 +61,7 @@ def test_closing_a_lane_stops_its_threads_despite_unread_blocks(ends: tuple[lane
             ends[1].send(HEADER, b"")
         before = set(threading.enumerate())
         lane = PullLane(ends[0], KEY)
-        started = {one for one in set(threading.enumerate()) - before if one.name.startswith("lane ")}
+        started = {thread for thread in set(threading.enumerate()) - before if thread.name.startswith("lane ")}
         await lane.next()
         lane.close()
         return started

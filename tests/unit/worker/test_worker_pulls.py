@@ -45,8 +45,8 @@ class FaultyNetwork(FakeNetwork):
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
         node = next(node for node, known in self.cluster.addresses.items() if known == address)
         frames = super().pull(address, request, timeout_s)
-        found = [frame async for frame in frames]
-        for frame in self._behaviors.get(node, iter)(found):
+        received = [frame async for frame in frames]
+        for frame in self._behaviors.get(node, iter)(received):
             yield frame
 
 
@@ -455,6 +455,6 @@ def test_pinned_pull_retries_until_a_replica_has_the_optimizer_state() -> None:
         target = np.zeros(ELEMENTS, np.float32)
         want = puller.PullTarget(version=0, pinned=True, numbers=2)
         got = client._calls.result(client._calls.start(engine._puller.pull(want, target), 20, "pull"))
-        assert {one.scalars for one in got.values()} == {(0.9, 0.999)}
+        assert {state.scalars for state in got.values()} == {(0.9, 0.999)}
         assert np.array_equal(target, np.arange(ELEMENTS, dtype=np.float32))
         assert sum(asked.values()) > 3

@@ -64,7 +64,7 @@ class Group0:
     async def rounds(self, model: Description, after_view: int) -> list[Round]:
         if not self.answers:
             await asyncio.Event().wait()
-        return [one for one in self.listed if one.view > after_view]
+        return [listed for listed in self.listed if listed.view > after_view]
 
 
 class Pusher:

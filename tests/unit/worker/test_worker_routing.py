@@ -139,7 +139,7 @@ def test_retry_budget_allows_a_burst_and_then_limits_the_rate() -> None:
 def test_retry_delay_is_the_maximum_of_backoff_server_hint_and_budget() -> None:
     budget = RetryBudget(per_s=1, at_once=1, clock=lambda: 0.0)
     options = BackoffOptions(first_ms=10, most_ms=10)
-    one, other = (Backoff(options, draw=lambda: 1.0, budget=budget) for _ in range(2))
-    assert one.next_s() == 0.01
-    assert other.next_s() == 1.0
-    assert one.next_s(at_least_ms=8000) == 10.0
+    first, second = (Backoff(options, draw=lambda: 1.0, budget=budget) for _ in range(2))
+    assert first.next_s() == 0.01
+    assert second.next_s() == 1.0
+    assert first.next_s(at_least_ms=8000) == 10.0

@@ -46,12 +46,12 @@ def test_many_small_tensors_train_identically_to_one_flat_tensor() -> None:
             model = client.model(
                 "m", parts(drawn[0]), optimizer=sgd(0.5), rank=0, initial=parts(drawn[0]), block_bytes=4096
             )
-            found = [model.pull().digest()]
+            run_digests = [model.pull().digest()]
             for gradient in drawn[1:]:
                 weights = model.push_pull(parts(gradient)).result()
-                found.append(weights.digest())
+                run_digests.append(weights.digest())
             assert np.concatenate([np.ravel(part) for part in weights.values()]).tobytes() == weights.flat.tobytes()
-            digests.append(found)
+            digests.append(run_digests)
             seen.append((sorted(cluster.frames), sorted(cluster.payloads)))
     assert digests[0] == digests[1]
     assert seen[0] == seen[1]
@@ -104,7 +104,7 @@ def test_spec_conversion_to_and_from_protobuf_is_cached(monkeypatch: pytest.Monk
     assert shared_spec_proto(spec) is shared_spec_proto(spec)
     assert shared_spec_proto(spec) == spec_to_proto(spec)
     others = [ModelSpec("m", (TensorSpec("a", (3,)),), sgd(0.5), 1 + i) for i in range(2 * protos.KNOWN_SPECS_MAX)]
-    assert [shared_spec_proto(one).ranks for one in others] == [one.ranks for one in others]
+    assert [shared_spec_proto(other).ranks for other in others] == [other.ranks for other in others]
 
 
 @pytest.mark.parametrize(

@@ -80,7 +80,7 @@ def test_blocks_are_sent_in_order_within_each_group() -> None:
 
 def test_streamed_steps_are_bit_identical_to_push_pull() -> None:
     """Three bf16 steps produce the same payloads and weights with either API."""
-    found = []
+    results = []
     for way in ("whole", "handed"):
         cluster = FakeCluster()
         with client_of(cluster) as client:
@@ -90,8 +90,8 @@ def test_streamed_steps_are_bit_identical_to_push_pull() -> None:
                     after = model.push_pull(gradients(step)).result()
                 else:
                     after = streamed_step(model, step)
-            found.append((after.digest(), sorted(cluster.payloads)))
-    assert found[0] == found[1]
+            results.append((after.digest(), sorted(cluster.payloads)))
+    assert results[0] == results[1]
 
 
 @pytest.mark.parametrize("fault", ["leaders", "view"])

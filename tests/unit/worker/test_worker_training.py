@@ -48,8 +48,8 @@ def test_blocks_of_a_group_go_out_in_ascending_order() -> None:
 def test_two_ranks_wait_for_each_other_and_get_identical_weights() -> None:
     """In each of five steps, rank 0's future stays pending until rank 1 pushes. Both get the same digest."""
     cluster = FakeCluster()
-    with client_of(cluster) as one, client_of(cluster) as other:
-        first = model_of(one, rank=0, ranks=2)
+    with client_of(cluster) as client, client_of(cluster) as other:
+        first = model_of(client, rank=0, ranks=2)
         second = model_of(other, rank=1, ranks=2)
         for step in range(5):
             future = first.push_pull(gradients(step, 0))
@@ -62,8 +62,8 @@ def test_two_ranks_wait_for_each_other_and_get_identical_weights() -> None:
 def test_step_survives_a_view_change_when_another_rank_joins() -> None:
     """Rank 1 joins after rank 0 has sent its gradient. Rank 0 resends it, and the step is applied once."""
     cluster = FakeCluster()
-    with client_of(cluster) as one, client_of(cluster) as other:
-        first = model_of(one, rank=0, ranks=2)
+    with client_of(cluster) as client, client_of(cluster) as other:
+        first = model_of(client, rank=0, ranks=2)
         future = first.push_pull(gradients(0, 0))
         until(lambda: len([frame for frame in cluster.frames if frame[0] == 0 and frame[1] >= 0]) >= 2 * BLOCKS)
         # The claim starts a new view, which drops the partial sums and closes the streams (S8 views).
@@ -187,7 +187,7 @@ def test_failover_waits_for_no_timer(client_time: Clock) -> None:
             future = model.push_pull(gradients(step))
             until(lambda: client.leaders()[1].suspect)
             began_s = client_time()
-            for group in [one for one, (node, _) in cluster.leaders.items() if node == leader]:
+            for group in [number for number, (node, _) in cluster.leaders.items() if node == leader]:
                 cluster.elect(group, leader % 3 + 1)
             future.result()
             assert client_time() == began_s
@@ -209,7 +209,7 @@ def test_a_node_that_has_just_restarted_is_followed_without_a_backoff(client_tim
         until(lambda: client_time() > killed_s + 2)  # The backoff for node 2 has reached its limit.
         cluster.restart(2)
         cluster.kill(1)
-        for group in [one for one, (node, _) in cluster.leaders.items() if node == 1]:
+        for group in [number for number, (node, _) in cluster.leaders.items() if node == 1]:
             cluster.elect(group, 2)
         began_s = client_time()
         model.push_pull(gradients(0)).result()

@@ -50,7 +50,7 @@ def main(grid, context):
     def aggregated(contents, key):
         """Called in each round after the clients have trained, and before the round is stored."""
         rounds.append(len(rounds) + 1)
-        report(trained=sorted(one["metrics"][key] for one in contents))
+        report(trained=sorted(content["metrics"][key] for content in contents))
         if rounds[-1] == config["pause-in"]:
             threading.Event().wait()
         return MetricRecord({"clients": len(contents)})

@@ -76,9 +76,13 @@ class Disk:
     """The (index, term) pairs of durable entries that were lost to corruption."""
     lost_snapshot: int = 0
 
-    def held_once(self, one: Entry) -> bool:
+    def held_once(self, log_entry: Entry) -> bool:
         """Return whether the entry was ever durable here, and so may have been acknowledged."""
-        return self.holds(one) or (one.index, one.term) in self.lost or one.index <= self.lost_snapshot
+        return (
+            self.holds(log_entry)
+            or (log_entry.index, log_entry.term) in self.lost
+            or log_entry.index <= self.lost_snapshot
+        )
 
     def corrupt(self, *, keep_up_to: int = 0) -> None:
         """Lose the snapshot and all entries above index `keep_up_to`, and mark the replica forgetful
@@ -99,31 +103,34 @@ class Disk:
         if ready.hard_state is not None:
             self.hard_state = ready.hard_state
         if ready.entries:
-            if any(one.stored_bytes for one in ready.entries):
+            if any(log_entry.stored_bytes for log_entry in ready.entries):
                 raise AssertionError(f"the core asked to write entries whose payload is unloaded: {ready.entries}")
             self.entries = [old for old in self.entries if old.index < ready.entries[0].index]
             self.entries.extend(ready.entries)
         if ready.clear_forgetful:
             self.forgetful = False
 
-    def load(self, one: Entry) -> Entry | None:
+    def load(self, log_entry: Entry) -> Entry | None:
         """Return the entry with its payload, or None if the payload is neither in memory nor on disk."""
-        if not one.stored_bytes:
-            return one
-        return next((found for found in self.entries if (found.index, found.term) == (one.index, one.term)), None)
+        if not log_entry.stored_bytes:
+            return log_entry
+        return next(
+            (stored for stored in self.entries if (stored.index, stored.term) == (log_entry.index, log_entry.term)),
+            None,
+        )
 
     def whole(self, message: AnyMessage) -> AnyMessage | None:
         """Return the message with its payloads loaded from disk, or None if a payload is no longer there."""
         if not isinstance(message, AppendRequest):
             return message
-        entries = [self.load(one) for one in message.entries]
-        found = tuple(one for one in entries if one is not None)
-        return replace(message, entries=found) if len(found) == len(entries) else None
+        entries = [self.load(log_entry) for log_entry in message.entries]
+        loaded = tuple(log_entry for log_entry in entries if log_entry is not None)
+        return replace(message, entries=loaded) if len(loaded) == len(entries) else None
 
-    def holds(self, one: Entry) -> bool:
-        if self.snapshot is not None and self.snapshot.index >= one.index:
+    def holds(self, log_entry: Entry) -> bool:
+        if self.snapshot is not None and self.snapshot.index >= log_entry.index:
             return True
-        return any(found.index == one.index and found.term == one.term for found in self.entries)
+        return any(stored.index == log_entry.index and stored.term == log_entry.term for stored in self.entries)
 
     def take_snapshot(self, snapshot: SnapshotMeta, *, keep_from: int | None = None) -> None:
         self.snapshot = snapshot
@@ -194,15 +201,15 @@ class Host:
 
     def entry(self, index: int) -> Entry | None:
         """Return a log entry, loading its payload from disk if necessary."""
-        one = self.core.entry(index)
-        return None if one is None else self.disk.load(one)
+        log_entry = self.core.entry(index)
+        return None if log_entry is None else self.disk.load(log_entry)
 
     @property
     def applied_configuration(self) -> Configuration:
         """The configuration at the applied index, which a snapshot at that index must contain."""
-        for one in reversed(self.applied):
-            if one.kind is EntryKind.CONFIGURATION:
-                return decode_configuration(one.payload)
+        for log_entry in reversed(self.applied):
+            if log_entry.kind is EntryKind.CONFIGURATION:
+                return decode_configuration(log_entry.payload)
         return self.disk.snapshot.configuration if self.disk.snapshot else self.configuration
 
     def persist_one(self) -> list[AnyMessage]:
@@ -333,21 +340,21 @@ class Host:
     def terms(self) -> list[int]:
         """Terms of the log in memory, from its first index."""
         status = self.core.status()
-        found = [self.core.entry(index) for index in range(status.first_index, status.last_index + 1)]
-        return [one.term for one in found if one is not None]
+        entries = [self.core.entry(index) for index in range(status.first_index, status.last_index + 1)]
+        return [log_entry.term for log_entry in entries if log_entry is not None]
 
 
 def of(kind: type[M], messages: Iterable[AnyMessage], *, to: int | None = None) -> list[M]:
     """Return the messages of type `kind`, optionally only those addressed to `to`."""
-    return [found for found in messages if isinstance(found, kind) and to in (None, found.to)]
+    return [message for message in messages if isinstance(message, kind) and to in (None, message.to)]
 
 
 def only(kind: type[M], messages: Iterable[AnyMessage], *, to: int | None = None) -> M:
     """Return the single message of type `kind`. Fail if there is not exactly one."""
-    found = of(kind, messages, to=to)
-    if len(found) != 1:
-        raise AssertionError(f"wanted one {kind.__name__}, got {found}")
-    return found[0]
+    matching = of(kind, messages, to=to)
+    if len(matching) != 1:
+        raise AssertionError(f"wanted one {kind.__name__}, got {matching}")
+    return matching[0]
 
 
 def follower(

@@ -75,11 +75,13 @@ class CombinedFaults(Churn):
         elif kind < 0.18:
             self.propose(self.pick_leader())
         else:
-            before = {replica: one.disk.incarnation for replica, one in self.hosts.items()}
+            before = {replica: host.disk.incarnation for replica, host in self.hosts.items()}
             cut = set(self.cut)
             super().event()
             self.unnoticed |= {
-                one for one, incarnation in before.items() if self.hosts[one].disk.incarnation != incarnation
+                replica
+                for replica, incarnation in before.items()
+                if self.hosts[replica].disk.incarnation != incarnation
             }
             self.unnoticed |= self.cut ^ cut
         self.seen["asleep"] += any(host.core.status().quiesced for host in self.hosts.values())
@@ -118,7 +120,7 @@ class CombinedFaults(Churn):
                 if self.arrives(message):
                     self.hosts[message.to].step(message)
                     self.collect(self.hosts[message.to])
-        self.seen["asleep"] += any(one.core.status().quiesced for one in self.hosts.values())
+        self.seen["asleep"] += any(peer.core.status().quiesced for peer in self.hosts.values())
         self.check()
 
     def running_hosts(self) -> list[Host]:

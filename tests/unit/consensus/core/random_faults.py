@@ -79,8 +79,8 @@ class Chaos:
             self.cut = set() if self.cut else {self.random.choice(list(self.hosts))}
         else:
             self.disturb(host, kind)
-        for one in self.hosts.values():
-            self.collect(one)
+        for peer in self.hosts.values():
+            self.collect(peer)
         self.check()
 
     def disturb(self, host: Host, kind: str) -> None:
@@ -98,7 +98,7 @@ class Chaos:
 
     def check(self) -> None:
         self.checker.check([host.core for host in self.hosts.values()])
-        first = max(self.hosts.values(), key=lambda one: one.core.status().commit_index)
+        first = max(self.hosts.values(), key=lambda host: host.core.status().commit_index)
         for index in range(self.committed + 1, first.core.status().commit_index + 1):
             done = first.core.entry(index)
             holders = [host for host in self.hosts.values() if done is not None and host.disk.holds(done)]

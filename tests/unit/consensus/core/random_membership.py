@@ -73,10 +73,10 @@ class Churn(Chaos):
             self.cut = set() if self.cut else {self.random.choice(list(self.hosts))}
         else:
             self.disturb(host, kind)
-        for one in touched.values():
-            self.collect(one)
-            if one.core.status().removed and one.replica in self.active and len(self.active) > 1:
-                self.active.remove(one.replica)
+        for peer in touched.values():
+            self.collect(peer)
+            if peer.core.status().removed and peer.replica in self.active and len(self.active) > 1:
+                self.active.remove(peer.replica)
         self.check_hosts(touched.values())
 
     def pick(self) -> Host:
@@ -120,7 +120,7 @@ class Churn(Chaos):
             self.random.shuffle(voters)
         elif kind == "drop" and learners:
             learners.pop()
-        intact = {one.replica for one in self.hosts.values() if not one.disk.forgetful}
+        intact = {peer.replica for peer in self.hosts.values() if not peer.disk.forgetful}
         if not is_quorum(Configuration(tuple(voters)), intact):
             return  # The new voters would have no intact majority, which no group survives.
         try:
@@ -131,8 +131,8 @@ class Churn(Chaos):
 
     def corrupt(self, host: Host) -> None:
         """Corrupt the host's disk, unless that would leave some replica's configuration without an intact majority."""
-        intact = {one.replica for one in self.hosts.values() if not one.disk.forgetful} - {host.replica}
-        if not all(is_quorum(one.core.configuration, intact) for one in self.hosts.values()):
+        intact = {peer.replica for peer in self.hosts.values() if not peer.disk.forgetful} - {host.replica}
+        if not all(is_quorum(peer.core.configuration, intact) for peer in self.hosts.values()):
             return
         host.disk.corrupt(keep_up_to=self.random.choice([0, host.core.status().commit_index // 2]))
         host.start()
@@ -141,7 +141,7 @@ class Churn(Chaos):
     def newcomer(self, configuration: Configuration) -> int:
         """Create a replica with the most recently applied configuration, and return its ID."""
         replica, self.next_replica = self.next_replica, self.next_replica + 1
-        furthest = max(self.hosts.values(), key=lambda one: one.core.status().applied_index)
+        furthest = max(self.hosts.values(), key=lambda host: host.core.status().applied_index)
         initial = furthest.applied_configuration
         rng = random.Random(self.seed * 1000 + replica)
         self.active.append(replica)
@@ -166,7 +166,7 @@ class Churn(Chaos):
     def check_hosts(self, hosts: Iterable[Host]) -> None:
         """Check the safety properties, and that each newly committed entry was durable on a quorum."""
         self.checker.check([host.core for host in hosts])
-        first = max(hosts, key=lambda one: one.core.status().commit_index)
+        first = max(hosts, key=lambda host: host.core.status().commit_index)
         status = first.core.status()
         for index in range(self.committed + 1, status.commit_index + 1):
             done = first.core.entry(index)
@@ -193,7 +193,7 @@ class Churn(Chaos):
             for host in self.hosts.values():
                 self.collect(host)
             self.check()
-        return max((one for one in self.hosts.values() if one.role is Role.LEADER), key=lambda one: one.term)
+        return max((peer for peer in self.hosts.values() if peer.role is Role.LEADER), key=lambda peer: peer.term)
 
 
 def run_seed(seed: int) -> None:

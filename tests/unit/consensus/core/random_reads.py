@@ -111,7 +111,7 @@ class World:
 
     def read(self, host: Host) -> None:
         self.token += 1
-        self.floors[self.token] = max(one.core.status().commit_index for one in self.hosts.values())
+        self.floors[self.token] = max(peer.core.status().commit_index for peer in self.hosts.values())
         host.core.read(self.token)
 
     def persist(self, member: int, host: Host) -> None:

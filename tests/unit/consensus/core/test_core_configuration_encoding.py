@@ -129,8 +129,8 @@ def test_corrupted_encoding_is_rejected_or_valid() -> None:
         for _ in range(draw.randrange(1, 4)):
             data[draw.randrange(len(data))] = draw.randrange(256)
         try:
-            found = decode_configuration(bytes(data))
+            decoded = decode_configuration(bytes(data))
         except ValueError:
             continue
-        assert problem_of(found) == ""
-        assert encode_configuration(found) == bytes(data)
+        assert problem_of(decoded) == ""
+        assert encode_configuration(decoded) == bytes(data)

@@ -40,19 +40,19 @@ def test_dataclass_behavior_matches_standard_library(
     monkeypatch.setattr("paramserver.consensus.core.dataclass.ENFORCE_FROZEN", enforced)
 
     def observe(cls: Any) -> list[Any]:
-        one, same, other = cls(a=1, b=(2,)), cls(a=1, b=(2,), c=3), cls(a=1, b=(3,))
+        instance, same, other = cls(a=1, b=(2,)), cls(a=1, b=(2,), c=3), cls(a=1, b=(3,))
         hashable = cls.__hash__ is not None
         return [
-            one == same,
-            one == other,
-            one == (1, (2,)),
-            one == make_class(dataclass, **options)(a=1, b=(2,)),
-            hashable and hash(one) == hash(same),
-            hashable and len({one, same, other}),
-            one < other if "order" in options else None,
-            repr(one),
-            copy.copy(one) == one,
-            dataclasses.astuple(dataclasses.replace(one, a=5)),
+            instance == same,
+            instance == other,
+            instance == (1, (2,)),
+            instance == make_class(dataclass, **options)(a=1, b=(2,)),
+            hashable and hash(instance) == hash(same),
+            hashable and len({instance, same, other}),
+            instance < other if "order" in options else None,
+            repr(instance),
+            copy.copy(instance) == instance,
+            dataclasses.astuple(dataclasses.replace(instance, a=5)),
             getattr(cls, "__match_args__", None),
         ]
 

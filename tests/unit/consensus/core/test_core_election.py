@@ -54,7 +54,7 @@ def test_single_voter_elects_itself_and_commits_only_what_is_durable() -> None:
     assert (host.core.status().commit_index, host.applied) == (0, [])
     assert host.core.status().ready_to_serve is False
     host.persist()
-    assert [one.index for one in host.applied] == [1, 2]
+    assert [log_entry.index for log_entry in host.applied] == [1, 2]
     assert host.core.status().ready_to_serve is True
 
 
@@ -144,7 +144,7 @@ def test_duplicate_vote_request_also_waits_for_durable_vote() -> None:
     host = follower(1, term=1)
     assert request_vote(host, sender=1, term=2) == []
     assert request_vote(host, sender=1, term=2) == []
-    assert [one.granted for one in of(VoteResponse, host.persist())] == [True, True]
+    assert [response.granted for response in of(VoteResponse, host.persist())] == [True, True]
 
 
 def test_candidate_requests_votes_only_once_own_vote_is_durable() -> None:
@@ -153,7 +153,10 @@ def test_candidate_requests_votes_only_once_own_vote_is_durable() -> None:
     sent = deliver_vote(host, 2, pre=True)
     assert host.role is Role.CANDIDATE
     assert of(VoteRequest, sent) == []
-    assert [(one.to, one.term, one.pre) for one in of(VoteRequest, host.persist())] == [(2, 2, False), (3, 2, False)]
+    assert [(request.to, request.term, request.pre) for request in of(VoteRequest, host.persist())] == [
+        (2, 2, False),
+        (3, 2, False),
+    ]
 
 
 def test_vote_survives_a_restart() -> None:
@@ -265,7 +268,7 @@ def test_followers_campaign_in_voter_order_when_leader_disconnects() -> None:
         host.heartbeat(sender=1)
         host.core.connection(1, closed=True)
     # The lost leader is skipped in the voter order, so replica 2 is first.
-    assert [one.pre for one in of(VoteRequest, second.drain())] == [True, True]
+    assert [request.pre for request in of(VoteRequest, second.drain())] == [True, True]
     assert of(VoteRequest, third.drain()) == []
     assert of(VoteRequest, third.tick(20)) == []
     assert len(of(VoteRequest, third.tick(10))) == 2
@@ -326,7 +329,7 @@ def test_late_entries_do_not_cancel_closed_connection_hint() -> None:
     host.persist()
     assert only(VoteResponse, request_vote(host, sender=2, term=2, pre=True)).granted
     assert of(VoteRequest, host.tick(40)) == []
-    assert {one.pre for one in of(VoteRequest, host.tick(10))} == {True}
+    assert {request.pre for request in of(VoteRequest, host.tick(10))} == {True}
     # The follower keeps accepting entries, and campaigns when they stop arriving.
     responses = host.append(entry(1, 3), after=(1, 2), sender=1) + host.persist()
     assert max(response.match_index for response in of(AppendResponse, responses)) == 3
@@ -362,7 +365,7 @@ def test_pre_vote_rejected_with_higher_term_is_retried_quickly() -> None:
     host.core.connection(1, closed=True)
     host.drain()
     deliver_vote(host, 3, pre=True, granted=False, term=4)
-    assert [one.term for one in of(VoteRequest, host.tick(20), to=3)] == [5]
+    assert [request.term for request in of(VoteRequest, host.tick(20), to=3)] == [5]
 
 
 def test_late_pre_vote_rejection_does_not_end_candidacy() -> None:
@@ -393,7 +396,7 @@ def test_split_vote_is_retried_quickly_after_leader_disconnects() -> None:
     assert (host.role, host.term) == (Role.CANDIDATE, 2)
     deliver_vote(host, 3, pre=False, granted=False)
     assert host.role is Role.FOLLOWER
-    assert [(one.term, one.pre) for one in of(VoteRequest, host.tick(20), to=3)] == [(3, True)]
+    assert [(request.term, request.pre) for request in of(VoteRequest, host.tick(20), to=3)] == [(3, True)]
 
 
 def test_split_vote_among_connected_voters_waits_for_the_timeout() -> None:
@@ -449,7 +452,7 @@ def test_a_voter_whose_log_grew_after_its_pre_vote_campaigns_soon() -> None:
     host.append(entry(1, 2), after=(1, 1), sender=1)
     request_vote(host, sender=2, term=2, last=(1, 1))
     assert not only(VoteResponse, host.persist()).granted
-    assert {one.term for one in of(VoteRequest, host.tick(50))} == {3}
+    assert {request.term for request in of(VoteRequest, host.tick(50))} == {3}
 
 
 def test_closed_connection_hint_elects_leader_within_30_ms() -> None:
@@ -495,7 +498,7 @@ def test_messages_from_earlier_incarnation_are_dropped() -> None:
 def test_messages_carry_sender_incarnation() -> None:
     disk = Disk(HardState(1), list(log_of(1)), incarnation=6)
     host = Host(1, disk=disk)
-    assert {one.incarnation for one in host.tick(300)} == {7}
+    assert {message.incarnation for message in host.tick(300)} == {7}
 
 
 def test_responses_waiting_for_disk_are_limited() -> None:

@@ -167,9 +167,9 @@ def test_commit_index_does_not_exceed_verified_prefix() -> None:
 def test_committed_entries_are_applied_only_once_locally_durable() -> None:
     host = follower(1, term=1, commit=1)
     host.append(entry(1, 2), entry(1, 3), after=(1, 1), commit=3)
-    assert [one.index for one in host.applied] == [1]
+    assert [log_entry.index for log_entry in host.applied] == [1]
     host.persist()
-    assert [one.index for one in host.applied] == [1, 2, 3]
+    assert [log_entry.index for log_entry in host.applied] == [1, 2, 3]
     assert host.core.status().applied_index == 3
 
 
@@ -240,7 +240,7 @@ def test_snapshot_is_acknowledged_once_durable() -> None:
     assert host.applied == []
     assert only(AppendResponse, host.persist_one()).match_index == 10
     host.persist()
-    assert [one.index for one in host.applied] == [11]
+    assert [log_entry.index for log_entry in host.applied] == [11]
     assert (host.core.status().snapshot_index, host.core.status().applied_index) == (10, 11)
 
 
@@ -255,7 +255,7 @@ def test_nothing_is_applied_while_a_snapshot_is_being_installed() -> None:
     assert host.applied == []
     host.core.installed(meta(10, 2))
     host.drain()
-    assert [one.index for one in host.applied] == [11]
+    assert [log_entry.index for log_entry in host.applied] == [11]
 
 
 def test_snapshot_matching_log_only_advances_commit_index() -> None:
@@ -264,7 +264,7 @@ def test_snapshot_matching_log_only_advances_commit_index() -> None:
     sent = host.step(offer(host, meta(2, 1)))
     assert host.writing == []
     assert only(AppendResponse, sent).match_index == 2
-    assert [one.index for one in host.applied] == [1, 2]
+    assert [log_entry.index for log_entry in host.applied] == [1, 2]
     assert host.terms() == [1, 1, 1]
 
 
@@ -309,7 +309,7 @@ def test_new_term_and_its_entries_are_written_in_one_batch() -> None:
     host.append(entry(4, 2), after=(1, 1), term=4)
     (batch,) = host.writing
     assert batch.hard_state is not None
-    assert (batch.hard_state.term, [one.term for one in batch.entries]) == (4, [4])
+    assert (batch.hard_state.term, [log_entry.term for log_entry in batch.entries]) == (4, [4])
 
 
 def test_payloads_are_passed_on_by_reference() -> None:

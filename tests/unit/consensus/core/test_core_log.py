@@ -21,7 +21,7 @@ def new_log(entries: Sequence[Entry], snapshot: SnapshotMeta | None) -> Log:
 
 
 def terms(log: Log) -> list[int]:
-    return [one.term for one in log.slice(log.first_index, bytes_max=ALL)]
+    return [log_entry.term for log_entry in log.slice(log.first_index, bytes_max=ALL)]
 
 
 def issue(log: Log, number: int) -> tuple[Entry, ...]:
@@ -41,13 +41,13 @@ def test_conflict_replaces_the_tail_and_nothing_else() -> None:
     log.merge(log_of(1, 1, 3), commit_index=2)
     assert terms(log) == [1, 1, 3]
     assert log.flushed == 2
-    assert [one.term for one in issue(log, 1)] == [3]
+    assert [log_entry.term for log_entry in issue(log, 1)] == [3]
 
 
 def test_overlapping_append_writes_only_new_entries() -> None:
     log = new_log(log_of(1, 1), None)
     log.merge(log_of(1, 1, 1, 1), commit_index=0)
-    assert [one.index for one in issue(log, 1)] == [3, 4]
+    assert [log_entry.index for log_entry in issue(log, 1)] == [3, 4]
 
 
 def test_committed_entries_are_never_truncated() -> None:
@@ -87,8 +87,8 @@ def test_batch_respects_byte_limit_but_holds_at_least_one_entry() -> None:
     log = new_log((), None)
     for index in range(1, 5):
         log.append(entry(1, index, bytes(10)))
-    assert [one.index for one in log.issue(1, bytes_max=25)[1]] == [1, 2]
-    assert [one.index for one in log.issue(2, bytes_max=5)[1]] == [3]
+    assert [log_entry.index for log_entry in log.issue(1, bytes_max=25)[1]] == [1, 2]
+    assert [log_entry.index for log_entry in log.issue(2, bytes_max=5)[1]] == [3]
     assert log.unissued()
 
 
@@ -125,7 +125,7 @@ def test_snapshot_counts_as_durable_only_when_its_record_is() -> None:
     log.durable(1)
     assert log.flushed == 2
     install, entries = log.issue(2, bytes_max=ALL)
-    assert (install, [one.index for one in entries]) == (meta(10, 5), [11])
+    assert (install, [log_entry.index for log_entry in entries]) == (meta(10, 5), [11])
     log.durable(2)
     assert log.flushed == 11
 
@@ -189,7 +189,7 @@ def test_log_matches_disk_up_to_flushed_index(data: st.DataObject) -> None:
             queue.append((number, log.issue(number, bytes_max=ALL)[1]))
         elif move == "durable" and queue:
             batch_number, entries = queue.pop(0)
-            disk = [one for one in disk if one.index < entries[0].index] + list(entries)
+            disk = [log_entry for log_entry in disk if log_entry.index < entries[0].index] + list(entries)
             log.durable(batch_number)
         for index in range(1, log.flushed + 1):
             assert disk[index - 1].term == log.term(index)

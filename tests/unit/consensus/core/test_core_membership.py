@@ -390,7 +390,7 @@ def test_removed_leader_without_reachable_successor_steps_down() -> None:
     assert host.role is not Role.LEADER
     assert host.core.status().removed
     # It still sent the final commit index to both voters.
-    assert [one.commit for one in of(Heartbeat, sent)] == [3, 3]
+    assert [heartbeat.commit for heartbeat in of(Heartbeat, sent)] == [3, 3]
 
 
 def test_removed_leader_steps_down_when_transfer_times_out() -> None:
@@ -402,7 +402,7 @@ def test_removed_leader_steps_down_when_transfer_times_out() -> None:
         for peer in (2, 3):
             host.match(peer, index)
         host.persist()
-    assert [one.to for one in of(CampaignNow, host.sent)] == [2]
+    assert [request.to for request in of(CampaignNow, host.sent)] == [2]
     assert host.role is Role.LEADER
     for _ in range(8):
         host.tick(50)
@@ -415,13 +415,13 @@ def test_removed_leader_steps_down_when_transfer_times_out() -> None:
 def test_a_single_voter_may_be_replaced() -> None:
     """The sole voter adds a learner and then makes it the only voter. The new voter becomes leader."""
     cluster = Cluster(Host(1, Configuration((1,))), Host(2, Configuration((1,))))
-    one = cluster.elect()
-    one.core.propose_membership(change(1, learners=(2,)))
+    first = cluster.elect()
+    first.core.propose_membership(change(1, learners=(2,)))
     cluster.run(100)
-    one.core.propose_membership(change(2))
+    first.core.propose_membership(change(2))
     cluster.run(1000)
     assert [host.replica for host in cluster.leaders()] == [2]
-    assert one.core.status().removed
+    assert first.core.status().removed
 
 
 # --- learners -------------------------------------------------------------------------------------------------------
@@ -533,7 +533,7 @@ def test_leader_notifies_removed_replica_on_commit() -> None:
     host.core.propose_membership(change(1, 2, 3))
     host.persist()
     sent = host.match(2, 2)
-    assert [(one.to, one.index) for one in of(Removed, sent)] == [(4, 2)]
+    assert [(notice.to, notice.index) for notice in of(Removed, sent)] == [(4, 2)]
     assert sorted(host.core.status().match) == [2, 3]
 
 
@@ -605,7 +605,7 @@ def test_replica_with_uncommitted_removal_sends_pre_votes_until_notified() -> No
     host.persist()
     host.sent.clear()
     host.tick(5000)
-    assert {(one.to, one.pre) for one in of(VoteRequest, host.sent)} == {(1, True), (2, True)}
+    assert {(request.to, request.pre) for request in of(VoteRequest, host.sent)} == {(1, True), (2, True)}
     assert host.term == 1
     host.step(host.message(Removed, sender=1, index=2))
     assert host.core.status().removed

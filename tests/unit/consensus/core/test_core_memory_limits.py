@@ -116,7 +116,7 @@ def test_follower_catches_up_after_disk_stall() -> None:
     run(3000, disk=True)
     assert stuck.core.status().commit_index == 51
     assert cluster.leaders() == [first]
-    assert [one.payload for one in stuck.applied[1:]] == [b"x" * 10] * 50
+    assert [log_entry.payload for log_entry in stuck.applied[1:]] == [b"x" * 10] * 50
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -144,12 +144,12 @@ def test_log_byte_counts_match_naive_sum(seed: int) -> None:
         elif kind == "restore" and source.random() < 0.1:
             commit = log.last_index + 5
             log.restore(SnapshotMeta(commit, term, THREE, "s"), commit_index=commit)
-        sizes = [size_of(one) for one in log.slice(log.first_index, bytes_max=10**9)]
+        sizes = [size_of(log_entry) for log_entry in log.slice(log.first_index, bytes_max=10**9)]
         above = source.randrange(log.base_index, log.last_index + 1)
         assert log.bytes_above(above) == sum(sizes[above - log.base_index :])
         if above < log.last_index:
             bytes_max = source.randrange(0, 30)
-            taken = [one.index for one in log.slice(above + 1, bytes_max=bytes_max, at_least_one=False)]
+            taken = [log_entry.index for log_entry in log.slice(above + 1, bytes_max=bytes_max, at_least_one=False)]
             expected, total = [], 0
             for index in range(above + 1, log.last_index + 1):
                 total += sizes[index - log.first_index]
@@ -157,7 +157,9 @@ def test_log_byte_counts_match_naive_sum(seed: int) -> None:
                     break
                 expected.append(index)
             assert taken == expected
-            assert [one.index for one in log.slice(above + 1, bytes_max=bytes_max)] == (expected or [above + 1])
+            assert [log_entry.index for log_entry in log.slice(above + 1, bytes_max=bytes_max)] == (
+                expected or [above + 1]
+            )
 
 
 def _sized(source: random.Random, term: int, index: int) -> Entry:

@@ -169,7 +169,11 @@ def test_recovered_entries_keep_ballots_and_commit_with_no_op() -> None:
     proposer.match(2, 3)
     assert proposer.core.status().commit_index == 0
     proposer.match(2, 4)
-    assert [one.payload for one in proposer.applied if one.kind is EntryKind.NORMAL] == [b"1.1", b"2.2", b"3.3"]
+    assert [log_entry.payload for log_entry in proposer.applied if log_entry.kind is EntryKind.NORMAL] == [
+        b"1.1",
+        b"2.2",
+        b"3.3",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -345,7 +349,7 @@ def test_a_lagging_hub_leads_only_under_paxos(protocol: str, leaders: list[int])
     logs = {2: (1, 1), 3: (1, 1), 4: (1,), 5: (1,)}
     cluster = Cluster(*(follower(*log, replica=at, configuration=FIVE, protocol=protocol) for at, log in logs.items()))
     cluster.down.add(1)
-    cluster.blocked = {(one, other) for one in (2, 3, 4) for other in (2, 3, 4)}
+    cluster.blocked = {(sender, receiver) for sender in (2, 3, 4) for receiver in (2, 3, 4)}
     cluster.run(2000 if leaders else 20_000)
     assert [host.replica for host in cluster.leaders()] == leaders
 

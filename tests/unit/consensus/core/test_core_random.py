@@ -44,7 +44,7 @@ def test_random_faults_preserve_safety(seed: int, size: int) -> None:
         chaos.check()
     statuses = [host.core.status() for host in chaos.hosts.values()]
     assert sum(status.role is Role.LEADER for status in statuses) == 1
-    ends = {(one.last_index, one.last_term, one.commit_index, one.applied_index) for one in statuses}
+    ends = {(status.last_index, status.last_term, status.commit_index, status.applied_index) for status in statuses}
     assert len(ends) == 1
     assert statuses[0].commit_index == statuses[0].last_index
 
@@ -65,10 +65,10 @@ def test_random_faults_cover_expected_events() -> None:
 
 def test_checker_detects_two_leaders_in_one_term() -> None:
     checker = SafetyChecker()
-    one, two = (follower(1, replica=replica).lead() for replica in (1, 2))
-    checker.check([one.core])
+    first, second = (follower(1, replica=replica).lead() for replica in (1, 2))
+    checker.check([first.core])
     with pytest.raises(InvariantViolated, match="leads term 2"):
-        checker.check([one.core, two.core])
+        checker.check([first.core, second.core])
 
 
 def test_checker_detects_different_payloads_at_same_term_and_index() -> None:
@@ -109,15 +109,15 @@ def test_checker_allows_restarts() -> None:
     cluster = Cluster.of_size(3)
     cluster.elect()
     for host in cluster.up():
-        checker.check([one.core for one in cluster.up()])
+        checker.check([peer.core for peer in cluster.up()])
         host.start()
-        checker.check([one.core for one in cluster.up()])
+        checker.check([peer.core for peer in cluster.up()])
 
 
 def with_configurations(replica: int, *configurations: Configuration, commit: int = 0, last_term: int = 1) -> Host:
     """Return a replica whose log holds `configurations`. The last entry has term `last_term`, and the others term 1."""
     terms = [*[1] * (len(configurations) - 1), last_term]
-    entries = [configuration_entry(terms[at], at + 1, one) for at, one in enumerate(configurations)]
+    entries = [configuration_entry(terms[at], at + 1, configuration) for at, configuration in enumerate(configurations)]
     return Host(replica, disk=Disk(HardState(last_term, 0, commit), entries))
 
 

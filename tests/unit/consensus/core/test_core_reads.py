@@ -34,7 +34,7 @@ def serving_leader(host: Host | None = None, **rest) -> Host:
 
 def rounds(messages: list[AnyMessage]) -> list[int]:
     """Return the round numbers of the heartbeats sent to replica 2."""
-    return [one.round for one in of(Heartbeat, messages, to=2)]
+    return [heartbeat.round for heartbeat in of(Heartbeat, messages, to=2)]
 
 
 def start_read(host: Host, token: int) -> list[AnyMessage]:
@@ -266,7 +266,7 @@ def test_each_read_above_limit_is_rejected() -> None:
     sent = host.step(host.message(ReadRequest, sender=2, token=8))
     assert [read.token for read in host.reads] == [3, 4, 5]
     assert all(read.refused for read in host.reads)
-    assert [(one.to, one.refused) for one in of(ReadResponse, sent)] == [(2, True)]
+    assert [(response.to, response.refused) for response in of(ReadResponse, sent)] == [(2, True)]
 
 
 # --- forwarded reads ------------------------------------------------------------------------------------------------

@@ -122,7 +122,7 @@ def test_replica_rejoins_once_leaders_last_index_is_durable() -> None:
     sent = host.persist()
     assert not host.core.status().forgetful
     # The replica notifies the leader immediately.
-    assert [(one.match_index, one.forgetful) for one in of(AppendResponse, sent)] == [(4, False)]
+    assert [(response.match_index, response.forgetful) for response in of(AppendResponse, sent)] == [(4, False)]
     assert not host.disk.forgetful
     host.start()
     assert not host.core.status().forgetful

@@ -40,7 +40,7 @@ def reject(host: Host, sender: int, *, index: int, term: int = 0, incarnation: i
 
 
 def indexes(requests: list[AppendRequest]) -> list[list[int]]:
-    return [[one.index for one in request.entries] for request in requests]
+    return [[log_entry.index for log_entry in request.entries] for request in requests]
 
 
 def replicating_leader(*terms: int, **rest) -> Host:  # type: ignore[no-untyped-def]
@@ -63,17 +63,17 @@ def test_new_leader_heartbeats_and_probes_with_its_no_op() -> None:
     for pre in (True, False):
         sent = host.step(host.message(VoteResponse, sender=2, term=2, pre=pre, granted=True)) + host.persist()
         if not pre:
-            assert {one.to for one in of(Heartbeat, sent)} == {2, 3}
+            assert {heartbeat.to for heartbeat in of(Heartbeat, sent)} == {2, 3}
             (request,) = of(AppendRequest, sent, to=2)
             assert (request.previous_index, request.previous_term) == (2, 1)
-            assert [one.kind for one in request.entries] == [EntryKind.NOOP]
+            assert [log_entry.kind for log_entry in request.entries] == [EntryKind.NOOP]
 
 
 def test_leader_sends_entries_in_parallel_with_local_write() -> None:
     host = replicating_leader(1)
     sent = host.propose(b"a")
     assert len(host.writing) == 1
-    assert {one.to for one in of(AppendRequest, sent)} == {2, 3}
+    assert {request.to for request in of(AppendRequest, sent)} == {2, 3}
 
 
 def test_simultaneous_proposals_share_one_append() -> None:
@@ -225,7 +225,7 @@ def test_divergent_follower_log_converges_to_leader(theirs: tuple[int, ...]) -> 
     cluster.run(100)
     assert one.role is Role.LEADER
     assert two.terms() == one.terms()
-    assert [found.index for found in two.applied] == list(range(1, 13))
+    assert [log_entry.index for log_entry in two.applied] == list(range(1, 13))
 
 
 # --- responses that must not count ----------------------------------------------------------------------------------
@@ -292,9 +292,9 @@ def test_leader_commits_before_local_write_but_applies_after() -> None:
     host.match(2, 3)
     host.match(3, 3)
     assert host.core.status().commit_index == 3
-    assert [one.index for one in host.applied] == [1, 2]
+    assert [log_entry.index for log_entry in host.applied] == [1, 2]
     host.persist()
-    assert [one.index for one in host.applied] == [1, 2, 3]
+    assert [log_entry.index for log_entry in host.applied] == [1, 2, 3]
 
 
 def test_commit_is_announced_at_once_to_peers_with_nothing_in_flight() -> None:
@@ -351,7 +351,7 @@ def test_steady_proposals_suppress_separate_commit_announcements() -> None:
 
 def next_heartbeat_recipients(host: Host) -> set[int]:
     """Advance one heartbeat interval, and return the peers that were sent a heartbeat."""
-    return {one.to for one in of(Heartbeat, host.tick(host.config.heartbeat_ms))}
+    return {heartbeat.to for heartbeat in of(Heartbeat, host.tick(host.config.heartbeat_ms))}
 
 
 def confirmed_leader(config: RaftConfig | None = None) -> Host:
@@ -427,7 +427,7 @@ def test_heartbeat_is_not_skipped_while_read_is_pending() -> None:
 def test_heartbeat_commit_index_is_capped_at_peer_match_index() -> None:
     host = leader(1)
     host.match(2, 2)
-    assert {one.to: one.commit for one in of(Heartbeat, host.tick(50))} == {2: 2, 3: 0}
+    assert {heartbeat.to: heartbeat.commit for heartbeat in of(Heartbeat, host.tick(50))} == {2: 2, 3: 0}
 
 
 def test_commit_frees_room_under_uncommitted_limit() -> None:

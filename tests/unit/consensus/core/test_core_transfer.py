@@ -29,7 +29,7 @@ def settled(host: Host, *, match: int | None = None) -> Host:
 
 def campaign_requests(messages: list[AnyMessage]) -> list[tuple[int, int]]:
     """Return the (recipient, last index) of each CampaignNow message."""
-    return [(one.to, one.last_index) for one in of(CampaignNow, messages)]
+    return [(request.to, request.last_index) for request in of(CampaignNow, messages)]
 
 
 # --- eligible transferees -------------------------------------------------------------------------------------------
@@ -183,7 +183,7 @@ def test_transfer_flag_is_not_reused_in_later_election() -> None:
     host.heartbeat(sender=1, term=3)
     host.tick(1000)
     host.step(host.message(VoteResponse, sender=3, term=host.term + 1, pre=True, granted=True))
-    assert {one.transfer for one in of(VoteRequest, host.persist())} == {False}
+    assert {request.transfer for request in of(VoteRequest, host.persist())} == {False}
 
 
 # --- during a transfer ----------------------------------------------------------------------------------------------

@@ -31,8 +31,12 @@ NOTHING_KEPT = RaftConfig(unloaded_after_bytes=0)
 def loaded(host: Host) -> list[int]:
     """Indexes of commands whose payload is in memory."""
     status = host.core.status()
-    found = [host.core.entry(index) for index in range(status.first_index, status.last_index + 1)]
-    return [one.index for one in found if one is not None and one.kind is EntryKind.NORMAL and not one.stored_bytes]
+    entries = [host.core.entry(index) for index in range(status.first_index, status.last_index + 1)]
+    return [
+        log_entry.index
+        for log_entry in entries
+        if log_entry is not None and log_entry.kind is EntryKind.NORMAL and not log_entry.stored_bytes
+    ]
 
 
 def leader_with_entries(config: RaftConfig, count: int = 8) -> Host:
@@ -51,7 +55,7 @@ def test_follower_unloads_only_applied_entries() -> None:
     host.persist()
     assert host.core.status().applied_index == 4
     assert loaded(host) == [5, 6]
-    assert [one.payload for one in host.applied[2:]] == [TEN, TEN]
+    assert [log_entry.payload for log_entry in host.applied[2:]] == [TEN, TEN]
     assert host.core.uncommitted_bytes() == 20, "sizes stay known"
 
 
@@ -110,11 +114,11 @@ def test_unloaded_entries_use_separate_inflight_window() -> None:
     )
     sent = host.match(3, 1, incarnation=2)
     requests = [request for request in of(AppendRequest, sent, to=3) if request.entries]
-    assert [one.index for request in requests for one in request.entries] == [2, 3, 4, 5]
-    assert all(one.payload == TEN for request in requests for one in request.entries)
+    assert [log_entry.index for request in requests for log_entry in request.entries] == [2, 3, 4, 5]
+    assert all(log_entry.payload == TEN for request in requests for log_entry in request.entries)
     sent = host.match(3, 3, incarnation=2)
     requests = [request for request in of(AppendRequest, sent, to=3) if request.entries]
-    assert [one.index for request in requests for one in request.entries] == [6, 7]
+    assert [log_entry.index for request in requests for log_entry in request.entries] == [6, 7]
 
 
 def test_core_emits_unloaded_entries_with_size_and_checksum() -> None:
@@ -126,12 +130,15 @@ def test_core_emits_unloaded_entries_with_size_and_checksum() -> None:
     host.core._replication._due = True
     ready = host.core.ready()
     (request,) = of(AppendRequest, ready.messages, to=3)
-    assert [(one.index, one.payload, one.stored_bytes, size_of(one)) for one in request.entries] == [
+    assert [
+        (log_entry.index, log_entry.payload, log_entry.stored_bytes, size_of(log_entry))
+        for log_entry in request.entries
+    ] == [
         (2, b"", 10, 10),
         (3, b"", 10, 10),
         (4, b"", 10, 10),
     ]
-    assert [one.crc for one in request.entries] == [sum(TEN)] * 3
+    assert [log_entry.crc for log_entry in request.entries] == [sum(TEN)] * 3
 
 
 def test_follower_catches_up_from_unloaded_entries() -> None:
@@ -149,7 +156,7 @@ def test_follower_catches_up_from_unloaded_entries() -> None:
     cluster.down.clear()
     cluster.run(1000)
     for host in cluster.up():
-        assert [one.payload for one in host.applied if one.kind is EntryKind.NORMAL] == payloads
+        assert [log_entry.payload for log_entry in host.applied if log_entry.kind is EntryKind.NORMAL] == payloads
         assert loaded(host) == []
 
 
@@ -182,11 +189,11 @@ def test_unloaded_entry_releases_its_receive_buffer(kind: EntryKind, length: int
 def test_recovered_unloaded_entries_can_be_applied_and_overwritten() -> None:
     """A replica starts with four unloaded entries. It applies the first two, and a new leader replaces the rest."""
     originals = log_of(1, 1, 1, 1)
-    disk = Disk(HardState(1, 0, 2), [one.left_out() for one in originals])
+    disk = Disk(HardState(1, 0, 2), [log_entry.left_out() for log_entry in originals])
     host = Host(2, disk=disk)
     assert loaded(host) == []
     host.persist()
-    assert [one.index for one in host.applied] == [1, 2]
+    assert [log_entry.index for log_entry in host.applied] == [1, 2]
     assert host.core.entry(2) is not None
     other = [entry(2, index, TEN) for index in (3, 4, 5)]
     host.heartbeat(term=2)
@@ -200,7 +207,7 @@ def test_recovered_unloaded_entries_can_be_applied_and_overwritten() -> None:
 @pytest.mark.parametrize("term", [1, 2])
 def test_snapshot_restore_resets_unloaded_index(term: int) -> None:
     """A snapshot at index 2 replaces four unloaded entries. New entries 3 and 4 can be unloaded only once durable."""
-    log = Log([one.left_out() for one in log_of(1, 1, 1, 1)], None, Membership(1, THREE))
+    log = Log([log_entry.left_out() for log_entry in log_of(1, 1, 1, 1)], None, Membership(1, THREE))
     assert log.unloaded == 4
     log.restore(meta(2, term), commit_index=0)
     assert log.unloaded == 2

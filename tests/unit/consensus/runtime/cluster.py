@@ -360,14 +360,16 @@ class Cluster:
         raise AssertionError(f"the condition was not met within {ms} ms")
 
     def leader(self) -> Node:
-        found: list[Node] = []
+        leaders: list[Node] = []
 
         def one() -> bool:
-            found[:] = [node for node in self.nodes.values() if node.handle is not None and node.handle.ready_to_serve]
-            return len(found) == 1
+            leaders[:] = [
+                node for node in self.nodes.values() if node.handle is not None and node.handle.ready_to_serve
+            ]
+            return len(leaders) == 1
 
         self.until(one)
-        return found[0]
+        return leaders[0]
 
     def followers(self) -> list[Node]:
         leader = self.leader()

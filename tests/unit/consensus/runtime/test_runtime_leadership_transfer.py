@@ -243,7 +243,7 @@ def add_groups(cluster: Cluster, count: int, only: int = 0) -> dict[int, list[Li
                     group=group,
                     replica=member,
                     configuration=cluster.configuration,
-                    nodes={one: one for one in cluster.members},
+                    nodes={member: member for member in cluster.members},
                     machine=Journal(),
                     listener=listeners[member][-1],
                 )

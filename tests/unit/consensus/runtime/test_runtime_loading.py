@@ -32,8 +32,8 @@ def loaded_bytes(node: Node) -> int:
     core = node.handle.core
     assert core is not None
     status = core.status()
-    found = [core.entry(index) for index in range(status.first_index, status.applied_index + 1)]  # type: ignore[attr-defined]
-    return sum(len(entry.payload) for entry in found if entry is not None)
+    entries = [core.entry(index) for index in range(status.first_index, status.applied_index + 1)]  # type: ignore[attr-defined]
+    return sum(len(entry.payload) for entry in entries if entry is not None)
 
 
 def cluster_with_lagging_node(options: RuntimeOptions, count: int = 60) -> tuple[Cluster, int, list[bytes]]:
@@ -183,8 +183,8 @@ def test_apply_waits_for_snapshot_that_replaced_its_entries() -> None:
     writer.commit()
 
     def load(entries: Sequence[Entry]) -> tuple[Entry, ...] | None:
-        found = [log.get(entry.index) for entry in entries]
-        return tuple(entry for entry in found if entry is not None) if all(found) else None
+        stored = [log.get(entry.index) for entry in entries]
+        return tuple(entry for entry in stored if entry is not None) if all(stored) else None
 
     machine = Journal()
     host = MachineHost(group=1, machine=machine, configuration=Configuration((1,)), node=1, incarnation=1, load=load)

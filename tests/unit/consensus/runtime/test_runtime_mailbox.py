@@ -133,7 +133,7 @@ def test_concurrent_posts_keep_per_thread_order() -> None:
 
     received = asyncio.run(run_posters())
     for poster in range(posters):
-        assert [number for one, number in received if one == poster] == list(range(count))
+        assert [number for sender, number in received if sender == poster] == list(range(count))
 
 
 def test_doorbell_delivers_concurrent_posts_and_rejects_closed_loop() -> None:

@@ -112,7 +112,7 @@ def test_transfer_commits_pending_proposals_and_rejects_new_ones() -> None:
     cluster.run(50)
     assert outcomes == [Transferred(target.handle.replica, target.handle.leader()[2])]
     assert cluster.leader() is target
-    assert all(isinstance(one[0], Committed) for one in pending)
+    assert all(isinstance(proposal_outcomes[0], Committed) for proposal_outcomes in pending)
     cluster.commit(b"after")
     assert target.machine.commands[-1] == b"after"
 

@@ -18,12 +18,12 @@ def test_a_job_without_a_result_is_reported_without_a_wake_up() -> None:
     posted: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
     left: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
     threads = NamedThreads(posted.put, leave=left.put)
-    found: list[int | None] = []
-    threads.run("sum", lambda: None, found.append)
-    threads.run("sum", lambda: 7, found.append)
+    results: list[int | None] = []
+    threads.run("sum", lambda: None, results.append)
+    threads.run("sum", lambda: 7, results.append)
     left.get(timeout=30)()
     posted.get(timeout=30)()
-    assert found == [None, 7]
+    assert results == [None, 7]
     assert threads.close()
 
 
@@ -38,10 +38,10 @@ def test_prestarted_thread_works_when_no_new_thread_can_start(monkeypatch: pytes
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(threading.Thread, "start", fail_to_start)
-    found: list[int] = []
-    threads.run("apply", lambda: 7, found.append)
+    results: list[int] = []
+    threads.run("apply", lambda: 7, results.append)
     posted.get(timeout=30)()
-    assert found == [7]
+    assert results == [7]
     with pytest.raises(RuntimeError, match="new thread"):
-        threads.run("another", lambda: 7, found.append)
+        threads.run("another", lambda: 7, results.append)
     assert threads.close()

@@ -70,7 +70,7 @@ class Model:
         assert recovery.damage == ""
         groups = recovery.groups.items()
         assert [group.damage for _, group in groups if group.damage and not group.forgetful] == []
-        found = (
+        recovered = (
             {
                 number: (
                     group.hard_state,
@@ -84,8 +84,8 @@ class Model:
             recovery.tombstones,
         )
         legal = self.states[self.durable :]
-        assert found in legal, f"durable was {legal[0]}, written was {legal[-1]}"
-        del self.states[self.states.index(found) + 1 :]
+        assert recovered in legal, f"durable was {legal[0]}, written was {legal[-1]}"
+        del self.states[self.states.index(recovered) + 1 :]
         self.durable = len(self.states) - 1
 
 

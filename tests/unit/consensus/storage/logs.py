@@ -53,11 +53,11 @@ def install(group: int, index: int, term: int = 1) -> GroupAppend:
 
 def indexes(recovery: Recovery, group: int) -> list[tuple[int, int]]:
     """Verify the payloads of a group's recovered entries, and return their (index, term) pairs."""
-    found = []
+    pairs = []
     for got in recovery.groups[group].entries:
         assert got == entry(got.index, got.term, len(got.payload), got.kind)
-        found.append((got.index, got.term))
-    return found
+        pairs.append((got.index, got.term))
+    return pairs
 
 
 def span(first: int, last: int, term: int = 1) -> list[tuple[int, int]]:

@@ -76,9 +76,9 @@ def test_accept_loss_clears_flag_and_keeps_intact_entries(marked_before: bool) -
     disk = corrupted_disk()
     if marked_before:
         assert recover_after_crash(disk).groups[1].forgetful
-    found = held(disk, DATA_DIRECTORY, IDENTITY, 1)
-    assert (found.last_index, found.last_term, found.term, found.vote, found.commit) == (8, 2, 2, 3, 7)
-    assert bool(found.why)
+    summary = held(disk, DATA_DIRECTORY, IDENTITY, 1)
+    assert (summary.last_index, summary.last_term, summary.term, summary.vote, summary.commit) == (8, 2, 2, 3, 7)
+    assert bool(summary.why)
     accept(disk, 8)
     recovery = recover_after_crash(disk)
     assert not recovery.groups[1].forgetful
@@ -148,8 +148,8 @@ def test_accepting_one_group_leaves_others_forgetful() -> None:
     wal.write([vote(1, 1), vote(2, 1), append(1, 1, 4), append(2, 1, 4)])
     wal.sync()
     disk.crash(random.Random(1))
-    found = held(disk, DATA_DIRECTORY, IDENTITY, 1)
-    assert "machine stopped" in found.why
+    summary = held(disk, DATA_DIRECTORY, IDENTITY, 1)
+    assert "machine stopped" in summary.why
     accept(disk, 4)
     recovery = recover_after_crash(disk)
     assert not recovery.groups[1].forgetful

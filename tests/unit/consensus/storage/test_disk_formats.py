@@ -175,8 +175,8 @@ def test_batch_round_trips(parts: list[tuple[int, int, int]], block: int, number
     data = bytes(offset) + raw
     batch = read_batch(data, offset, 3, number)
     assert (batch.number, batch.durable, batch.offset, batch.end) == (number, number - 1, offset, len(data))
-    found = [(header.group, header.term, header.index, header.length) for header in batch.headers]
-    assert found == [(each.group, each.term, each.index, len(each.payload)) for each in records]
+    decoded = [(header.group, header.term, header.index, header.length) for header in batch.headers]
+    assert decoded == [(each.group, each.term, each.index, len(each.payload)) for each in records]
     evidence = gather_evidence(data, 0, 3)
     assert (evidence.durable, evidence.batch) == (number - 1, number)
     for wrong in (lambda: read_batch(data, offset, 4, number), lambda: read_batch(data, offset, 3, number - 1)):

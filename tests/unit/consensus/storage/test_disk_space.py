@@ -114,7 +114,7 @@ def test_acknowledged_entries_survive_random_space_shortages(seed: int) -> None:
             queue.put(install(1, durable[1]), lambda index=durable[1]: wal.release(1, index + 1))
         batch = queue.take()
         try:
-            wal.write([one for one, _ in batch])
+            wal.write([group_append for group_append, _ in batch])
         except StorageFull:
             queue.put_back(batch)
             batch = []
@@ -123,13 +123,13 @@ def test_acknowledged_entries_survive_random_space_shortages(seed: int) -> None:
             done()
         source.choice((wal.idle, wal.prepare))()
         stored = entries(1, durable[2], size=900)
-        assert not stored or wal.load(2, [one.left_out() for one in stored]) == stored
+        assert not stored or wal.load(2, [entry.left_out() for entry in stored]) == stored
     disk.crash(source)
     disk.faults.capacity_bytes = PLENTY
     recovery = open_log(disk, replace(OPTIONS, recovered_bytes_max=PLENTY))[1]
-    for group, found in recovery.groups.items():
-        assert not found.damage
-        assert (found.snapshot.index if found.snapshot else 0) + len(indexes(recovery, group)) >= durable[group]
+    for group, recovered in recovery.groups.items():
+        assert not recovered.damage
+        assert (recovered.snapshot.index if recovered.snapshot else 0) + len(indexes(recovery, group)) >= durable[group]
 
 
 def test_enospc_is_fatal_only_during_log_sync() -> None:
@@ -143,11 +143,11 @@ def test_enospc_is_fatal_only_during_log_sync() -> None:
         disk.faults.fail_call, disk.faults.fail_errno = disk.faults.calls + call, errno.ENOSPC
         try:
             for last in (150, 300):
-                for one in (append(1, last - 149, last, size=900), install(1, last)):
+                for group_append in (append(1, last - 149, last, size=900), install(1, last)):
                     try:
-                        wal.write([one])
+                        wal.write([group_append])
                     except StorageFull:
-                        wal.write([one])
+                        wal.write([group_append])
                     wal.sync()
                 with contextlib.suppress(StorageFull):
                     files.create(1, snapshot(last)).commit()

@@ -82,17 +82,17 @@ class LogMachine(RuleBasedStateMachine):
         assert recovery.incarnation > self.incarnation
         self.incarnation = recovery.incarnation
         self.gone: dict[int, set[tuple[int, int, int]]] = {}
-        found = {}
+        recovered = {}
         for number, group in recovery.groups.items():
             assert group.damage == ""
             log = tuple((entry.index, entry.term, size_of(entry)) for entry in group.entries)
             assert sum(len(entry.payload) for entry in group.entries) <= self.options.recovered_bytes_max
             loaded = self.wal.load(number, group.entries)
             assert loaded == tuple(entries(index, index, term, size)[0] for index, term, size in log)
-            found[number] = Group(group.hard_state, group.snapshot, log)
-        assert found in [model.groups for model in self.history]
-        self.now = Model(found)
-        self.history = [Model(dict(found))]
+            recovered[number] = Group(group.hard_state, group.snapshot, log)
+        assert recovered in [model.groups for model in self.history]
+        self.now = Model(recovered)
+        self.history = [Model(dict(recovered))]
 
     def write(self, appends: list[GroupAppend]) -> None:
         """Write to the log and the model. A write may be split into batches, so a crash may stop it after any

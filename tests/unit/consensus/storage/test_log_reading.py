@@ -109,11 +109,11 @@ def test_entries_can_be_loaded_after_recovery_moves_them(disk: MemoryFileSystem)
     ):
         disk.kill()
         wal, recovery = open_log(disk, options)
-        found = recovery.groups[1].entries
-        held = sum(len(each.payload) for each in found)
+        recovered = recovery.groups[1].entries
+        held = sum(len(each.payload) for each in recovered)
         assert held == min(90_000, options.recovered_bytes_max)
-        assert [each.stored_bytes or len(each.payload) for each in found] == [3000] * 30
-        assert wal.load(1, found) == entries(1, 30, size=3000)
+        assert [each.stored_bytes or len(each.payload) for each in recovered] == [3000] * 30
+        assert wal.load(1, recovered) == entries(1, 30, size=3000)
         assert wal.load(2, unloaded(*recovery.groups[2].entries)) == entries(1, 3)
 
 

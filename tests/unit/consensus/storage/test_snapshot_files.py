@@ -322,8 +322,8 @@ def test_distrust_and_trust_are_durable_on_return(disk: MemoryFileSystem) -> Non
                 pass
             disk.crash(random.Random(call))
             disk.faults.stop_call = 0
-            found = SnapshotFiles(disk, SNAPSHOT_DIRECTORY).distrusted(1)
+            reason = SnapshotFiles(disk, SNAPSHOT_DIRECTORY).distrusted(1)
             if done:
-                assert found == ("a block differs" if act == "distrust" else "")
+                assert reason == ("a block differs" if act == "distrust" else "")
             assert content(SnapshotFiles(disk, SNAPSHOT_DIRECTORY), 5) == b"five"
     assert SnapshotFiles(disk, SNAPSHOT_DIRECTORY).distrusted(2) == ""

@@ -551,6 +551,6 @@ def test_random_corruption_never_causes_silent_loss() -> None:
             disk.kill()
             recovery = open_log(disk)[1]
             for number, group in recovery.groups.items():
-                found = indexes(recovery, number)
-                assert found == span(1, len(found))
-                assert group.damage or recovery.warnings or found == span(1, 160)
+                recovered = indexes(recovery, number)
+                assert recovered == span(1, len(recovered))
+                assert group.damage or recovery.warnings or recovered == span(1, 160)

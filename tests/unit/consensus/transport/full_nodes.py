@@ -135,8 +135,8 @@ class FullCluster:
             leader = await self.leader()
             outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
             leader.handle.propose(payload, crc32c(payload), outcome.set_result)
-            if not isinstance(found := await outcome, Refused):
-                return found
+            if not isinstance(result := await outcome, Refused):
+                return result
             await asyncio.sleep(0.002)
 
     def agree(self, count: int) -> bool:

@@ -169,10 +169,10 @@ def test_payloads_are_views_into_the_received_bytes() -> None:
     data = b"".join(payloads)
     request = decode(header, memoryview(data), INCARNATION)[0].message
     assert isinstance(request, AppendRequest)
-    for one in request.entries:
-        if len(one.payload):
-            assert isinstance(one.payload, memoryview)
-            assert one.payload.obj is data
+    for log_entry in request.entries:
+        if len(log_entry.payload):
+            assert isinstance(log_entry.payload, memoryview)
+            assert log_entry.payload.obj is data
 
 
 def test_memoryview_payload_is_encoded_without_copying() -> None:

@@ -58,8 +58,8 @@ def issue(name: str, by: Issued | None, kind: str, days: int, extensions: list[A
         serial_number=x509.random_serial_number(),
     )
     builder = builder.not_valid_before(now - timedelta(days=2)).not_valid_after(now + timedelta(days=days))
-    for one in extensions:
-        builder = builder.add_extension(one, critical=isinstance(one, x509.BasicConstraints))
+    for extension in extensions:
+        builder = builder.add_extension(extension, critical=isinstance(extension, x509.BasicConstraints))
     signer = by.key if by else key
     edwards = isinstance(signer, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey)
     return Issued(builder.sign(signer, None if edwards else hashes.SHA256(), **signing), key)
@@ -76,8 +76,8 @@ def leaf(by: Issued, kind: str = "P-256", usages: tuple[Any, ...] = BOTH, host: 
 
 def write_tls_files(directory: Path, ca: list[Issued], own: Issued, *chain: Issued) -> Tls:
     directory.mkdir(exist_ok=True)
-    (directory / "ca.crt").write_bytes(b"".join(one.pem for one in ca))
-    (directory / "tls.crt").write_bytes(b"".join(one.pem for one in (own, *chain)))
+    (directory / "ca.crt").write_bytes(b"".join(certificate.pem for certificate in ca))
+    (directory / "tls.crt").write_bytes(b"".join(certificate.pem for certificate in (own, *chain)))
     (directory / "tls.key").write_bytes(own.key_pem)
     return Tls(directory / "ca.crt", directory / "tls.crt", directory / "tls.key")
 

@@ -484,7 +484,7 @@ def test_broken_socket_stays_open_until_sender_is_closed() -> None:
         there.close()
         broken = asyncio.Event()
         sender = FrameSender(here, room=lambda: None, broken=broken.set)
-        thread = next(one for one in threading.enumerate() if one.name == "bulk sender")
+        thread = next(running for running in threading.enumerate() if running.name == "bulk sender")
         sender.send([memoryview(b"a frame")])
         await broken.wait()
         await asyncio.to_thread(thread.join, 0.1)

@@ -67,9 +67,9 @@ def same_with_numpy(run: Callable[[np.random.Generator, int], Any]) -> None:
     for seed, ((draw, size), (same_draw, _)) in enumerate(zip(cases(), cases(), strict=True)):
         with np.errstate(all="ignore"):
             with mock.patch.object(kernels, "native", spy):
-                found = run(draw, size)
+                compiled = run(draw, size)
             with mock.patch.object(kernels, "native", None):
-                equal = found == run(same_draw, size)
+                equal = compiled == run(same_draw, size)
         assert equal, f"seed {seed}, {size} elements"
         assert spy.method_calls
         spy.reset_mock()

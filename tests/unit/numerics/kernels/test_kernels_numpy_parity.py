@@ -27,7 +27,7 @@ def test_known_answers_match_with_and_without_the_extension(monkeypatch: pytest.
     check_arithmetic()
 
 
-@pytest.mark.parametrize("optimizer", EXAMPLES, ids=lambda one: one.kind)
+@pytest.mark.parametrize("optimizer", EXAMPLES, ids=lambda optimizer: optimizer.kind)
 def test_optimizer_updates_match_numpy(optimizer: OptimizerSpec) -> None:
     """Random updates, in place or not, give bit-identical weights and state. The AVX kernels also return the correct
     checksum.
@@ -48,7 +48,7 @@ def test_optimizer_updates_match_numpy(optimizer: OptimizerSpec) -> None:
         )
         scalars = optimizer.update(update)
         assert checksum.crc == (crc32c(update.out.tobytes()) if kernels.in_use().startswith("avx") else None)
-        return scalars, [one.tobytes() for one in (update.weights, update.out, *slots, *update.slots_out)]
+        return scalars, [array.tobytes() for array in (update.weights, update.out, *slots, *update.slots_out)]
 
     same_with_numpy(run)
 
@@ -57,7 +57,7 @@ def test_optimizer_updates_match_numpy(optimizer: OptimizerSpec) -> None:
 def test_norms_match_numpy(scale: int) -> None:
     def run(draw: np.random.Generator, size: int) -> list[str]:
         plain = placed(draw, draw.standard_normal(size * scale, np.float32))
-        return [norm_of(one).hex() for one in (plain, plain * np.float32(1e30), floats(draw, size))]
+        return [norm_of(array).hex() for array in (plain, plain * np.float32(1e30), floats(draw, size))]
 
     same_with_numpy(run)
 
@@ -136,7 +136,7 @@ def test_strided_and_float64_arrays_fall_back_to_numpy() -> None:
 def test_encoding_matches_numpy_at_every_rounding_boundary(codec: Codec, monkeypatch: pytest.MonkeyPatch) -> None:
     high = np.arange(1 << 20, dtype=np.uint32) << np.uint32(12)
     block = np.concatenate([high, high + np.uint32(1), high + np.uint32(0xFFF)]).view(np.float32)
-    found = bytes(codecs.encode(codec, block))
+    encoded = bytes(codecs.encode(codec, block))
     monkeypatch.setattr(kernels, "native", None)
-    equal = found == bytes(codecs.encode(codec, block))
+    equal = encoded == bytes(codecs.encode(codec, block))
     assert equal

@@ -25,8 +25,8 @@ def trained(optimizer, dim):
             keys = draw.integers(-90, 90, draw.integers(0, 60) * (step != 2))
             gradients = draw.standard_normal((len(keys), dim), np.float32)
             gradients[::9, -1] = draw.choice(SPECIAL, len(gradients[::9]))
-            batches.append(summed(spec, found := distinct(keys), gradients))
-            seen.append(found.expand(store.lookup(found.hashes)[1]).tobytes())
+            batches.append(summed(spec, unique := distinct(keys), gradients))
+            seen.append(unique.expand(store.lookup(unique.hashes)[1]).tobytes())
         unaligned = memoryview(b"".join([b" ", *merged(spec, batches).buffers()]))[1:]
         store.apply([RowGradients.decode(spec, unaligned)], 1 + step % 3, (None, 0.3, 0.0)[step % 3])
         seen += [store.digest(), store.lookup(hashed(np.arange(-90, 90)), step)[1].tobytes()]
@@ -39,12 +39,14 @@ def trained(optimizer, dim):
     return seen
 
 
-@pytest.mark.parametrize("optimizer", [*OPTIMIZERS, paramserver.adam(0.1, weight_decay=0.1)], ids=lambda one: one.kind)
+@pytest.mark.parametrize(
+    "optimizer", [*OPTIMIZERS, paramserver.adam(0.1, weight_decay=0.1)], ids=lambda optimizer: optimizer.kind
+)
 def test_training_is_bit_identical_to_numpy(native, monkeypatch, optimizer):
     dims = (1, 7, 32, 45)
-    found = [trained(optimizer, dim) for dim in dims]
+    results = [trained(optimizer, dim) for dim in dims]
     monkeypatch.setattr(kernels, "native", None)
-    assert found == [trained(optimizer, dim) for dim in dims]
+    assert results == [trained(optimizer, dim) for dim in dims]
 
 
 def test_out_of_bounds_arguments_are_rejected(native):

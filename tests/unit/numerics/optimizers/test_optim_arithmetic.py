@@ -176,15 +176,15 @@ def test_weight_decay_of_adamw_stays_out_of_the_moments() -> None:
     """Four AdamW steps match algorithm 2 of Loshchilov and Hutter, computed for one weight in double precision."""
     optimizer, gradients = adamw(0.01, beta1=0.8, beta2=0.95, epsilon=1e-6, weight_decay=0.2), (0.5, -2.0, 0.25, 3.0)
     weight, first, second = 1.5, 0.0, 0.0
-    found, state = np.array([weight], np.float32), optimizer.first_state(1)
+    weights, state = np.array([weight], np.float32), optimizer.first_state(1)
     for step, gradient in enumerate(gradients, 1):
         weight -= 0.01 * 0.2 * weight
         first, second = 0.8 * first + 0.2 * gradient, 0.95 * second + 0.05 * gradient**2
         weight -= 0.01 * (first / (1 - 0.8**step)) / ((second / (1 - 0.95**step)) ** 0.5 + 1e-6)
-        out = np.empty_like(found)
+        out = np.empty_like(weights)
         scalars = optimizer.update(
             Update(
-                weights=found,
+                weights=weights,
                 gradient=np.array([gradient], np.float32),
                 count=1,
                 slots=state[0],
@@ -193,8 +193,8 @@ def test_weight_decay_of_adamw_stays_out_of_the_moments() -> None:
                 slots_out=state[0],
             )
         )
-        found, state = out, (state[0], scalars)
-        assert float(found[0]) == pytest.approx(weight, rel=1e-6)
+        weights, state = out, (state[0], scalars)
+        assert float(weights[0]) == pytest.approx(weight, rel=1e-6)
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ def optimizer_for(name: str) -> OptimizerSpec:
 def run(name: str, count: int) -> np.ndarray:
     """Weights after every step; the gradient comes as the sum over `count` equal contributions."""
     weights, gradients = inputs()
-    optimizer, found = optimizer_for(name), []
+    optimizer, history = optimizer_for(name), []
     slots, scalars = optimizer.first_state(ELEMENTS)
     for gradient in gradients:
         out = np.empty(ELEMENTS, np.float32)
@@ -53,8 +53,8 @@ def run(name: str, count: int) -> np.ndarray:
             )
         )
         weights = out
-        found.append(out)
-    return np.stack(found)
+        history.append(out)
+    return np.stack(history)
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])

@@ -58,12 +58,12 @@ def run(name: str, weights: np.ndarray, gradients: np.ndarray) -> np.ndarray:
     elif name.startswith("rmsprop"):
         make = torch.optim.RMSprop
     optimizer = make([parameter], **numbers)
-    found = []
+    history = []
     for gradient in gradients:
         parameter.grad = torch.from_numpy(gradient.copy())
         optimizer.step()
-        found.append(parameter.detach().numpy().copy())
-    return np.stack(found)
+        history.append(parameter.detach().numpy().copy())
+    return np.stack(history)
 
 
 def main() -> None:

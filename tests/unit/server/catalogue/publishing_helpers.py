@@ -71,4 +71,4 @@ class Publishing:
 
     def versions(self) -> list[tuple[int, int]]:
         """Return the (epoch, version) pairs that the catalogue retains."""
-        return [(one.epoch, one.version) for one in self.world.machine.models[self.model.model].published]
+        return [(record.epoch, record.version) for record in self.world.machine.models[self.model.model].published]

@@ -58,10 +58,10 @@ class FakeCluster:
             for group, configuration in layout(members, groups).items()
         }
         self.replicas: dict[bytes, set[tuple[int, int]]] = {uuid(node): set() for node in members}
-        for group, one in self.groups.items():
-            for voter in one.configuration.voters:
+        for group, state in self.groups.items():
+            for voter in state.configuration.voters:
                 self.replicas[uuid(voter)].add((group, voter))
-                one.match[voter] = one.last_index
+                state.match[voter] = state.last_index
         self.tombstones: set[tuple[bytes, int, int]] = set()
         self.down: set[int] = set()
         self.zones: dict[int, str] = {}
@@ -115,33 +115,33 @@ class FakeCluster:
             tuple(group for group in groups if group not in seen),
             memory={node: self.memory.get(node, 0) for node in up},
             zones={node: self.zones.get(node, "") for node in up},
-            replicas={(group, node): one for node in up for group, one in self.replicas[self.folders[node]]},
+            replicas={(group, node): replica for node in up for group, replica in self.replicas[self.folders[node]]},
             older=up & self.older,
         )
 
     async def look(self, group: int) -> ObservedGroup:
         await asyncio.sleep(0)
         self._event(f"look {group}")
-        one = self.groups[group]
+        state = self.groups[group]
         alive = self._voters_up(group)
-        if len(alive) * 2 <= len(one.configuration.voters):
+        if len(alive) * 2 <= len(state.configuration.voters):
             raise Refusal(Reason.NOT_READY, f"group {group} has no leader")
-        if one.leader not in alive:
-            one.leader = alive[0]
+        if state.leader not in alive:
+            state.leader = alive[0]
         return self.observed(group)
 
     def observed(self, group: int) -> ObservedGroup:
-        one = self.groups[group]
+        state = self.groups[group]
         return ObservedGroup(
             group=group,
-            configuration=one.configuration,
-            index=one.index,
-            leader=one.leader,
+            configuration=state.configuration,
+            index=state.index,
+            leader=state.leader,
             term=1,
             serving=True,
-            commit_index=one.index,
-            last_index=one.last_index,
-            match=dict(one.match),
+            commit_index=state.index,
+            last_index=state.last_index,
+            match=dict(state.match),
         )
 
     async def identify(self, address: str) -> UnregisteredNode:
@@ -164,8 +164,8 @@ class FakeCluster:
 
     async def delete(self, home: Home, group: int, replica: int) -> None:
         await self._reach(home.node, home.uuid, "delete")
-        one = self.groups[group]
-        assert replica not in members_of(one.configuration), "a member is never deleted"
+        state = self.groups[group]
+        assert replica not in members_of(state.configuration), "a member is never deleted"
         self.replicas[home.uuid].discard((group, replica))
         self.tombstones.add((home.uuid, group, replica))
         self._event("deleted")
@@ -180,27 +180,27 @@ class FakeCluster:
     ) -> None:
         await asyncio.sleep(0)
         self._event("change")
-        one = self.groups[observed.group]
-        if one.index != observed.index:
+        state = self.groups[observed.group]
+        if state.index != observed.index:
             raise Refusal(Reason.STALE_EPOCH, "another configuration is in force")
-        known = members_of(one.configuration)
+        known = members_of(state.configuration)
         added = {*voters, *learners} - known
-        if any(member < next_replica_of(one.configuration) for member in added):
+        if any(member < next_replica_of(state.configuration) for member in added):
             raise Refusal(Reason.CONFLICT, f"{added} were members before")
-        for voter in set(voters) - set(one.configuration.voters):
-            if one.match.get(voter, 0) < one.last_index:
+        for voter in set(voters) - set(state.configuration.voters):
+            if state.match.get(voter, 0) < state.last_index:
                 raise Refusal(Reason.NOT_READY, f"replica {voter} has not caught up")
-        homes = tuple(home for home in one.configuration.homes if home.replica in {*voters, *learners})
+        homes = tuple(home for home in state.configuration.homes if home.replica in {*voters, *learners})
         if new is not None and added:
             homes = (*homes, new)
             if new.node not in self.slow:
-                one.match[new.replica] = one.last_index
-        following = max(next_replica_of(one.configuration), *(member + 1 for member in (*voters, *learners)))
-        one.configuration = Configuration(voters, learners, (), homes, following)
-        one.index += 2
-        one.log.append(one.configuration)
-        if one.leader not in voters:
-            one.leader = voters[0]
+                state.match[new.replica] = state.last_index
+        following = max(next_replica_of(state.configuration), *(member + 1 for member in (*voters, *learners)))
+        state.configuration = Configuration(voters, learners, (), homes, following)
+        state.index += 2
+        state.log.append(state.configuration)
+        if state.leader not in voters:
+            state.leader = voters[0]
         self._event("changed")
 
     async def transfer(self, observed: ObservedGroup, to: ReplicaId) -> None:
@@ -224,10 +224,10 @@ class FakeCluster:
         return node.state is not NodeState.REMOVED and self.folders.get(node.node) == node.node_uuid
 
     def _voters_up(self, group: int) -> list[int]:
-        one = self.groups[group]
-        at = {home.replica: (home.node, home.uuid) for home in one.configuration.homes}
+        state = self.groups[group]
+        at = {home.replica: (home.node, home.uuid) for home in state.configuration.homes}
         alive = []
-        for voter in one.configuration.voters:
+        for voter in state.configuration.voters:
             node, directory_uuid = at[voter] if voter in at else (voter, uuid(voter))
             if node not in self.down and self.folders.get(node) == directory_uuid:
                 alive.append(voter)
@@ -251,14 +251,14 @@ class FakeCluster:
 
     def check(self) -> None:
         """Assert that every member exists where its group's log places it, with at most one member per node."""
-        for group, one in self.groups.items():
+        for group, state in self.groups.items():
             observed = self.observed(group)
             assert len(set(observed.nodes)) == len(observed.members), "two replicas of a group on one node"
-            for member in members_of(one.configuration):
+            for member in members_of(state.configuration):
                 directory_uuid = observed.uuid_of(member) or uuid(observed.node_of(member))
                 assert (group, member) in self.replicas[directory_uuid]
-            if member_ids := [member for member in members_of(one.configuration) if member >= FIRST_REPLICA]:
-                assert all(member < next_replica_of(one.configuration) for member in member_ids)
+            if member_ids := [member for member in members_of(state.configuration) if member >= FIRST_REPLICA]:
+                assert all(member < next_replica_of(state.configuration) for member in member_ids)
 
     def quiet(self) -> bool:
         """Return whether all moves and cleanups have finished."""

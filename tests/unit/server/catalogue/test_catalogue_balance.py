@@ -12,7 +12,10 @@ GB = 10**9
 
 
 def initial_layout(nodes, groups):
-    return {group: one.voters for group, one in bootstrap(dict.fromkeys(range(1, nodes + 1), ""), groups).items()}
+    return {
+        group: configuration.voters
+        for group, configuration in bootstrap(dict.fromkeys(range(1, nodes + 1), ""), groups).items()
+    }
 
 
 def survives_zone_loss(hosts, voters):
@@ -21,10 +24,10 @@ def survives_zone_loss(hosts, voters):
 
 
 def bytes_per_node(layout, sizes):
-    found = Counter()
+    totals = Counter()
     for group, voters in layout.items():
-        found.update(dict.fromkeys(voters, sizes.get(group, 0)))
-    return found
+        totals.update(dict.fromkeys(voters, sizes.get(group, 0)))
+    return totals
 
 
 def run(hosts, layout, sizes, **options):
@@ -51,8 +54,8 @@ def counts(hosts, layout):
     """Return the data replica counts and the leader counts of the nodes that are not leaving."""
     data = [voters for group, voters in layout.items() if group]
     staying = [node for node, host in hosts.items() if not host.leaving]
-    return [sum(node in one for one in data) for node in staying], [
-        sum(node == one[0] for one in data) for node in staying
+    return [sum(node in voters for voters in data) for node in staying], [
+        sum(node == voters[0] for voters in data) for node in staying
     ]
 
 

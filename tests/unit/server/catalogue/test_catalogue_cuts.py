@@ -139,15 +139,15 @@ def test_all_models_are_pinned_or_none() -> None:
     """Session 8 has pinned one of two models. A cut of both fails for session 7 and succeeds for session 8."""
 
     async def scenario(world: World) -> None:
-        one = await world.opened()
-        two = replace(one, model=9, pin=PinRecord(4, 3, 8, PinStage.PLACED))
-        both = TakeCut(7, (PinModel(one.model, 1, 5), PinModel(9, 1, 6)))
-        result = pins.cut({one.model: one, 9: two}, both)
+        first = await world.opened()
+        second = replace(first, model=9, pin=PinRecord(4, 3, 8, PinStage.PLACED))
+        both = TakeCut(7, (PinModel(first.model, 1, 5), PinModel(9, 1, 6)))
+        result = pins.cut({first.model: first, 9: second}, both)
         assert isinstance(result, CommandResult)
         assert not result.ok
-        found = pins.cut({one.model: one, 9: two}, replace(both, session=8))
-        assert isinstance(found, list)
-        assert [(model.pin.number, model.pin.step) for model in found if model.pin] == [(1, 5), (5, 6)]
+        pinned = pins.cut({first.model: first, 9: second}, replace(both, session=8))
+        assert isinstance(pinned, list)
+        assert [(model.pin.number, model.pin.step) for model in pinned if model.pin] == [(1, 5), (5, 6)]
 
     run(scenario)
 

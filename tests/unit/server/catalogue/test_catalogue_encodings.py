@@ -25,7 +25,10 @@ RECORDED = Path(__file__).parents[3] / "compat" / "messages.json"
 SPEC = model_spec(ranks=2, blocks=3)
 VIEW = RankView(7, 8, (9, 10), (11, 12))
 ORIGIN = shard.CheckpointOrigin(5, ((1, 0.5), (4, 0.25)))
-NODES = tuple(state.NodeRecord(10 + one, f"h:{one:d}", b"u" * 16, one, one == 3) for one in state.NodeState)
+NODES = tuple(
+    state.NodeRecord(10 + node_state, f"h:{node_state:d}", b"u" * 16, node_state, node_state == 3)
+    for node_state in state.NodeState
+)
 MEMBERS = records.GroupMembers(6, Configuration(voters=(1, 2, 3), next_replica=4))
 ROUND = state.RoundRecord(1, 2, (state.Member(3, 4, 5, 6), state.Member(0, 0, 0)), (7, 8), ((0, 9), (10, 11)))
 PLACEMENT = records.Placement(
@@ -126,8 +129,8 @@ def envelope(command):
 
 def encodings():
     return {
-        **{name: commands.encode(envelope(one)) for name, one in CATALOGUE_COMMANDS.items()},
-        **{name: shard.encode(one) for name, one in SHARD_COMMANDS.items()},
+        **{name: commands.encode(envelope(command)) for name, command in CATALOGUE_COMMANDS.items()},
+        **{name: shard.encode(command) for name, command in SHARD_COMMANDS.items()},
         "snapshot": b"".join(snapshots.write(**CONTENTS)),
         "directory": protos.from_directory(PLACEMENT).SerializeToString(),
         "description": protos.from_model(MODEL).SerializeToString(),

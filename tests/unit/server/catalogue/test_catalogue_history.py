@@ -54,7 +54,7 @@ def test_restored_epochs_cannot_decrease() -> None:
     """
     restored, result = restore(PUBLISHED, RestoreHistory(1, 1, epochs=(4, 4)))
     assert result.ok
-    assert [(one.epoch, one.version) for one in restored.published] == [(4, 3), (4, 5)]
+    assert [(record.epoch, record.version) for record in restored.published] == [(4, 3), (4, 5)]
     for epochs in ((1, 1), (5, 4), (0, 3)):
         assert restore(PUBLISHED, RestoreHistory(1, 1, epochs=epochs))[1].reason == Reason.INVALID
     assert restore(PUBLISHED, RestoreHistory(1, 1, epochs=(7,)))[1].reason == Reason.CONFLICT

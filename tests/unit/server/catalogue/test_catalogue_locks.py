@@ -301,4 +301,4 @@ async def test_format_6_is_written_only_with_locks_and_stays_readable(locks: Loc
     machine = CatalogueMachine((1, 2, 3))
     machine.restore(iter([memoryview(STORED.read_bytes())]))
     assert machine.locks == locks.world.machine.locks
-    assert [(one.name, one.token - FIRST) for one in machine.locks.claims()] == [("a", 0), ("a", 1), ("c", 2)]
+    assert [(claim.name, claim.token - FIRST) for claim in machine.locks.claims()] == [("a", 0), ("a", 1), ("c", 2)]

@@ -322,11 +322,13 @@ def test_snapshot_restores_the_complete_state(driver: Driver, chunk_bytes: int) 
     # Both machines must also handle further commands and retries identically.
     other = Driver(copy)
     other.sequence = driver.sequence
-    for one in (driver, other):
-        assert one.client("anna", 1, ClaimRank(1, 1, 1), sequence=6) == one.client("anna", 1, ClaimRank(1, 1, 1), 6)
-    for one in (driver, other):
-        one.client("anna", 1, CreateModel(spec("c")), sequence=50)
-        one.session("carl")
+    for replica in (driver, other):
+        assert replica.client("anna", 1, ClaimRank(1, 1, 1), sequence=6) == replica.client(
+            "anna", 1, ClaimRank(1, 1, 1), 6
+        )
+    for replica in (driver, other):
+        replica.client("anna", 1, CreateModel(spec("c")), sequence=50)
+        replica.session("carl")
     assert copy.models == machine.models
     assert list(copy._sessions) == list(machine._sessions)
 

@@ -39,9 +39,9 @@ async def open_(world: World, model: ModelRecord) -> ModelRecord:
     return await world.leader.lifecycle.open_model(world.caller(), model.model, model.generation, epoch)
 
 
-async def until(found: Callable[[], bool]) -> None:
+async def until(condition: Callable[[], bool]) -> None:
     for _ in range(1000):
-        if found():
+        if condition():
             return
         await asyncio.sleep(0)
     raise AssertionError("the condition never became true")
@@ -179,7 +179,7 @@ def test_settled_id_stops_at_the_lowest_model_being_created() -> None:
         )
         other = await world.leader.lifecycle.create_model(world.caller(), replace(SPEC, name="other"))
         await world.leader.lifecycle.delete_model(world.caller(), other.model, 1, force=False)
-        assert {one.settled for one in commands_sent(world, other, DeleteShard)} == {waits}  # type: ignore[union-attr]
+        assert {command.settled for command in commands_sent(world, other, DeleteShard)} == {waits}  # type: ignore[union-attr]
         creating.cancel()
 
     run(scenario)
@@ -198,7 +198,7 @@ def test_load_replaces_previous_generation_only_when_opened() -> None:
         model = await load(world)
         assert (model.generation, model.complete, model.open) == (2, True, False)
         assert world.machine.named("m") == before
-        assert [one.model for one in await world.leader.models()] == [before.model]
+        assert [record.model for record in await world.leader.models()] == [before.model]
         opened = await open_(world, model)
         assert world.machine.named("m") == opened
         await until(lambda: not world.machine.leaving)
@@ -214,7 +214,7 @@ def test_loaded_model_keeps_checkpoint_step_and_learning_rates() -> None:
     async def scenario(world: World) -> None:
         model = await open_(world, await load(world))
         assert (model.generation, model.loaded) == (1, FILE)
-        assert [(one.number, one.step, one.learning_rate, one.stage) for one in model.rates] == [
+        assert [(rate.number, rate.step, rate.learning_rate, rate.stage) for rate in model.rates] == [
             (1, 3, 0.5, RateStage.DONE),
             (2, 9, 0.25, RateStage.DONE),
         ]

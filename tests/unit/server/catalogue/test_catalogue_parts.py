@@ -26,9 +26,11 @@ class PartPublishers:
         self.whole = Publishing(world, 0)
 
     async def started(self, *versions: int) -> PartPublishers:
-        for one in (*self.parts, self.whole):
-            one.session = await one.world.leader.open_session(one.name.ljust(16).encode(), SECRET, one.name)
-            await one.started()
+        for publisher in (*self.parts, self.whole):
+            publisher.session = await publisher.world.leader.open_session(
+                publisher.name.ljust(16).encode(), SECRET, publisher.name
+            )
+            await publisher.started()
         for version in versions:
             await self.publish(version)
         return self
@@ -39,7 +41,7 @@ class PartPublishers:
         await self.whole.publish(version, parts=2)
 
     def versions(self) -> list[list[tuple[int, int]]]:
-        return [one.versions() for one in (self.whole, *self.parts)]
+        return [publisher.versions() for publisher in (self.whole, *self.parts)]
 
 
 def test_first_rollback_call_rolls_back_all_parts() -> None:
@@ -121,9 +123,9 @@ def test_stored_snapshot_with_parts_round_trips() -> None:
     copy = CatalogueMachine((1, 2, 3))
     copy.restore(iter([memoryview(STORED.read_bytes())]))
     for name in ("p", "p@part0", "p@part1"):
-        found = copy.named(name)
-        assert found is not None
-        assert (found.rollbacks, [one.version for one in found.published]) == (1, [1])
+        record = copy.named(name)
+        assert record is not None
+        assert (record.rollbacks, [published.version for published in record.published]) == (1, [1])
     assert b"".join(map(bytes, copy.snapshot())) == STORED.read_bytes()
 
 

@@ -100,7 +100,7 @@ def test_full_weights_can_be_attached_to_a_delta_version_later() -> None:
         record = await publish_delta(
             3, later_whole=full_weights.model, later_epoch=full_weights.initialization.epoch, later_version=2
         )
-        assert [(one.version, one.weights > 0, one.delta > 0) for one in record.published] == [
+        assert [(published.version, published.weights > 0, published.delta > 0) for published in record.published] == [
             (2, True, False),
             (3, False, True),
         ]
@@ -286,14 +286,17 @@ def test_retention_obeys_limits_and_keeps_newest_version_readable() -> None:
 
     def kept(keep: int, deltas: int, size: int = 0, there: tuple[VersionRecord, ...] = held) -> list[str]:
         command = PublishVersion(1, 1, 1, 1, 1, 1, DIGEST, LAYOUT, 1, keep, keep_deltas=deltas, keep_bytes=size)
-        return [f"{one.version}{'w' * bool(one.weights)}{'d' * bool(one.delta)}" for one in _kept(there, command)]
+        return [
+            f"{published.version}{'w' * bool(published.weights)}{'d' * bool(published.delta)}"
+            for published in _kept(there, command)
+        ]
 
     assert kept(2, 0) == ["5w", "6w"]
     assert kept(1, 3) == ["3", "4d", "5d", "6wd"]
     assert kept(2, 10) == ["1d", "2d", "3d", "4d", "5wd", "6wd"]
     assert kept(2, 10, 125) == ["4", "5d", "6wd"]
     assert kept(2, 10, 1) == ["6w"], "the newest version must be kept"
-    resting = (held[0], *(replace(one, weights=0) for one in held[1:5]), held[5])
+    resting = (held[0], *(replace(published, weights=0) for published in held[1:5]), held[5])
     assert kept(1, 0, there=resting[:5]) == ["1w", "2d", "3d", "4d", "5d"], "a delta keeps its base"
     assert kept(1, 2, 1, there=resting[:3]) == ["1w", "2d", "3d"]
     alone = (*resting[:5], replace(held[5], delta=0, delta_size=0))
@@ -302,8 +305,8 @@ def test_retention_obeys_limits_and_keeps_newest_version_readable() -> None:
     without = (*held[:4], replace(held[4], delta=0, delta_size=0), held[5])
     assert kept(1, 10, there=without) == ["5", "6wd"]
     reading = PublishVersion(1, 1, 1, 1, 1, 1, DIGEST, LAYOUT, 1, 1, held=(4).to_bytes(8, "little"))
-    assert [one.version for one in _kept(held, reading)] == [2, 6]
-    assert [one.version for one in _kept(held, replace(reading, keep_bytes=150))] == [6]
+    assert [published.version for published in _kept(held, reading)] == [2, 6]
+    assert [published.version for published in _kept(held, replace(reading, keep_bytes=150))] == [6]
 
 
 def test_publish_and_rollback_commands_round_trip() -> None:

@@ -64,7 +64,7 @@ def test_every_group_holds_before_any_gets_the_new_rate() -> None:
         groups = Groups(world, {1: 5, 2: 4, 3: 5})
         step = await world.leader.changes.set_learning_rate(world.caller(), model.model, 1, 0.1, 9)
         assert step == 9
-        assert {group: (one.step, one.learning_rate) for group, one in groups.rates.items()} == dict.fromkeys(
+        assert {group: (rate.step, rate.learning_rate) for group, rate in groups.rates.items()} == dict.fromkeys(
             (1, 2, 3), (9, float32(0.1))
         )
         done = world.machine.models[model.model]
@@ -82,7 +82,7 @@ def test_change_moves_to_a_later_step_when_training_overtakes_it() -> None:
         groups = Groups(world, {1: 5, 2: 5, 3: 5}, runs=3)
         step = await world.leader.changes.set_learning_rate(world.caller(), model.model, 1, 0.1, None)
         assert step > 6
-        assert {one.step for one in groups.rates.values()} == {step}
+        assert {rate.step for rate in groups.rates.values()} == {step}
         assert set(groups.holds.values()) == {(1, step)}
 
     run(scenario)
@@ -175,7 +175,7 @@ def test_concurrent_rate_changes_each_complete_or_fail() -> None:
         results = await asyncio.gather(*requests, return_exceptions=True)
         # A request may be rejected because the other is in progress.
         assert all(step in (10, 20) or isinstance(step, Refusal) for step in results)
-        assert [one.stage for one in world.machine.models[model.model].rates] == [RateStage.DONE] * sum(
+        assert [rate.stage for rate in world.machine.models[model.model].rates] == [RateStage.DONE] * sum(
             isinstance(step, int) for step in results
         )
         succeeded = [step for step in results if isinstance(step, int)]

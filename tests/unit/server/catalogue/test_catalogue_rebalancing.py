@@ -68,9 +68,9 @@ async def request(cluster, admin, wanted):
 def finish(cluster, *wanted, requests=200):
     """Run the requests concurrently until they are complete, or interrupt them after that many rounds."""
 
-    async def repeat(admin, one):
+    async def repeat(admin, change):
         for _ in range(requests):
-            plan = await request(cluster, admin, one)
+            plan = await request(cluster, admin, change)
             await asyncio.sleep(1)
             if plan.progress is None or plan.progress.settled:
                 return True
@@ -80,7 +80,7 @@ def finish(cluster, *wanted, requests=200):
         admin = administration(cluster)
         admin.mover.poke()
         try:
-            finished.extend(await asyncio.gather(*(repeat(admin, one) for one in wanted)))
+            finished.extend(await asyncio.gather(*(repeat(admin, change) for change in wanted)))
         finally:
             admin.mover.end()
 
@@ -135,7 +135,7 @@ def test_two_rebalances_at_once_make_each_move_once():
 def test_six_servers_shrink_to_three_even_if_the_metadata_leader_leaves(drains):
     cluster = cluster_of(6)
     assert finish(cluster, TransferTo(0, 5))
-    assert all(finish(cluster, one) for one in drains)
+    assert all(finish(cluster, drain) for drain in drains)
     assert replica_counts(cluster) == {1: 7, 2: 7, 3: 7, 4: 0, 5: 0, 6: 0}
     cluster.check()
 

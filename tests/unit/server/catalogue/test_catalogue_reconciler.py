@@ -142,4 +142,4 @@ def test_reconciler_does_not_spin_while_waiting_for_a_slow_group() -> None:
 
     turns, confirmed = asyncio.run(scenario())
     assert turns < 10
-    assert [one.view for one in confirmed] == [1, 1]
+    assert [group.view for group in confirmed] == [1, 1]

@@ -172,8 +172,8 @@ def test_invalid_roster_is_rejected() -> None:
 
 def test_roster_command_round_trips() -> None:
     command = roster(member(0), Member(2, 3, 7, 1 << 40), round_=9, view=4)
-    for one in (command, replace(command, before=((0, 3), (7, 1)))):
-        assert decode(encode(CommandEnvelope(one))) == CommandEnvelope(one)
+    for variant in (command, replace(command, before=((0, 3), (7, 1)))):
+        assert decode(encode(CommandEnvelope(variant))) == CommandEnvelope(variant)
 
 
 def test_stored_snapshot_with_rounds_round_trips() -> None:

@@ -42,19 +42,19 @@ def placed(groups: tuple[int, ...], *specs: ModelSpec) -> list[ModelRecord]:
     return models
 
 
-def check_cover(one: ModelRecord) -> None:
-    covered = [block for shard in one.shards for block in range(shard.first_block, shard.first_block + shard.blocks)]
-    assert covered == list(range(Layout(one.spec).blocks))
-    assert len({shard.group for shard in one.shards}) == len(one.shards)
-    assert all(shard.blocks for shard in one.shards)
+def check_cover(record: ModelRecord) -> None:
+    covered = [block for shard in record.shards for block in range(shard.first_block, shard.first_block + shard.blocks)]
+    assert covered == list(range(Layout(record.spec).blocks))
+    assert len({shard.group for shard in record.shards}) == len(record.shards)
+    assert all(shard.blocks for shard in record.shards)
 
 
 @pytest.mark.parametrize("groups", [1, 3, 4, 16])
 @pytest.mark.parametrize("blocks", [1, 2, 7, 64, 1000])
 def test_block_counts_of_groups_differ_by_at_most_one(groups: int, blocks: int) -> None:
-    (one,) = placed(tuple(range(1, groups + 1)), spec(blocks * BLOCK // 4))
-    check_cover(one)
-    counts = [shard.blocks for shard in one.shards] + [0] * (groups - len(one.shards))
+    (record,) = placed(tuple(range(1, groups + 1)), spec(blocks * BLOCK // 4))
+    check_cover(record)
+    counts = [shard.blocks for shard in record.shards] + [0] * (groups - len(record.shards))
     assert max(counts) - min(counts) <= 1
 
 
@@ -66,9 +66,9 @@ def test_new_model_goes_to_the_least_loaded_group() -> None:
 
 
 def test_short_last_block_goes_to_the_shard_with_most_blocks() -> None:
-    (one,) = placed((1, 2, 3), spec(3 * BLOCK // 4 + 1))
-    assert one.shards[-1].blocks == 2
-    assert shard_bytes(Layout(one.spec), one.shards[-1]) == BLOCK + 4
+    (record,) = placed((1, 2, 3), spec(3 * BLOCK // 4 + 1))
+    assert record.shards[-1].blocks == 2
+    assert shard_bytes(Layout(record.spec), record.shards[-1]) == BLOCK + 4
 
 
 def test_group_loads_stay_within_one_block_for_random_models() -> None:
@@ -83,13 +83,13 @@ def test_group_loads_stay_within_one_block_for_random_models() -> None:
             models.append(model(number, what, place(ShardingRule.BY_BYTES, what, number, loads(groups, models))))
             check_cover(models[-1])
             held = loads(groups, models)
-            assert sum(held.values()) == sum(one.spec.parameters * 4 for one in models)
+            assert sum(held.values()) == sum(record.spec.parameters * 4 for record in models)
             assert max(held.values()) - min(held.values()) <= max(sizes[:number])
 
 
 def test_equal_small_models_are_spread_over_all_groups() -> None:
     models = placed((1, 2, 3), *(spec(10, name=str(i)) for i in range(6)))
-    assert sorted(one.shards[0].group for one in models) == [1, 1, 2, 2, 3, 3]
+    assert sorted(record.shards[0].group for record in models) == [1, 1, 2, 2, 3, 3]
 
 
 def create(rule: int) -> bytes:
@@ -130,7 +130,7 @@ def test_log_of_an_older_release_keeps_its_placement() -> None:
 def test_placement_is_deterministic() -> None:
     what = spec(123_457)
     models = placed((1, 2, 3), spec(50_000), spec(3, name="n"))
-    again = [replace(one) for one in models]
+    again = [replace(record) for record in models]
     held = loads((1, 2, 3), models)
     assert held == loads((1, 2, 3), again)
     assert place(ShardingRule.BY_BYTES, what, 3, held) == place(ShardingRule.BY_BYTES, what, 3, dict(held))
@@ -147,15 +147,15 @@ def test_placement_is_unchanged_after_a_snapshot_restore() -> None:
     )
     machine.apply(Entry(1, 1, EntryKind.NORMAL, payload, crc32c(payload)))
 
-    def create_at(one: CatalogueMachine, index: int, what: ModelSpec) -> None:
+    def create_at(catalogue: CatalogueMachine, index: int, what: ModelSpec) -> None:
         payload = commands.encode(CommandEnvelope(CreateModel(what), 1, index, b"d" * 32))
-        assert one.apply(Entry(1, index, EntryKind.NORMAL, payload, crc32c(payload))).ok
+        assert catalogue.apply(Entry(1, index, EntryKind.NORMAL, payload, crc32c(payload))).ok
 
     create_at(machine, 2, spec(5000))
     other = CatalogueMachine((1, 2, 3))
     other.restore(memoryview(bytes(chunk)) for chunk in machine.snapshot())
-    for one in (machine, other):
-        create_at(one, 3, spec(3000, name="n"))
+    for catalogue in (machine, other):
+        create_at(catalogue, 3, spec(3000, name="n"))
     assert machine.models[2].shards == other.models[2].shards
     assert {shard.group for shard in machine.models[2].shards} == {2, 3}
 

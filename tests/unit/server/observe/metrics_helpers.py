@@ -59,20 +59,20 @@ def full_scrape() -> str:
         return pb.NodeStatus(node=1, state="serving", groups=[state])
 
     steps.applied_late(8, 0, 1)
-    one = metrics([shard(7, "mine"), asynchronous_shard(8, "async", (1,))], load, steps)
-    one._status = status
+    collector = metrics([shard(7, "mine"), asynchronous_shard(8, "async", (1,))], load, steps)
+    collector._status = status
     rounds = (
         RoundRecord(3, 4, (Member(1, 1, 1),), late=(0,)),
         RoundRecord(4, 5, (Member(0, 1, 1), Member(2, 1, 1)), late=(1,)),
     )
     model: Any = SimpleNamespace(model=7, spec=SimpleNamespace(name="mine"), rounds=rounds)
-    one._catalogue = lambda: [model]
-    one._gauges = lambda: dict.fromkeys(GAUGES, 1.0)
-    one._disk.seen = Space(1, 1, 1, 1)
-    return asyncio.run(one.text()).decode()
+    collector._catalogue = lambda: [model]
+    collector._gauges = lambda: dict.fromkeys(GAUGES, 1.0)
+    collector._disk.seen = Space(1, 1, 1, 1)
+    return asyncio.run(collector.text()).decode()
 
 
 def asynchronous_shard(model: int, name: str, clocks: tuple[int, ...]) -> Any:
-    one = shard(model, name, sum(clocks), Mode.ASP)
-    one.info.index_of, one.published[0].clocks = lambda block: block, clocks
-    return one
+    mock_shard = shard(model, name, sum(clocks), Mode.ASP)
+    mock_shard.info.index_of, mock_shard.published[0].clocks = lambda block: block, clocks
+    return mock_shard

@@ -60,8 +60,8 @@ def test_push_streams_are_labeled_with_the_training_mode() -> None:
     load = Load()
     load.push_streams.update({1: 2, 2: 3})
     shards = [shard(1, "steps"), shard(2, "rounds", mode=Mode.ROUNDS), shard(3, "idle")]
-    found = re.findall(r"model_push_streams({.*} .*)", text_of(shards, load, StepFigures(Clock())))
-    assert sorted(found) == ['{mode="fixed",model="steps"} 2.0', '{mode="rounds",model="rounds"} 3.0']
+    series = re.findall(r"model_push_streams({.*} .*)", text_of(shards, load, StepFigures(Clock())))
+    assert sorted(series) == ['{mode="fixed",model="steps"} 2.0', '{mode="rounds",model="rounds"} 3.0']
 
 
 def test_only_committed_proposals_are_timed() -> None:

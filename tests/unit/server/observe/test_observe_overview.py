@@ -81,7 +81,7 @@ def test_incident_history_is_limited() -> None:
     incidents = Incidents(1, lambda: 5.0)
     for second in range(3 * KEPT):
         incidents.look({2, 3} if second % 2 else {2}, {1: 1 + second // 10})
-    reported = [one.text for one in incidents.told()]
+    reported = [incident.text for incident in incidents.told()]
     assert len(reported) == KEPT
     assert {"node 3 is disconnected", "node 3 is connected", "node 1 leads group 1"} == set(reported)
 

@@ -10,9 +10,9 @@ NEW = replace(OLD, address="new:1")
 
 
 def groups() -> Groups:
-    found = Groups(node=1, addresses={1: "one:1", 2: "new:1"}, layout={})
-    found.moved = {2: (OLD.node_uuid, "new:1")}
-    return found
+    node_groups = Groups(node=1, addresses={1: "one:1", 2: "new:1"}, layout={})
+    node_groups.moved = {2: (OLD.node_uuid, "new:1")}
+    return node_groups
 
 
 def test_new_address_overrides_the_record_until_it_is_updated() -> None:

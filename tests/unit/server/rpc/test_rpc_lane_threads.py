@@ -58,8 +58,8 @@ def serving(dedicated_max=0):
     try:
         yield serve
     finally:
-        for one in served:
-            one.close()
+        for lane in served:
+            lane.close()
         pool.close()
 
 
@@ -69,8 +69,8 @@ FRAMES = [(b"empty", b""), (b"", b"x"), (b"block", os.urandom(2 << 20)), (b"smal
 def test_thread_count_is_limited_for_many_lanes():
     before = set(threading.enumerate())
     with serving(DEDICATED_MAX) as serve:
-        for one in [serve(connected()) for _ in range(3 * DEDICATED_MAX)]:
-            one.echo(FRAMES[:2])
+        for lane in [serve(connected()) for _ in range(3 * DEDICATED_MAX)]:
+            lane.echo(FRAMES[:2])
         assert len(set(threading.enumerate()) - before) == 2 * DEDICATED_MAX + POLLERS
 
 
@@ -94,12 +94,12 @@ def test_frames_pass_under_tls(tmp_path):
     sockets = [lane.connection for lane in connected()]
 
     async def handshake():
-        for one in sockets:
-            one.setblocking(False)
+        for connection in sockets:
+            connection.setblocking(False)
         return await asyncio.gather(secure(sockets[0], loaded.client, HOST), secure(sockets[1], loaded.server))
 
     with serving() as serve:
-        serve([Lane(one) for one in asyncio.run(handshake())]).echo(FRAMES)
+        serve([Lane(connection) for connection in asyncio.run(handshake())]).echo(FRAMES)
 
 
 @pytest.mark.parametrize(

@@ -355,7 +355,7 @@ def test_only_idle_connections_above_a_hosts_share_are_closed() -> None:
             few = [opened.enter_context(socket.create_connection(where, 5)) for _ in range(3)]
             for _ in (*many, *few):
                 opened.enter_context(listening.accept()[0])
-            busy = {(host, str(port)) for host, port in (one.getsockname() for one in many[:2])}
+            busy = {(host, str(port)) for host, port in (connection.getsockname() for connection in many[:2])}
             counters = Counters()
             idle = IdleConnections(port=where[1], share=3, served=lambda: busy, counters=counters)
             await idle.look()
@@ -364,7 +364,7 @@ def test_only_idle_connections_above_a_hosts_share_are_closed() -> None:
             assert counters.all() == {"refused_idle_connection": 3}
             left = connections(where[1])
             assert busy <= left
-            assert {(host, str(port)) for host, port in (one.getsockname() for one in few)} <= left
+            assert {(host, str(port)) for host, port in (connection.getsockname() for connection in few)} <= left
 
     run(scenario)
 
@@ -516,14 +516,14 @@ def test_sever_closes_only_the_given_connection(family: int, host: str, name: st
         listening.bind((host, 0))
         listening.listen()
         with (
-            socket.create_connection(listening.getsockname()) as one,
+            socket.create_connection(listening.getsockname()) as connection,
             socket.create_connection(listening.getsockname()) as other,
         ):
             ends = [listening.accept()[0] for _ in range(2)]
-            one.settimeout(30)
-            assert connection_of(name.format(one.getsockname()[1])) in connections(listening.getsockname()[1])
-            assert sever({connection_of(name.format(one.getsockname()[1]))}) == 1
-            assert one.recv(1) == b"", "the other end is gone"
+            connection.settimeout(30)
+            assert connection_of(name.format(connection.getsockname()[1])) in connections(listening.getsockname()[1])
+            assert sever({connection_of(name.format(connection.getsockname()[1]))}) == 1
+            assert connection.recv(1) == b"", "the other end is gone"
             ends[1].sendall(b"x")
             assert other.recv(1) == b"x"
             assert not sever({connection_of("unix:nowhere")})

@@ -68,7 +68,7 @@ def test_both_lane_threads_exit_when_the_client_closes_an_idle_lane() -> None:
     async def scenario() -> list[threading.Thread]:
         before = set(threading.enumerate())
         client, _, ended = await lane_of()
-        started = [one for one in set(threading.enumerate()) - before if one.name.startswith("lane ")]
+        started = [running for running in set(threading.enumerate()) - before if running.name.startswith("lane ")]
         client.close()
         await ended.wait()
         return started

@@ -51,7 +51,8 @@ def row_frames(step: int, value: float = 1.0) -> list[PushFrame]:
     batch = summed(TABLE, distinct(KEYS), np.full((len(KEYS), TABLE.dim), value, np.float32))
     pieces = [piece.data for piece in cut(pack([batch]), SPEC.block_bytes)]
     return [
-        PushFrame(block=PART, step=step, payload=one, crc=crc32c(one), more=one is not pieces[-1]) for one in pieces
+        PushFrame(block=PART, step=step, payload=piece, crc=crc32c(piece), more=piece is not pieces[-1])
+        for piece in pieces
     ]
 
 
@@ -90,6 +91,8 @@ def revised() -> Node:
 if __name__ == "__main__":
     stored_node = stored()
     payloads = [bytes(entry.payload) for entry in stored_node.log.committed]
-    (COMPAT / "shard-6.commands").write_bytes(b"".join(len(one).to_bytes(4, "little") + one for one in payloads))
+    (COMPAT / "shard-6.commands").write_bytes(
+        b"".join(len(payload).to_bytes(4, "little") + payload for payload in payloads)
+    )
     (COMPAT / "shard-6.snapshot").write_bytes(b"".join(map(bytes, stored_node.machine.snapshot())))
     (COMPAT / "shard-8.snapshot").write_bytes(b"".join(map(bytes, revised().machine.snapshot())))

@@ -43,7 +43,7 @@ def stored_state():
 
 def test_a_push_that_is_in_the_log_twice_counts_once():
     machine = kit.machine_with(kit.opening_commands(SPEC))
-    results = [machine.apply(kit.as_entry(one)) for one in (push(0, 0), push(1, 0), push(0, 0))]
+    results = [machine.apply(kit.as_entry(command)) for command in (push(0, 0), push(1, 0), push(0, 0))]
     assert [type(result) for result in results] == [Updated, Updated, Duplicate]
     assert machine.shards[kit.MODEL].published[0].clocks == (1, 1)
 
@@ -64,7 +64,7 @@ def test_invalid_push_is_rejected_without_effect(command, reason):
     machine = stored_state()
     before = list(machine.shards[kit.MODEL].published)
     assert machine.apply(kit.as_entry(command)).reason is reason
-    assert all(one is other for one, other in zip(before, machine.shards[kit.MODEL].published, strict=True))
+    assert all(old is new for old, new in zip(before, machine.shards[kit.MODEL].published, strict=True))
 
 
 def test_a_stored_snapshot_has_the_clocks_of_blocks_and_pins():
@@ -82,9 +82,9 @@ def test_a_stored_snapshot_has_the_clocks_of_blocks_and_pins():
 
 
 def test_stored_format_5_checkpoint_restores_the_clocks():
-    found = files.read(COMPAT / "checkpoint-5.npz")
-    assert (found.spec, found.step) == (SPEC, 2)
-    assert found.scalars[:, -2:].tolist() == [[2, 1], [2, 0]]
+    checkpoint = files.read(COMPAT / "checkpoint-5.npz")
+    assert (checkpoint.spec, checkpoint.step) == (SPEC, 2)
+    assert checkpoint.scalars[:, -2:].tolist() == [[2, 1], [2, 0]]
 
 
 def test_interleaved_row_pieces_of_two_ranks_are_applied_once():
@@ -101,7 +101,7 @@ def test_interleaved_row_pieces_of_two_ranks_are_applied_once():
         alone = replace(info, view=kit.view_of(spec, epochs=(1 - rank, rank)))
         rows = b"".join(pack([summed(table, keys, np.full((400, 4), -(10.0**rank), np.float32))]))
         first = RowSum(alone, 1, 0).take(rank, PushFrame(block=1, payload=rows, crc=crc32c(rows))).complete()
-        return [one.payload for one in (first, *first.more)]
+        return [frame.payload for frame in (first, *first.more)]
 
     log = [piece for pair in zip(pieces(0), pieces(1), strict=True) for piece in pair]
     assert len(log) >= 4

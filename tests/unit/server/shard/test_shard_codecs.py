@@ -172,11 +172,11 @@ def test_a_snapshot_keeps_the_codec_of_the_log() -> None:
     same digest.
     """
     spec = model_spec(log_codec=Codec.BF16)
-    one, other = machine_with(opening_commands(spec)), ShardMachine(1)
-    other.restore(iter([memoryview(bytes(chunk)) for chunk in one.snapshot()]))
-    assert other.shards[MODEL].info.create.spec.log_codec is Codec.BF16
+    original, restored = machine_with(opening_commands(spec)), ShardMachine(1)
+    restored.restore(iter([memoryview(bytes(chunk)) for chunk in original.snapshot()]))
+    assert restored.shards[MODEL].info.create.spec.log_codec is Codec.BF16
     command = as_entry(update_command(spec, 0, 0, codec=Codec.BF16))
-    first, second = one.apply(command), other.apply(command)
+    first, second = original.apply(command), restored.apply(command)
     assert isinstance(first, Updated)
     assert isinstance(second, Updated)
     assert first.digest == second.digest
@@ -361,9 +361,9 @@ def test_skipped_step_reuses_the_encoded_weights(monkeypatch: pytest.MonkeyPatch
 
 def read(node: Node, version: int, **more: Any) -> Value:
     want = BlockRead(model=MODEL, generation=1, placement_epoch=PLACEMENT, block=0, version=version)
-    found = node.leader.read(want, lambda: None)
-    assert isinstance(found, Value)
-    return found
+    result = node.leader.read(want, lambda: None)
+    assert isinstance(result, Value)
+    return result
 
 
 def test_replicas_encode_identically_and_cache_only_the_newest_version(
@@ -381,8 +381,8 @@ def test_replicas_encode_identically_and_cache_only_the_newest_version(
     encoder = Encoder(monkeypatch)
     for version, encode_count in ((2, 2), (1, 6)):
         got: list[EncodedBlock] = []
-        for one in (node, follower, node, follower):
-            one.leader.encoded(read(one, version), Codec.BF16, got.append)
+        for replica in (node, follower, node, follower):
+            replica.leader.encoded(read(replica, version), Codec.BF16, got.append)
         assert len({bytes(encoded.payload) for encoded in got}) == 1
         assert len(got) == 4
         assert len(encoder.codecs_used) == encode_count, "only the newest version is cached"
@@ -410,11 +410,11 @@ def test_cached_encoding_is_dropped_when_its_version_is_superseded() -> None:
 
 def test_encodings_are_cached_and_fp32_is_not_copied() -> None:
     weights = np.arange(5, dtype=np.float32)
-    one = Encodings(weights, crc32c(weights.data.cast("B")))
-    assert one.ready(Codec.BF16) is None
-    encoded_result = one.make(Codec.BF16)
-    assert one.make(Codec.BF16) is one.ready(Codec.BF16) is encoded_result
-    assert np.shares_memory(np.frombuffer(one.make(Codec.FP32).payload, np.uint8), weights)
+    cache = Encodings(weights, crc32c(weights.data.cast("B")))
+    assert cache.ready(Codec.BF16) is None
+    encoded_result = cache.make(Codec.BF16)
+    assert cache.make(Codec.BF16) is cache.ready(Codec.BF16) is encoded_result
+    assert np.shares_memory(np.frombuffer(cache.make(Codec.FP32).payload, np.uint8), weights)
 
 
 def test_new_leader_replies_to_a_retry_in_the_requested_codec() -> None:

@@ -36,19 +36,19 @@ def content(machine: ShardMachine) -> bytes:
 
 def held_by_state(machine: ShardMachine) -> dict[int, int]:
     shard = machine.shards[MODEL]
-    found: dict[int, int] = {}
+    sizes: dict[int, int] = {}
     for seen, own in zip(shard.published, shard.private, strict=True):
         for buffer in (seen.weights, seen.previous, *own.slots):
             if buffer is not None:
-                found[id(buffer)] = buffer.nbytes
-    return found
+                sizes[id(buffer)] = buffer.nbytes
+    return sizes
 
 
 def held_by_snapshot(chunks: Any) -> dict[int, int]:
     """Return the size of every array that the snapshot generator references, found by inspecting its local
     variables.
     """
-    found: dict[int, int] = {}
+    sizes: dict[int, int] = {}
 
     def look(value: Any) -> None:
         if isinstance(value, list | tuple):
@@ -58,13 +58,13 @@ def held_by_snapshot(chunks: Any) -> dict[int, int]:
             if hasattr(value, name) and not hasattr(value, "__len__"):
                 look(getattr(value, name))
         if hasattr(value, "nbytes") and hasattr(value, "dtype"):
-            found[id(value)] = value.nbytes
+            sizes[id(value)] = value.nbytes
 
     frame = chunks.gi_frame
     if frame is not None:
         for value in frame.f_locals.values():
             look(value)
-    return found
+    return sizes
 
 
 def extra_bytes(machine: ShardMachine, chunks: Iterator[Any]) -> int:

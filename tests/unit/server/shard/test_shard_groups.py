@@ -55,10 +55,10 @@ def test_snapshot_without_new_features_keeps_format_3():
 
 
 def test_stored_format_2_checkpoint_is_readable():
-    found, expected = files.read(COMPAT / "checkpoint-2.npz"), checkpoint()
-    assert (found.spec, found.step, found.records) == (expected.spec, 3, expected.records)
+    actual, expected = files.read(COMPAT / "checkpoint-2.npz"), checkpoint()
+    assert (actual.spec, actual.step, actual.records) == (expected.spec, 3, expected.records)
     np.testing.assert_equal(
-        (found.weights, found.slots, found.scalars), (expected.weights, expected.slots, expected.scalars)
+        (actual.weights, actual.slots, actual.scalars), (expected.weights, expected.slots, expected.scalars)
     )
 
 

@@ -384,10 +384,10 @@ def test_out_of_order_blocks_are_rejected_to_prevent_deadlock() -> None:
     in order (bug: any_block_order).
     """
     node, spec = started(blocks=6, options=LeaderOptions(window_blocks=2))
-    one, other = Rank(node, spec, 0), Rank(node, spec, 1)
-    one.push(0, *range(6))
-    other.push(0, *reversed(range(6)))
-    refusal = other.replies.refusal
+    first, second = Rank(node, spec, 0), Rank(node, spec, 1)
+    first.push(0, *range(6))
+    second.push(0, *reversed(range(6)))
+    refusal = second.replies.refusal
     assert refusal is not None, "the rank would wait forever"
     assert refusal.reason is Reason.OUT_OF_ORDER
     assert (refusal.field, refusal.expected, refusal.received) == ("block", "0", "5")

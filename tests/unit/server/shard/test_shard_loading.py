@@ -176,11 +176,14 @@ def test_partly_applied_step_is_loaded_despite_repeated_commands() -> None:
         assert not isinstance(applied(machine, command), Rejected)
         machine = restored(machine)
     for step in (None, STEPS, STEPS + 1):
-        for one in (source, machine) if step else ():
-            apply_step(one, step)
+        for replica in (source, machine) if step else ():
+            apply_step(replica, step)
         left, right = (
-            [(block.digests[-1], block.at(block.version - 1)[1]) for block in one.shards[MODEL].published[: step or 1]]
-            for one in (source, machine)
+            [
+                (block.digests[-1], block.at(block.version - 1)[1])
+                for block in replica.shards[MODEL].published[: step or 1]
+            ]
+            for replica in (source, machine)
         )
         assert left == right
 
@@ -229,12 +232,12 @@ def test_load_and_delete_commands_round_trip() -> None:
     source = trained(adam(0.5))
     for command in (load_command(spec, 5), DeleteShard(model=MODEL, generation=2, settled=9)):
         assert decode(encode(command)) == command
-    for one in (parts(source)[0], parts(source)[-1]):
-        found = decode(bytes(encode(one)))
-        assert isinstance(found, InitialBlock)
-        assert (found.part, found.scalars, found.loaded) == (one.part, one.scalars, True)
-        assert found.values is not None
-        assert found.values.tobytes() == one.values.tobytes()  # type: ignore[union-attr]
+    for block in (parts(source)[0], parts(source)[-1]):
+        decoded = decode(bytes(encode(block)))
+        assert isinstance(decoded, InitialBlock)
+        assert (decoded.part, decoded.scalars, decoded.loaded) == (block.part, block.scalars, True)
+        assert decoded.values is not None
+        assert decoded.values.tobytes() == block.values.tobytes()  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("count", [7, 2**31], ids=str)

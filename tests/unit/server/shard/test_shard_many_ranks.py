@@ -86,7 +86,7 @@ def test_stored_commands_of_many_ranks_are_applied():
         end = 4 + struct.unpack_from("<I", data)[0]
         commands.append(data[4:end])
         data = data[end:]
-    assert commands[-2:] == [bytes(encode(one)) for one in stored_commands()[-2:]]
+    assert commands[-2:] == [bytes(encode(command)) for command in stored_commands()[-2:]]
     shard = kit.machine_with(commands).shards[MODEL]
     assert shard.published[0].clocks == (0,) * 69 + (1,)
     assert shard.values.gathered[0, "k"].complete

@@ -169,9 +169,9 @@ def test_pinned_weights_and_optimizer_state_can_be_pulled() -> None:
 
     def read(version: int, part: int) -> Value:
         want = BlockRead(model=MODEL, generation=1, placement_epoch=PLACEMENT, block=1, version=version, part=part)
-        found = node.leader.read(want, lambda: None)
-        assert isinstance(found, Value)
-        return found
+        result = node.leader.read(want, lambda: None)
+        assert isinstance(result, Value)
+        return result
 
     kept = node.machine.shards[MODEL].kept[1]
     assert kept is not None

@@ -23,9 +23,9 @@ def never() -> None:
 
 
 def value(node: Node, **more: Any) -> Value:
-    found = node.leader.read(want(**more), never)
-    assert isinstance(found, Value)
-    return found
+    result = node.leader.read(want(**more), never)
+    assert isinstance(result, Value)
+    return result
 
 
 def refusal(node: Node, **more: Any) -> Refusal:

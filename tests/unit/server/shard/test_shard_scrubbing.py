@@ -55,32 +55,32 @@ def test_idle_replicas_keep_comparing_digests_without_alarms() -> None:
 def scrubber(blocks: int, period_ms: int) -> tuple[Scrubber, HeldThread, list[Finding]]:
     spec = model_spec(blocks=blocks)
     machine = machine_with(opening_commands(spec))
-    thread, found = HeldThread(at_once=False), list[Finding]()
-    return Scrubber(machine, thread, period_ms=period_ms, found=found.extend), thread, found
+    thread, findings = HeldThread(at_once=False), list[Finding]()
+    return Scrubber(machine, thread, period_ms=period_ms, found=findings.extend), thread, findings
 
 
 def test_scrubber_checks_every_block_per_period_in_small_jobs() -> None:
     """In one period, the scrubber checks each of 50 blocks once, in order. It queues one job at a time, with at most
     BLOCKS_A_TURN blocks.
     """
-    scrub, thread, found = scrubber(blocks=50, period_ms=10_000)
+    scrub, thread, findings = scrubber(blocks=50, period_ms=10_000)
     for now_ms in range(0, 10_001, 1000):
         scrub.tick(now_ms)
         while thread.waiting:
-            before = len(found)
+            before = len(findings)
             thread.run_one()
-            assert len(found) - before <= BLOCKS_A_TURN
+            assert len(findings) - before <= BLOCKS_A_TURN
             assert len(thread.waiting) <= 1
-    assert [finding.key for finding in found] == [(MODEL, block, 0) for block in range(50)]
-    assert all(finding.digest is not None and not finding.wrong for finding in found)
+    assert [finding.key for finding in findings] == [(MODEL, block, 0) for block in range(50)]
+    assert all(finding.digest is not None and not finding.wrong for finding in findings)
 
 
 def test_scrubber_does_not_catch_up_after_a_long_pause() -> None:
-    scrub, thread, found = scrubber(blocks=50, period_ms=100_000)
+    scrub, thread, findings = scrubber(blocks=50, period_ms=100_000)
     scrub.tick(0)
     scrub.tick(10**9)
     thread.run_all()
-    assert len(found) <= 50 * ELAPSED_MS_MAX // 100_000
+    assert len(findings) <= 50 * ELAPSED_MS_MAX // 100_000
 
 
 def test_scrubber_queues_at_most_one_job() -> None:

@@ -71,11 +71,11 @@ def test_snapshot_includes_current_and_previous_versions() -> None:
     restored.restore(cut(stream(machine), 1000))
     for mine, theirs in zip(machine.shards[MODEL].published, restored.shards[MODEL].published, strict=True):
         for version in (2, 3):
-            kept, found = mine.at(version), theirs.at(version)
+            kept, copied = mine.at(version), theirs.at(version)
             assert kept is not None
-            assert found is not None
-            assert kept[0].tobytes() == found[0].tobytes()
-            assert kept[1] == found[1]
+            assert copied is not None
+            assert kept[0].tobytes() == copied[0].tobytes()
+            assert kept[1] == copied[1]
 
 
 def test_a_skipped_step_keeps_one_buffer_for_both_versions() -> None:

@@ -78,7 +78,7 @@ def test_staged_sums_are_applied_by_one_command_after_the_release(norm):
     """
     node = started()
     ranks = pushed(node)
-    assert [(one.block, one.staged) for one in pending(node)] == [(1, True), (3, True)]
+    assert [(command.block, command.staged) for command in pending(node)] == [(1, True), (3, True)]
     node.settle()
     release(ranks[:1], norm)
     assert (node.versions(), pending(node)) == ([0, 0], [])
@@ -131,7 +131,7 @@ def test_stored_format_7_log_and_snapshot_agree():
     machine = restored([stored])
     before = [block.weights for block in machine.shards[MODEL].published]
     results = machine.apply(entries[-1]).results
-    assert [(one.block, one.version, one.norm) for one in results] == [(1, 1, NORM), (3, 1, NORM)]
+    assert [(result.block, result.version, result.norm) for result in results] == [(1, 1, NORM), (3, 1, NORM)]
     for result, weights in zip(results, before, strict=True):  # AdamW's first step has the size of the rate
         np.testing.assert_allclose(np.median(abs(result.weights - weights)), 0.1, atol=1e-3)
 
@@ -254,4 +254,4 @@ def test_single_block_model_needs_no_release_unless_held(holds):
     if holds:
         assert not node.log.pending
         ranks[0].send(PushFrame(block=0, step=0, kind=PushKind.RELEASE, norm=NORM))
-    assert [one.grouped.norm for one in pending(node)] == [NORM]
+    assert [command.grouped.norm for command in pending(node)] == [NORM]

@@ -56,7 +56,7 @@ def test_fast_rank_is_limited_by_the_node_window() -> None:
 def test_waiting_group_resumes_when_another_frees_window_space() -> None:
     """One group fills the shared window. The other group's second block waits until the first group's sums complete."""
     sum_window = SumWindow(2 * BLOCK)
-    one, (fast, slow) = leading(sum_window)
+    first, (fast, slow) = leading(sum_window)
     other, (left, right) = leading(sum_window)
     fast.push(0, 0, 1)
     left.push(0, 0, 1)
@@ -65,7 +65,7 @@ def test_waiting_group_resumes_when_another_frees_window_space() -> None:
     slow.push(0, 0, 1)
     assert not left.held, "the freed space must wake the other group"
     right.push(0, 0, 1)
-    for node in (one, other):
+    for node in (first, other):
         node.settle()
         assert node.versions()[:2] == [1, 1]
     assert sum_window.bytes == 0
@@ -116,8 +116,8 @@ def test_open_sums_are_freed_when_all_workers_disconnect() -> None:
     right.push(0, 0, 1, 2)
     for rank in (Rank(node, ranks[0].spec, number) for number in range(3)):
         rank.push(0, *range(6))
-    for one in (node, other):
-        one.settle()
+    for leader in (node, other):
+        leader.settle()
     assert node.versions() == [1] * 6
     for block in range(6):
         assert same_bits(node.weights(block), expected_weights(ranks[0].spec, block, 1))
@@ -133,8 +133,8 @@ def test_abandoned_sum_is_freed_when_a_contribution_proves_invalid() -> None:
     node.thread.at_once = False
     rank.push(0, 0)
     other.push(0, 0, crc=1)
-    for one in (rank, other):
-        one.stream.close()
+    for sender in (rank, other):
+        sender.stream.close()
     assert sum_window.bytes == 2 * BLOCK, "the sum still appears complete"
     node.thread.run_all()
     assert sum_window.bytes == 0
@@ -167,7 +167,7 @@ def test_all_groups_finish_for_any_window_size(seed: int) -> None:
     for step in range(2):
         turns = [(rank, block) for _, ranks in groups for rank in ranks for block in range(4)]
         order = sorted(range(len(turns)), key=lambda _: rng.random())
-        queues = {id(rank): [block for one, block in turns if one is rank] for rank, _ in turns}
+        queues = {id(rank): [block for sender, block in turns if sender is rank] for rank, _ in turns}
         for place in order:
             rank, _ = turns[place]
             rank.push(step, queues[id(rank)].pop(0))

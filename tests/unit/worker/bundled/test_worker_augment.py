@@ -93,7 +93,7 @@ def test_shift_moves_pixels_and_drops_those_outside_the_image() -> None:
     image = np.zeros((3, 4, 5), np.float32)
     image[:, 1, 2] = 1
     moved = shifted(image, np.array([0, 1, -1]), np.array([0, -2, 1]))
-    assert [divmod(int(np.flatnonzero(one)[0]), 5) for one in moved] == [(1, 2), (2, 0), (0, 3)]
+    assert [divmod(int(np.flatnonzero(image)[0]), 5) for image in moved] == [(1, 2), (2, 0), (0, 3)]
     assert not shifted(image, np.array([3, 0, 0]), np.array([0, 3, -3])).any()
 
 
@@ -168,16 +168,16 @@ def test_a_batch_is_a_function_of_seed_step_and_rank() -> None:
     """The batch of step 30 is the same whether or not earlier batches were built. Another rank, seed or step changes
     it.
     """
-    one = batches(rank=1, ranks=2).make(30)
-    assert (one.images.shape, one.labels.shape) == ((64, 8, 8), (64,))
+    batch = batches(rank=1, ranks=2).make(30)
+    assert (batch.images.shape, batch.labels.shape) == ((64, 8, 8), (64,))
     later = batches(rank=1, ranks=2)
     for step in range(25, 30):
         later.make(step)
     again = later.make(30)
-    assert (one.images.tobytes(), one.labels.tobytes()) == (again.images.tobytes(), again.labels.tobytes())
+    assert (batch.images.tobytes(), batch.labels.tobytes()) == (again.images.tobytes(), again.labels.tobytes())
     for other in (batches(rank=0, ranks=2).make(30), batches(rank=1, ranks=2, seed=2).make(30), later.make(31)):
-        assert one.images.tobytes() != other.images.tobytes()
-    assert hashlib.sha256(one.images.tobytes() + one.labels.astype("<i8").tobytes()).hexdigest()[:16] == BATCH
+        assert batch.images.tobytes() != other.images.tobytes()
+    assert hashlib.sha256(batch.images.tobytes() + batch.labels.astype("<i8").tobytes()).hexdigest()[:16] == BATCH
 
 
 def test_more_ranks_take_the_same_samples_in_fewer_steps() -> None:

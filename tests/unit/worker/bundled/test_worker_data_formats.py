@@ -23,7 +23,7 @@ from paramserver.worker.errors import InvalidArgument
 PIXELS = np.random.default_rng(3).integers(0, 256, (20, 8, 8), np.uint8)
 LABELS = np.arange(20) % 10
 Table = list[list[str]]
-TABLE: Table = [["label", *(f"pixel{one}" for one in range(64))]] + [
+TABLE: Table = [["label", *(f"pixel{index}" for index in range(64))]] + [
     [str(label), *map(str, image.ravel())] for label, image in zip(LABELS, PIXELS, strict=True)
 ]
 
@@ -44,7 +44,7 @@ def text(table: Table = TABLE, separator: str = ",") -> str:
 
 def fractions(point: str) -> Table:
     return TABLE[:1] + [
-        [row[0], *(f"{int(one) / 255:.5f}".replace(".", point) for one in row[1:])] for row in TABLE[1:]
+        [row[0], *(f"{int(cell) / 255:.5f}".replace(".", point) for cell in row[1:])] for row in TABLE[1:]
     ]
 
 
@@ -57,7 +57,7 @@ CSV: dict[str, str | bytes] = {
     "byte-order mark and CRLF": "\ufeff" + text().replace("\n", "\r\n"),
     "empty rows": text().replace("\n", "\n\n" + "," * 64 + "\n"),
     "title": "Digits; exported on 1 May, 2024" + "," * 63 + "\n\n" + text(),
-    "quoted": text([[f'"{one}"' for one in row] for row in TABLE]),
+    "quoted": text([[f'"{cell}"' for cell in row] for row in TABLE]),
     "quoted line breaks": text([[*row, '"a\n1,2"' if index else "note"] for index, row in enumerate(TABLE)]),
     "reversed columns": text([row[::-1] for row in TABLE]),
     "pandas index": text([[str(index - 1) if index else "", *row] for index, row in enumerate(TABLE)]),
@@ -86,12 +86,12 @@ def test_unlabeled_test_file_falls_back_to_splitting_the_training_data(tmp_path:
     data = load(tmp_path)
     assert "test.csv has no label column" in data.name
     assert (len(data.training), len(data.held_out)) == (16, 4)
-    found = {
+    loaded = {
         (image.tobytes(), label)
         for part in (data.training, data.held_out)
         for image, label in zip(part.pixels, part.labels, strict=True)
     }
-    assert found == {(image.tobytes(), label) for image, label in zip(PIXELS, LABELS, strict=True)}
+    assert loaded == {(image.tobytes(), label) for image, label in zip(PIXELS, LABELS, strict=True)}
 
 
 def test_bad_csv_rows_are_reported_by_line(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ def test_evaluation_is_independent_of_the_batch_size(monkeypatch: pytest.MonkeyP
     expected = -(logits[np.arange(50), labels] - np.log(np.exp(logits).sum(axis=1))).mean()
     assert unbatched.loss == pytest.approx(expected, rel=1e-6)
     assert unbatched.accuracy == (logits.argmax(axis=1) == labels).mean()
-    assert [one.images for one in unbatched.classes] == np.bincount(labels, minlength=3).tolist()
+    assert [per_class.images for per_class in unbatched.classes] == np.bincount(labels, minlength=3).tolist()
     monkeypatch.setattr(module, "IMAGES_AT_ONCE", 7)
     batched = evaluate(network, weights, images, labels, classes=3)
     assert (batched.accuracy, batched.classes) == (unbatched.accuracy, unbatched.classes)

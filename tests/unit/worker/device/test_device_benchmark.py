@@ -27,16 +27,16 @@ def fake_servers() -> Iterator[Client]:
         yield client
 
 
-def float_keys(found: Any) -> Iterator[str]:
+def float_keys(data: Any) -> Iterator[str]:
     """Yield the key of every float in a nested result."""
-    if isinstance(found, dict):
-        for key, value in found.items():
+    if isinstance(data, dict):
+        for key, value in data.items():
             if isinstance(value, float):
                 yield key
             yield from float_keys(value)
-    elif isinstance(found, list):
-        for one in found:
-            yield from float_keys(one)
+    elif isinstance(data, list):
+        for item in data:
+            yield from float_keys(item)
 
 
 def test_benchmark_runs_on_the_mock_and_reports_no_timings(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -45,29 +45,33 @@ def test_benchmark_runs_on_the_mock_and_reports_no_timings(monkeypatch: pytest.M
     monkeypatch.setattr(fake, "LEARNING_RATE", np.float32(1e-4))
     with device_of("cupy") as (device, _):
         options = command.parsed(["--stand-in", "--quick"])
-        found = json.loads(json.dumps(command.run(device, options, fake_servers)))
-    assert [row["check"] for row in found["checks"] if not row["equal"]] == []
-    assert len(found["checks"]) == 9
-    assert [row["tensors"] for row in found["gather"]] == [1, 100, 1000]
-    assert [row["kernel"] for row in found["codecs"]["rows"]] == [
+        result = json.loads(json.dumps(command.run(device, options, fake_servers)))
+    assert [row["check"] for row in result["checks"] if not row["equal"]] == []
+    assert len(result["checks"]) == 9
+    assert [row["tensors"] for row in result["gather"]] == [1, 100, 1000]
+    assert [row["kernel"] for row in result["codecs"]["rows"]] == [
         f"{direction}_{codec}" for codec in ("bf16", "fp16") for direction in ("encode", "decode")
     ]
-    assert found["measured"] is False
-    assert set(float_keys({part: found[part] for part in command.PARTS})) == set()
-    assert [target["met"] for target in found["targets"]] == [None] * 3
+    assert result["measured"] is False
+    assert set(float_keys({part: result[part] for part in command.PARTS})) == set()
+    assert [target["met"] for target in result["targets"]] == [None] * 3
 
 
 def test_targets_use_the_rated_memory_bandwidth_when_known() -> None:
     """Encoding speed is compared with the rated bandwidth, or with the measured copy speed if the rating is unknown."""
     rows = [{"kernel": "encode_bf16", "gb_per_s": 700.0}, {"kernel": "decode_bf16", "gb_per_s": 1.0}]
-    found = {
+    result = {
         "device": {"memory_gb_per_s_by_its_clock": 1000.0},
         "codecs": {"copy_within_the_device_gb_per_s": 800.0, "rows": rows},
         "copies": {"share_out": 0.9, "share_in": 0.7},
     }
-    assert [(one["value"], one["met"]) for one in report.judged(found)] == [(0.7, True), (0.9, True), (0.7, False)]
-    found["device"]["memory_gb_per_s_by_its_clock"] = None
-    assert report.judged(found)[0]["value"] == 0.875
+    assert [(figure["value"], figure["met"]) for figure in report.judged(result)] == [
+        (0.7, True),
+        (0.9, True),
+        (0.7, False),
+    ]
+    result["device"]["memory_gb_per_s_by_its_clock"] = None
+    assert report.judged(result)[0]["value"] == 0.875
 
 
 def test_correctness_checks_detect_a_wrong_encoding(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -56,7 +56,7 @@ def test_out_of_memory_errors_are_retryable(error: Exception) -> None:
         (RuntimeError('Failure finding "libnvrtc.so.12": No such file'), r"pip install 'paramserver\[gpu\]'"),
         (RuntimeError("Failed to find CUDA headers. Please install"), r"pip install 'paramserver\[gpu\]'"),
     ],
-    ids=lambda one: type(one).__name__,
+    ids=lambda error: type(error).__name__,
 )
 def test_other_cupy_errors_are_fatal_with_a_specific_hint(error: Exception, hint: str) -> None:
     """Each becomes a one-line, non-retryable DeviceFailed. The hint fits the cause, because a restart cannot fix an

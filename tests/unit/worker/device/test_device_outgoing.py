@@ -158,9 +158,9 @@ def test_first_non_finite_element_is_found_on_the_device(kind: str, codec: Codec
                 out.put(name, late(world, device, gradients[name]))
             staged = out.take()
             if bad:
-                place, found = staged.beyond
+                place, reported = staged.beyond
                 assert place == 2007
-                assert np.array_equal(found, np.float32(value), equal_nan=True)
+                assert np.array_equal(reported, np.float32(value), equal_nan=True)
             else:
                 assert staged.beyond is None
 

@@ -26,7 +26,7 @@ def sharded(directory: Path, shards: dict[str, str] = SHARDS) -> Path:
 
 def test_a_directory_and_its_index_give_all_shards(tmp_path: Path) -> None:
     for path in (sharded(tmp_path), tmp_path):
-        assert {name: one.dtype for name, one in read(path).items()} == {"a": np.float16, "b": np.float16}
+        assert {name: tensor.dtype for name, tensor in read(path).items()} == {"a": np.float16, "b": np.float16}
         assert default_name(path) == tmp_path.name
 
 

@@ -33,11 +33,11 @@ def test_tensors_of_any_shape_and_dtype_round_trip() -> None:
         "mask": np.array([True, False, True]),
         "empty": np.zeros((0, 4), np.float32),
     }
-    found = unpacked(tensors)
-    assert sorted(found) == sorted(tensors)
+    result = unpacked(tensors)
+    assert sorted(result) == sorted(tensors)
     for name, expected in tensors.items():
-        np.testing.assert_array_equal(found[name], expected)
-        assert found[name].shape == np.shape(expected)
+        np.testing.assert_array_equal(result[name], expected)
+        assert result[name].shape == np.shape(expected)
 
 
 def test_packed_version_is_readable_by_safetensors() -> None:
@@ -50,10 +50,10 @@ def test_packed_version_is_readable_by_safetensors() -> None:
 
 def test_dtype_option_converts_floats_but_not_integers() -> None:
     values = np.array([1.0, 1 + 2**-9, -3.0e38, 1e-40], np.float32)
-    found = unpacked({"w": values, "n": np.array([7], np.int32)}, "bf16")
-    assert found.tensors["w"][0] == "BF16"
-    assert found["w"].tolist()[:2] == [1.0, 1.0]
-    assert found["n"].dtype == np.int32
+    result = unpacked({"w": values, "n": np.array([7], np.int32)}, "bf16")
+    assert result.tensors["w"][0] == "BF16"
+    assert result["w"].tolist()[:2] == [1.0, 1.0]
+    assert result["n"].dtype == np.int32
     assert unpacked({"w": values[:2]}, "fp16")["w"].dtype == np.float16
 
 
@@ -71,10 +71,10 @@ def test_float8_keeps_its_bits_and_is_read_as_float32() -> None:
         def __array__(self, *_: object, **__: object) -> np.ndarray[Any, Any]:
             return kinds["float8_e4m3fn"]
 
-    found = unpacked({"w": Float8()}, "bf16", Policy.ALLOW)
-    assert found.tensors["w"][0] == "F8_E4M3"
-    assert found["w"][[0x00, 0x01, 0x08, 0x38, 0x7E, 0xB8]].tolist() == [0, 2**-9, 2**-6, 1, 448, -1]
-    assert np.isnan(found["w"]).sum() == 2
+    result = unpacked({"w": Float8()}, "bf16", Policy.ALLOW)
+    assert result.tensors["w"][0] == "F8_E4M3"
+    assert result["w"][[0x00, 0x01, 0x08, 0x38, 0x7E, 0xB8]].tolist() == [0, 2**-9, 2**-6, 1, 448, -1]
+    assert np.isnan(result["w"]).sum() == 2
     with pytest.raises(NonFinite, match="tensor 'w' element 127 is NaN or infinite in F8_E4M3"):
         unpacked({"w": Float8()})
     library = pytest.importorskip("ml_dtypes")
@@ -105,8 +105,8 @@ def test_pytorch_device_tensor_is_copied_without_cupy() -> None:
 
 
 def test_the_same_weights_give_the_same_bytes_in_any_order() -> None:
-    one, two = np.ones(3, np.float32), np.zeros(2, np.int8)
-    assert bytes(unpacked({"a": one, "b": two}).raw) == bytes(unpacked({"b": two, "a": one}).raw)
+    ones, zeros = np.ones(3, np.float32), np.zeros(2, np.int8)
+    assert bytes(unpacked({"a": ones, "b": zeros}).raw) == bytes(unpacked({"b": zeros, "a": ones}).raw)
 
 
 def test_next_version_reuses_the_buffer_and_produces_a_delta() -> None:
@@ -123,16 +123,16 @@ def test_next_version_reuses_the_buffer_and_produces_a_delta() -> None:
     held, memory = last.flat.copy(), last.flat
     later = {**tensors, "w": tensors["w"].copy(), "a": np.array([0, 0, 9], np.int8), "b": np.ones(5, bool)}
     later["w"][[0, 499]] = -1
-    found = packed(later, None, Policy.REJECT, last)
-    assert found.flat is memory
-    assert found.named == packed(later, None, Policy.REJECT).named
-    assert found.base == last.named
-    assert found.delta is not None
-    flat, size = found.delta
+    repacked = packed(later, None, Policy.REJECT, last)
+    assert repacked.flat is memory
+    assert repacked.named == packed(later, None, Policy.REJECT).named
+    assert repacked.base == last.named
+    assert repacked.delta is not None
+    flat, size = repacked.delta
     Delta(flat.view(np.uint8)[:size]).apply(held)
-    assert held.tobytes() == found.flat.tobytes()
-    assert packed(later, None, Policy.REJECT, found) is found
-    assert packed({"w": tensors["w"]}, None, Policy.REJECT, found).base == b""
+    assert held.tobytes() == repacked.flat.tobytes()
+    assert packed(later, None, Policy.REJECT, repacked) is repacked
+    assert packed({"w": tensors["w"]}, None, Policy.REJECT, repacked).base == b""
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e39])

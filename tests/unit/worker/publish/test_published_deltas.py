@@ -18,11 +18,11 @@ def test_base_plus_delta_is_bit_identical_to_the_next_version(share: float, elem
     rng = np.random.default_rng(elements)
     base = rng.integers(0, 2**32, elements, dtype=np.uint32)
     new = np.where(rng.random(elements) < share, rng.integers(0, 2**32, elements, dtype=np.uint32), base)
-    found = delta_of(base.view(np.float32), new.astype(np.uint32).view(np.float32))
-    if found is None:
+    delta = delta_of(base.view(np.float32), new.astype(np.uint32).view(np.float32))
+    if delta is None:
         assert elements == 1 or share == 0.2
         return
-    flat, size = found
+    flat, size = delta
     assert size < WORTH * new.nbytes
     held = base.view(np.float32).copy()
     Delta(flat.view(np.uint8)[:size]).apply(held)
@@ -48,10 +48,10 @@ def test_small_bf16_update_has_a_small_delta() -> None:
     rng = np.random.default_rng(1)
     weights = rng.normal(0, 0.02, 1 << 20).astype(np.float32)
     stepped = weights + np.float32(1e-6) * np.sign(rng.normal(size=weights.size)).astype(np.float32)
-    base, new = ((one.view(np.uint32) >> 16).astype(np.uint16).view(np.float32) for one in (weights, stepped))
-    found = delta_of(base, new)
-    assert found is not None
-    assert found[1] < new.nbytes / 15
+    base, new = ((array.view(np.uint32) >> 16).astype(np.uint16).view(np.float32) for array in (weights, stepped))
+    delta = delta_of(base, new)
+    assert delta is not None
+    assert delta[1] < new.nbytes / 15
 
 
 def test_invalid_delta_is_rejected_and_changes_nothing() -> None:

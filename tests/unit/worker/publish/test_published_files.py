@@ -56,7 +56,7 @@ def test_cleanup_keeps_recent_versions_and_removes_unfinished_ones(tmp_path: Pat
         (tmp_path / ".unfinished.1-7").mkdir(exist_ok=True)
         path = ExportDirectory(tmp_path).put(weights(version, version))
         os.utime(path / "version.json", (second, second))
-    assert sorted(one.name for one in tmp_path.iterdir()) == ["1-0", "1-1", "latest", "mine"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["1-0", "1-1", "latest", "mine"]
 
 
 @pytest.mark.parametrize("about", [None, "", "[]", '{"epoch": 1, "version": 2, "digest": "a"}'])

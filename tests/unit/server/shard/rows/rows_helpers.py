@@ -68,9 +68,9 @@ def restored(store, data):
     source = io.BytesIO(data)
 
     def take(size):
-        if len(found := source.read(min(size, len(data) + 1))) < size:
+        if len(chunk := source.read(min(size, len(data) + 1))) < size:
             raise ValueError("the snapshot ends too early")
-        return found
+        return chunk
 
     copy = snapshots.restore(store.spec, store.buckets, take)
     assert source.tell() == len(data)

@@ -89,13 +89,17 @@ def test_row_gradients_use_the_same_sum_tree_as_dense_blocks(ranks):
     spec, draw = spec_of(admit_after=2), np.random.default_rng(ranks)
     batches = [None if rank == 4 else drawn(spec, draw, 200, 60) for rank in range(ranks)]
     result = merged(spec, batches)
-    assert result.hashes.tolist() == sorted({one for batch in batches if batch for one in batch.hashes.tolist()})
-    for one, row, count in zip(result.hashes, result.gradients, result.counts, strict=True):
+    assert result.hashes.tolist() == sorted(
+        {key_hash for batch in batches if batch for key_hash in batch.hashes.tolist()}
+    )
+    for key_hash, row, count in zip(result.hashes, result.gradients, result.counts, strict=True):
         total = TreeSum(ranks)
         for rank, batch in enumerate(batches):
-            total.add(rank, batch.gradients[batch.hashes == one][0] if batch and one in batch.hashes else None)
+            total.add(
+                rank, batch.gradients[batch.hashes == key_hash][0] if batch and key_hash in batch.hashes else None
+            )
         assert row.tobytes() == total.finish(np.empty(spec.dim, np.float32)).tobytes()
-        assert count == sum(batch.counts[batch.hashes == one].sum() for batch in batches if batch)
+        assert count == sum(batch.counts[batch.hashes == key_hash].sum() for batch in batches if batch)
 
 
 def test_deduplication_is_reused_only_for_equal_keys():
@@ -107,8 +111,8 @@ def test_deduplication_is_reused_only_for_equal_keys():
     assert distinct_again(spec, keys.reshape(-1).copy()) is first
     keys[-1, -1] = -5
     for changed in (keys, keys.T):
-        found = distinct_again(spec, changed)
-        assert np.array_equal(unhashed(found.hashes)[found.inverse], changed.reshape(-1))
+        unique = distinct_again(spec, changed)
+        assert np.array_equal(unhashed(unique.hashes)[unique.inverse], changed.reshape(-1))
 
 
 def test_gradient_norm_is_independent_of_partitioning():
@@ -147,9 +151,9 @@ def test_batches_split_at_any_byte_are_reassembled(piece_bytes):
         RowGradients.empty(specs[3]),
         drawn(specs[4], rng, 20),
     ]
-    pieces, buckets = [one.data for one in frames.cut(frames.pack(batches), piece_bytes)], [range(8)] * len(specs)
-    found = frames.unpack_pieces(specs, buckets, pieces)
-    again = [None if parts is None else joined(spec, parts) for spec, parts in zip(specs, found, strict=True)]
+    pieces, buckets = [piece.data for piece in frames.cut(frames.pack(batches), piece_bytes)], [range(8)] * len(specs)
+    unpacked = frames.unpack_pieces(specs, buckets, pieces)
+    again = [None if parts is None else joined(spec, parts) for spec, parts in zip(specs, unpacked, strict=True)]
     assert b"".join(frames.pack(again)) == b"".join(pieces)
     for bad, owned in (pieces[:-1], buckets), ([*pieces, bytes(8)], buckets), (pieces, [range(1)] * len(specs)):
         with pytest.raises(ValueError, match="table"):

@@ -129,9 +129,9 @@ def test_growing_a_store_keeps_its_rows_and_open_views():
     assert (rows_of(store), store.turns_keys_away) == (before, False)
     assert contents(pages_of(store.previous_view(11)))
     copy, rejected = restored(store, b"".join(map(bytes, snapshots.dump(store.view())))), store.counters.rejected
-    for one in (store, copy):
-        one.apply([batch_of(larger, np.arange(-2000, 2000).repeat(2))])
-        assert (one.counters.rows, one.counters.rejected) == (4000, rejected)
+    for replica in (store, copy):
+        replica.apply([batch_of(larger, np.arange(-2000, 2000).repeat(2))])
+        assert (replica.counters.rows, replica.counters.rejected) == (4000, rejected)
     keys = distinct(np.arange(-2000, 2000)).hashes
     assert (store.digest(), store.lookup(keys)[1].tobytes()) == (copy.digest(), copy.lookup(keys)[1].tobytes())
     assert contents(pages_of(view)) == before

@@ -32,12 +32,12 @@ def test_the_index_agrees_with_a_dict_through_insertions_and_removals(capacity):
     universe = hashed(np.arange(3 * capacity))
     for _ in range(100):
         free = sorted(set(range(capacity)) - set(known.values()))
-        new = [one for one in draw.permutation(universe).tolist() if one not in known][: len(free)]
+        new = [key_hash for key_hash in draw.permutation(universe).tolist() if key_hash not in known][: len(free)]
         index.hashes[free] = np.array(new, np.uint64)
         index.add(np.array(free, np.int32))
         known.update(zip(new, free, strict=True))
-        index.remove(np.array([known.pop(one) for one in list(known) if draw.random() < 0.4], np.int32))
-        assert index.find(universe).tolist() == [known.get(one, -1) for one in universe.tolist()]
+        index.remove(np.array([known.pop(key_hash) for key_hash in list(known) if draw.random() < 0.4], np.int32))
+        assert index.find(universe).tolist() == [known.get(key_hash, -1) for key_hash in universe.tolist()]
         assert np.count_nonzero(index.cells) == len(known)
 
 
@@ -45,14 +45,14 @@ def test_the_index_agrees_with_a_dict_through_insertions_and_removals(capacity):
 def test_results_are_independent_of_partitioning_and_piece_size(optimizer):
     """Tables in 1, 3 and 11 parts have identical rows and counters after 25 steps."""
     spec, draw = spec_of(11, optimizer, **BUSY), np.random.default_rng(1)
-    one, three, many = Parts(spec, 1), Parts(spec, 3), Parts(spec, 11)
+    single, three, many = Parts(spec, 1), Parts(spec, 3), Parts(spec, 11)
     for _ in range(25):
         batch = drawn(spec, draw, 600)
-        one.apply(batch, divisor=3)
+        single.apply(batch, divisor=3)
         three.apply(batch, 900, divisor=3)
         many.apply(batch, divisor=3)
-    assert one.state() == three.state() == many.state()
-    assert all(one.state()[1]), "every counter must be exercised"
+    assert single.state() == three.state() == many.state()
+    assert all(single.state()[1]), "every counter must be exercised"
 
 
 def test_a_lookup_changes_nothing_and_reads_the_current_or_previous_step():
@@ -170,8 +170,8 @@ def test_a_restored_part_continues_like_the_original():
         store.apply([batch])
         copy.apply([batch])
         assert copy.digest() == store.digest()
-    with store.view() as one, copy.view() as other:
-        assert one.page(since=5).encode() == other.page(since=5).encode()
+    with store.view() as view, copy.view() as copy_view:
+        assert view.page(since=5).encode() == copy_view.page(since=5).encode()
 
 
 def test_a_corrupt_or_truncated_snapshot_is_rejected():

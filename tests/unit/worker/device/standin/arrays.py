@@ -116,7 +116,7 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
             if ufunc is np.matmul:
                 world.called("product")
             if out is not None:
-                kwargs["out"] = tuple(one._a for one in out)
+                kwargs["out"] = tuple(array._a for array in out)
             run = matmul if ufunc is np.matmul else getattr(ufunc, method)
             result = run(*map(bare, inputs), **kwargs)
             return out[0] if out is not None else wrap(result)
@@ -125,9 +125,9 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
             return len(self._a)
 
         def __getitem__(self, key: Any) -> Any:
-            found = self._a[bare(key)]
-            if isinstance(found, np.ndarray) and np.shares_memory(found, self._a):
-                return ndarray(found, self._memory)
+            selected = self._a[bare(key)]
+            if isinstance(selected, np.ndarray) and np.shares_memory(selected, self._a):
+                return ndarray(selected, self._memory)
             ready()
             return wrap(self._a[bare(key)])
 
@@ -268,12 +268,12 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
         """
         stream = current().ptr or 1
         try:
-            found = value.__dlpack__(stream=stream, max_version=(1, 0), copy=None)
+            exported = value.__dlpack__(stream=stream, max_version=(1, 0), copy=None)
         except TypeError:
-            found = value.__dlpack__(stream=stream)
-        if isinstance(found, ndarray):
-            return found
-        capsule = types.SimpleNamespace(__dlpack__=lambda **options: found, __dlpack_device__=lambda: (1, 0))
+            exported = value.__dlpack__(stream=stream)
+        if isinstance(exported, ndarray):
+            return exported
+        capsule = types.SimpleNamespace(__dlpack__=lambda **options: exported, __dlpack_device__=lambda: (1, 0))
         return ndarray(np.from_dlpack(capsule))
 
     functions = {name: function(name) for name in FUNCTIONS}

@@ -91,7 +91,7 @@ void run_{name}(unsigned int blocks, unsigned int threads, {parameters}) {{
 
 @functools.cache
 def library() -> ctypes.CDLL:
-    text = HEADER + SOURCE + "".join(_runner(*one) for one in SIGNATURES.items())
+    text = HEADER + SOURCE + "".join(_runner(*signature) for signature in SIGNATURES.items())
     with tempfile.TemporaryDirectory() as directory:
         source, library_path = Path(directory, "kernels.c"), Path(directory, "kernels.so")
         source.write_text(text)

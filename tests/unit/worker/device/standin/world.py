@@ -117,19 +117,19 @@ class Queue:
             progressed = True
         return progressed
 
-    def _put(self, one: Mark | Wait | Work) -> None:
+    def _put(self, operation: Mark | Wait | Work) -> None:
         with self._world.lock:
-            self._given.append(one)
+            self._given.append(operation)
             if self.early:
                 self._world.advance()
 
     def _next(self) -> None:
-        one = self._given.popleft()
-        if isinstance(one, Mark):
-            one.done = True
-        elif isinstance(one, Work):
-            self._world.executing(one.what)
-            one.run()
+        operation = self._given.popleft()
+        if isinstance(operation, Mark):
+            operation.done = True
+        elif isinstance(operation, Work):
+            self._world.executing(operation.what)
+            operation.run()
 
 
 class World:
@@ -251,7 +251,7 @@ class World:
 
     def is_gone(self, address: int) -> bool:
         """Return whether the address points into freed memory."""
-        return any(0 <= address - start < one.nbytes for start, one in self._gone)
+        return any(0 <= address - start < memory.nbytes for start, memory in self._gone)
 
     def is_pinned(self, array: np.ndarray) -> bool:
         at = array.ctypes.data
