@@ -32,7 +32,11 @@ from torch.distributed.fsdp import fully_shard
 
 import paramserver.torch
 
-CONTEXT, WIDTH, GROUP_BATCH, WARMUP_STEPS = 32, 64, 24, 20
+CONTEXT = 32  # characters per sequence
+WIDTH = 64  # embedding size
+GROUP_BATCH = 24  # sequences per step, divided among the processes of a group
+WARMUP_STEPS = 20  # steps of learning rate warmup
+
 TEXT = torch.frombuffer(bytearray("\n".join(topics.values()), "ascii", "replace"), dtype=torch.uint8).long()
 TRAINING, HELD_OUT = TEXT[:-20_000], TEXT[-20_000:]
 

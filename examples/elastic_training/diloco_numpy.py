@@ -21,7 +21,13 @@ import numpy as np
 
 import paramserver
 
-CONTEXT, HIDDEN, VOCABULARY, LOCAL_STEPS, BATCH, LEARNING_RATE = 8, 64, 128, 50, 64, np.float32(0.3)
+CONTEXT = 8  # characters that predict the next one
+HIDDEN = 64  # hidden units
+VOCABULARY = 128  # ASCII characters
+LOCAL_STEPS = 50  # steps per worker in each round
+BATCH = 64  # samples per local step
+LEARNING_RATE = np.float32(0.3)  # for the local steps
+
 TEXT = np.frombuffer("\n".join(topics.values()).encode("ascii", "replace"), np.uint8)
 TRAINING, HELD_OUT = TEXT[:-20_000], TEXT[-20_000:]
 

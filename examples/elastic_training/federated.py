@@ -20,7 +20,12 @@ from sklearn.datasets import load_digits
 import paramserver
 
 Arrays = dict[str, np.ndarray]
-HIDDEN, BATCH, LOCAL_EPOCHS, LOCAL_RATE, CONCENTRATION = 64, 16, 2, 0.1, 0.3
+HIDDEN = 64  # hidden units
+BATCH = 16  # samples per local step
+LOCAL_EPOCHS = 2  # passes over a client's data in each round
+LOCAL_RATE = 0.1  # learning rate on the clients
+CONCENTRATION = 0.3  # Dirichlet parameter; lower values split each class more unevenly among the clients
+
 # Plain SGD at rate 1 on the mean change is FedAvg. Adam on the same mean is FedAdam.
 SERVER_OPTIMIZERS = {"fedavg": paramserver.sgd(1.0), "adam": paramserver.adam(0.01, beta2=0.99, epsilon=1e-3)}
 

@@ -30,7 +30,11 @@ from torchrec.models.dlrm import DLRM
 import paramserver
 import paramserver.torch
 
-DENSE, DIM, LEARNING_RATE, EMPTY = 13, 16, 0.05, -1
+DENSE = 13  # numeric features per sample
+DIM = 16  # embedding size
+LEARNING_RATE = 0.05
+EMPTY = -1  # the key that marks a missing categorical value
+
 FEATURES = [f"C{number}" for number in range(1, 27)]
 
 

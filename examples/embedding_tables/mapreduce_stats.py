@@ -21,7 +21,11 @@ import numpy as np
 import paramserver
 
 Totals = dict[int, tuple[int, int, int]]  # item -> count, sum, sum of squares
-VALUE_BITS, ITEMS_MAX, COUNT_MAX, GENERATED_FILES = 24, 1_000_000, 2**24, 40
+VALUE_BITS = 24  # each input value must fit in this many bits
+ITEMS_MAX = 1_000_000  # maximum number of distinct items
+COUNT_MAX = 2**24  # each item must occur fewer times than this
+GENERATED_FILES = 40  # number of input files to generate if you pass none
+
 # Tables hold float32, which counts exactly up to 2^24. So each bit of a value and of its square gets its own column.
 WIDTHS = (1, VALUE_BITS, 2 * VALUE_BITS)
 

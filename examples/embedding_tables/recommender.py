@@ -27,7 +27,12 @@ import torch
 import paramserver
 import paramserver.torch
 
-DIM, BATCH, LEARNING_RATE, PENALTY, FOLDS = 32, 1024, 0.05, 0.1, 5
+DIM = 32  # embedding size
+BATCH = 1024  # approximate number of ratings per step
+LEARNING_RATE = 0.05
+PENALTY = 0.1  # weight of the L2 penalty on the embeddings
+FOLDS = 5  # one of these folds is held out for evaluation
+
 # Common header names for each column.
 NAMES = {
     "user": "user, user id, uid, customer, customer id, reviewer, reviewer id",

@@ -22,7 +22,11 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from paramserver.torch import DistributedOptimizer
 
-WIDTH, HEADS, LAYERS, CONTEXT, BATCH = 128, 4, 2, 64, 8
+WIDTH = 128  # embedding size
+HEADS = 4  # attention heads
+LAYERS = 2  # transformer blocks
+CONTEXT = 64  # tokens per sequence
+BATCH = 8  # sequences per rank in each step
 
 
 class Block(nn.Module):

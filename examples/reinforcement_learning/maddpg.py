@@ -19,8 +19,19 @@ from matplotlib.figure import Figure
 import paramserver
 
 Arrays = Mapping[str, np.ndarray]
-AGENTS, STATE, HORIZON, SPEED = 2, 8, 20, 0.15  # the state is the positions of both agents and both landmarks
-HIDDEN, BATCH, DISCOUNT, NOISE, TARGET_EVERY, TARGET_RATE, EPISODES_KEPT = 64, 128, 0.8, 0.3, 10, 0.2, 2000
+AGENTS = 2
+STATE = 8  # the state is the positions of both agents and both landmarks
+HORIZON = 20  # steps per episode
+SPEED = 0.15  # largest move per step along each axis
+
+HIDDEN = 64  # units per hidden layer
+BATCH = 128  # transitions per update
+DISCOUNT = 0.8  # discount factor for future rewards
+NOISE = 0.3  # standard deviation of the exploration noise
+TARGET_EVERY = 10  # steps between updates of the target networks
+TARGET_RATE = 0.2  # how far each update moves the targets toward the trained weights
+EPISODES_KEPT = 2000  # size of the replay buffer
+
 SIZES = {"actor": (STATE, HIDDEN, HIDDEN, 2), "critic": (STATE + 2 * AGENTS, HIDDEN, HIDDEN, 1)}
 
 

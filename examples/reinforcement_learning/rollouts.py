@@ -20,7 +20,12 @@ import numpy as np
 
 import paramserver
 
-NAME, CARTS, STEPS, MAX_LAG, LEARNING_RATE = "cart-pole", 32, 200, 4, 0.3
+NAME = "cart-pole"  # the name under which the policy is published
+CARTS = 32  # episodes per rollout
+STEPS = 200  # maximum length of an episode
+MAX_LAG = 4  # the learner drops rollouts that are more than this many versions old
+LEARNING_RATE = 0.3
+
 Policy = dict[str, np.ndarray]
 Played = tuple[int, list[np.ndarray]]
 """The version of the policy that played, and the arrays from `play`."""

@@ -18,6 +18,13 @@ from paramserver.worker.api import run_identity
 from tests.adapters.torch.own import Killed
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
+TINY_MODEL = {
+    "WIDTH = 128": "WIDTH = 8",
+    "HEADS = 4": "HEADS = 2",
+    "LAYERS = 2": "LAYERS = 1",
+    "CONTEXT = 64": "CONTEXT = 8",
+    "BATCH = 8": "BATCH = 2",
+}
 LOOP, BATCH = "        for step in optimizer", "data[torch.randint(len(data), (BATCH,))]"
 OMISSIONS = {
     "The runs agree up to step 6": {},
@@ -64,7 +71,7 @@ def test_rehearsal_detects_untracked_state(one_server, monkeypatch, capsys, tmp_
     The script runs in this process, so that PyTorch loads only once.
     """
     source = (EXAMPLES / "nanogpt_muon.py").read_text()
-    for old, new in {"128, 4, 2, 64, 8": "8, 2, 1, 8, 2", **OMISSIONS[expected], **port}.items():
+    for old, new in {**TINY_MODEL, **OMISSIONS[expected], **port}.items():
         assert old in source
         source = source.replace(old, new)
 
