@@ -68,8 +68,8 @@ def test_an_unfinished_rebalance_reports_what_to_do(run, last, expected, message
 
 def test_several_nodes_are_drained_in_rounds_and_undone_together(run):
     """Draining several nodes sends a drain-only rebalance request. --undo sends one request per node."""
-    *_, (requests,) = run("node drain 4 5,6 --dry-run", MOVES)
-    assert (list(requests.drain), requests.drain_only) == ([4, 5, 6], True)
+    *_, (drain_request,) = run("node drain 4 5,6 --dry-run", MOVES)
+    assert (list(drain_request.drain), drain_request.drain_only) == ([4, 5, 6], True)
     *_, requests = run("node drain 4-5 --undo")
     assert [(request.drain.node, request.drain.undo) for request in requests] == [(4, True), (5, True)]
 

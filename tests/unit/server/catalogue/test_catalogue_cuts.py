@@ -76,8 +76,8 @@ def test_cut_can_be_retried_after_a_group_changes_leader() -> None:
 
 @pytest.mark.parametrize("trained", [False, True])
 def test_groups_stay_paused_only_to_pin_models_with_workers(trained: bool) -> None:
-    """A model without workers is pinned after the groups resume. Pinning 1,000 models used to outlast the pause, so
-    every backup failed.
+    """A model without workers is pinned after the groups resume. Pinning 1,000 models would outlast the pause and
+    make every backup fail.
     """
 
     async def scenario(world: World) -> None:

@@ -181,8 +181,8 @@ def test_open_returns_after_every_group_has_opened() -> None:
 
 
 def test_committed_command_is_propagated_after_caller_cancels() -> None:
-    """A model creation commits after its caller cancels, and still reaches all data groups. It used to wait for the
-    next leader (simulator seed 301535).
+    """A model creation commits after its caller cancels, and still reaches all data groups without waiting for the
+    next leader.
     """
 
     async def scenario(world: World) -> None:

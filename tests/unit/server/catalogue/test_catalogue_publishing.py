@@ -202,7 +202,7 @@ def test_version_is_retained_while_a_reader_holds_it() -> None:
 
 def test_backup_cut_retains_its_version_despite_concurrent_publishing() -> None:
     """Readers hold six versions, and three more are published during a cut. The cut's version is retained; losing it
-    used to restart the backup forever.
+    would restart the backup forever.
     """
 
     async def scenario(world: World) -> None:

@@ -108,8 +108,8 @@ class Server:
 def test_client_disconnect_during_a_write_is_not_an_internal_error(
     disconnect: str, method: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The client times out, cancels, closes or is killed. The server logs no warning; it used to log gRPC's
-    ExecuteBatchError and count it as INTERNAL.
+    """The client times out, cancels, closes or is killed. The server logs no warning, because gRPC's
+    ExecuteBatchError after a disconnect is not an internal error.
     """
 
     async def scenario() -> None:

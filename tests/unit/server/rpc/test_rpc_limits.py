@@ -488,8 +488,8 @@ def test_client_that_never_reads_the_status_is_disconnected(monkeypatch: pytest.
 
 
 def test_rejecting_a_disconnected_client_is_not_an_internal_error() -> None:
-    """Sending the status fails because the client has left, so the call ends as cancelled. gRPC used to log an
-    ExecuteBatchError traceback.
+    """Sending the status fails because the client has left, so the call ends as cancelled. Otherwise gRPC would
+    log an ExecuteBatchError traceback.
     """
 
     class Gone(Context):

@@ -140,8 +140,8 @@ def replicas_with_lost_verdict() -> Replicas:
 
 
 def test_known_divergent_replica_does_not_stop_writes_again() -> None:
-    """Replica 2 keeps sending wrong digests while replica 3 is silent. This is not a new tie, which used to block
-    replica 3's resynchronization (found by `test_simulation_diverging.py`).
+    """Replica 2 keeps sending wrong digests while replica 3 is silent. The leader does not treat this as a new
+    tie, which would block replica 3's resynchronization.
     """
     replicas = replicas_with_lost_verdict()
     replicas.step(2)
