@@ -80,21 +80,32 @@ def test_local_update_follows_scheduled_learning_rate(cluster, caplog):
 
 
 def test_weights_from_local_follower_are_correct(cluster, monkeypatch):
-    """One server counts as local. The client reads from that server's follower replicas and gets correct weights."""
+    """Each server in turn counts as local, so local followers exist wherever the leaders are. The client reads from
+    those followers and gets the same weights as a worker that computes the update itself.
+    """
+    local_addresses = set()
     monkeypatch.setattr(Engine, "nearby_bytes_min", 0)
-    monkeypatch.setattr("paramserver.worker.api.client.on_this_host", lambda addresses: frozenset([*addresses][:1]))
+    monkeypatch.setattr("paramserver.worker.api.client.on_this_host", lambda addresses: local_addresses)
     groups, fetch = set(), Engine._fetch_nearby
     monkeypatch.setattr(Engine, "_fetch_nearby", lambda self, *given: groups.add(given[1]) or fetch(self, *given))
     with paramserver.connect(cluster.endpoints, timeout=100) as client:
         client._find_local_servers()
-        model = opened(client, "nearby")
+        model, reference = opened(client, "nearby"), opened(client, "far", local_update=True)
         cluster.await_leaders(model.groups)
-        (local_address,) = client._replicas.on_this_host
-        followed = {group for group in model.groups if client.leaders()[group].address != local_address}
-        assert train(model, 3) == train(opened(client, "far", local_update=True), 3)
-        assert groups >= followed & {
-            group for group, route in client.leaders().items() if route.address != local_address
-        }
+
+        def followed_groups():
+            return {group for group in model.groups if client.leaders()[group].address not in local_addresses}
+
+        read_locally = set()
+        for turn, address in enumerate(client.nodes.values(), start=1):
+            local_addresses.clear()
+            local_addresses.add(address)
+            groups.clear()
+            followed = followed_groups()
+            assert train(model, 3 * turn) == train(reference, 3 * turn)
+            assert groups >= followed & followed_groups()  # A leader may change during training.
+            read_locally |= groups
+        assert read_locally == set(model.groups)
 
 
 def test_local_reads_work_with_more_groups_than_servers(monkeypatch):

@@ -309,17 +309,29 @@ def test_message_for_unknown_group_or_from_wrong_node_is_dropped() -> None:
 
 @pytest.mark.parametrize("change", [{"term": 2**64 - 1}, {"to": 9}, {"sender": 8}])
 def test_invalid_vote_request_changes_nothing(change: dict[str, int]) -> None:
-    """A request with an out-of-range term, a wrong recipient or an unknown sender leaves the core's status
-    unchanged.
+    """A request with an out-of-range term or a wrong recipient changes nothing, even with `transfer` set, which
+    overrides a live leader. The same request with valid fields wins the follower's vote.
+
+    An unknown sender may be a new member, so its request is ignored only because the leader is alive.
     """
     cluster = Cluster()
-    follower = cluster.followers()[0]
+    follower, candidate = cluster.followers()
     before = follower.handle.status().core
-    values = {"sender": 1, "to": follower.runtime.node, "term": before.term + 1, "incarnation": 1} | change
-    message = VoteRequest(**values, pre=False, last_index=2**40, last_term=before.term)
-    for node in (1, 2, 3):
-        follower.runtime.received(node, [Envelope(1, message)])
+    valid = {"sender": candidate.runtime.node, "to": follower.runtime.node, "term": before.term + 1, "incarnation": 1}
+
+    def request_vote(values: dict[str, int], *, transfer: bool) -> None:
+        message = VoteRequest(**values, pre=False, last_index=2**40, last_term=before.term, transfer=transfer)
+        for node in (1, 2, 3):
+            follower.runtime.received(node, [Envelope(1, message)])
+
+    request_vote(valid | change, transfer=False)
+    if "sender" not in change:
+        request_vote(valid | change, transfer=True)
     assert follower.handle.status().core == before
+
+    request_vote(valid, transfer=True)
+    after = follower.handle.status().core
+    assert (after.term, after.vote) == (before.term + 1, candidate.runtime.node)
 
 
 # --- notes, connections, listeners ----------------------------------------------------------------------------------

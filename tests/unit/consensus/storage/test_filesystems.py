@@ -4,6 +4,7 @@ import errno
 import os
 import random
 import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -91,7 +92,9 @@ def test_pwrite_continues_after_short_write(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_log_recovers_across_restarts_on_real_disk(tmp_path: Path) -> None:
-    """Four incarnations write and compact a log. Each recovers its predecessor's state, and at most 16 files remain."""
+    """Four incarnations write and compact a log. Each recovers its predecessor's state. At most 16 files remain,
+    and a fifth incarnation recovers the final entries, snapshot and term from them.
+    """
     options = WalOptions(segment_bytes=256 << 10, reserve_bytes=64 << 10)
     directory = f"{tmp_path}/data/wal"
     last = 0
@@ -112,7 +115,14 @@ def test_log_recovers_across_restarts_on_real_disk(tmp_path: Path) -> None:
         if incarnation % 2:
             wal.close()
     assert len(os.listdir(directory)) <= 16
-    assert all(type(OsFileSystem().open(f"{directory}/{name}")) is OsFile for name in os.listdir(directory)[:1])
+    for path in Path(directory).iterdir():
+        with closing(OsFileSystem().open(str(path))) as file:
+            assert type(file) is OsFile
+            assert file.pread(path.stat().st_size, 0) == path.read_bytes()
+    wal, recovery = Wal.open(OsFileSystem(), directory, IDENTITY, options)
+    wal.close()
+    assert indexes(recovery, 1) == span(last - 4, last)
+    assert (recovery.groups[1].snapshot.index, recovery.groups[2].hard_state.term) == (last - 5, 4)
 
 
 def test_power_cut_loses_what_was_not_synced() -> None:
