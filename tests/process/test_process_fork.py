@@ -32,15 +32,15 @@ with paramserver.connect(sys.argv[1], timeout={PATIENT_S}) as client:
         queue = fork.Queue()
         children = [fork.Process(target=child, args=(queue,)) for _ in range({CHILDREN})]
         future = model.push_pull(zeros)
-        for one in children:
-            one.start()
+        for process in children:
+            process.start()
         for _ in range({CHILDREN} * 50):
             queue.get(timeout={PATIENT_S})
         future.result()
         model.push_pull(zeros).result()
-        for one in children:
-            one.join({PATIENT_S})
-            codes.append(one.exitcode)
+        for process in children:
+            process.join({PATIENT_S})
+            codes.append(process.exitcode)
     print(codes, model.step)
 """
 

@@ -272,13 +272,13 @@ from tests.adapters.torch.ranks import Net, assert_close, loss_of
 net, reference = Net(), Net()
 def made(net):
     return [torch.optim.Adam(net.branch.parameters(), 0.01), torch.optim.SGD(net.first.parameters(), 0.1)]
-ours = [paramserver.torch.DistributedOptimizer(one, net, name=f"two{at}") for at, one in enumerate(made(net))]
+ours = [paramserver.torch.DistributedOptimizer(plain, net, name=f"two{at}") for at, plain in enumerate(made(net))]
 for module, optimizers in ((net, ours), (reference, made(reference))):
     for step in range(4):
         module.zero_grad()
         loss_of(module, step).backward()
-        for one in optimizers:
-            one.step()
+        for optimizer in optimizers:
+            optimizer.step()
 assert_close(net, reference)
 try:
     paramserver.connect()

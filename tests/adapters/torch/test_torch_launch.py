@@ -39,7 +39,7 @@ with DistributedOptimizer(torch.optim.AdamW(net.parameters()), net, name=sys.arg
         optimizer.zero_grad()
         net(data).square().mean().backward()
         optimizer.step()
-print("final", hashlib.sha256(b"".join(one.detach().numpy().tobytes() for one in net.parameters())).hexdigest())
+print("final", hashlib.sha256(b"".join(param.detach().numpy().tobytes() for param in net.parameters())).hexdigest())
 os._exit(0)
 """
 SEEDS_AT_IMPORT = "import os, torch\ntorch.manual_seed(int(os.environ['RANK']))"

@@ -28,7 +28,7 @@ SERVERS = "127.0.0.1:7001,127.0.0.1:7002"
 HANDLES_SIGNALS = (
     "import os, signal, sys\n"
     "def heard(number, frame):\n    print('heard', signal.Signals(number).name); sys.exit(0)\n"
-    "for one in (signal.SIGINT, signal.SIGTERM): signal.signal(one, heard)\n"
+    "for signum in (signal.SIGINT, signal.SIGTERM): signal.signal(signum, heard)\n"
     "print('listening', os.getpid())\n"
     "while True: signal.pause()\n"
 )

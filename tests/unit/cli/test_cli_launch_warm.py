@@ -21,7 +21,7 @@ STANDBY = r"rank 0 has a standby for warm restarts, process (\d+)"
 REPORT = """
 import json, os, signal
 open(f"imported-{os.getppid()}-{os.environ['TORCHELASTIC_RESTART_COUNT']}", "w").close()
-print("report", os.getpid(), json.dumps(found))
+print("report", os.getpid(), json.dumps(result))
 signal.pause()
 """
 WITHOUT_DELAY = """
@@ -45,7 +45,7 @@ def launch(directory, script, *flags, libraries=None, modules=None, command=("tr
 
 
 def report(launcher, number):
-    """Wait for rank 0's nth run to report, and return its process ID and the script's `found` value."""
+    """Wait for rank 0's nth run to report, and return its process ID and the script's `result` value."""
     pid, text = launcher.expect(r"^\[0\] report (\d+) (.*)", number)
     return int(pid), json.loads(text)
 
@@ -86,12 +86,12 @@ def test_a_forked_worker_sees_the_same_process_as_a_cold_one(tmp_path, command):
     script = """
 import os, signal, sys, traceback, library, helper
 open("runs", "a").write("x")
-found = [library.RANK, library.ARGV, sys.argv, sys.orig_argv, sys.path, __name__, __file__, os.getcwd()]
+result = [library.RANK, library.ARGV, sys.argv, sys.orig_argv, sys.path, __name__, __file__, os.getcwd()]
 PER_LAUNCH = "PARAMSERVER_LAUNCH", "PARAMSERVER_WORKER_MARK"
-found += [{name: value for name, value in os.environ.items() if name not in PER_LAUNCH}]
-found += [len(traceback.extract_stack()), sorted(os.listdir("/proc/self/fd")), os.getsid(0) == os.getpid()]
-found += [[str(signal.getsignal(one)) for one in range(1, 32)], list(signal.pthread_sigmask(signal.SIG_BLOCK, ()))]
-found += [sys.stdout.seekable(), sys.stdin.read()]
+result += [{name: value for name, value in os.environ.items() if name not in PER_LAUNCH}]
+result += [len(traceback.extract_stack()), sorted(os.listdir("/proc/self/fd")), os.getsid(0) == os.getpid()]
+result += [[str(signal.getsignal(sig)) for sig in range(1, 32)], list(signal.pthread_sigmask(signal.SIG_BLOCK, ()))]
+result += [sys.stdout.seekable(), sys.stdin.read()]
 """
     modules = {"helper": "open('helper-runs', 'a').write('x')\nimport decimal"}
     cold, output = compare_warm_and_cold(
@@ -118,11 +118,11 @@ def test_standby_that_is_unsafe_to_fork_is_used_only_once(tmp_path, library, val
     """An import creates state that forks cannot share, such as a thread. Each restart uses a new standby and matches
     a cold restart.
     """
-    compare_warm_and_cold(tmp_path, f"import one\nfound = {value}", 2, (1, 2), libraries={"one": library})
+    compare_warm_and_cold(tmp_path, f"import one\nresult = {value}", 2, (1, 2), libraries={"one": library})
 
 
 def test_unseeded_generators_differ_in_every_fork(tmp_path):
-    with launch(tmp_path, "import random, numpy.random\nfound = [random.random(), numpy.random.rand()]") as launcher:
+    with launch(tmp_path, "import random, numpy.random\nresult = [random.random(), numpy.random.rand()]") as launcher:
         assert len({value for values in restarted(launcher, 2, (1, 1)) for value in values}) == 6
 
 
@@ -173,7 +173,7 @@ def test_import_that_depends_on_the_script_is_not_preloaded(tmp_path, script, li
     """Importing the library before the script would change its behavior. The launcher reports why once, and the warm
     restart matches a cold one.
     """
-    script += "\nimport one, random\nfound = [one.X, one.X == 0 and random.random()]"
+    script += "\nimport one, random\nresult = [one.X, one.X == 0 and random.random()]"
     modules = {"helper": "open('helper-runs', 'a').write('x')\nX = 3", "copy/two": "X = 4"}
     (tmp_path / "copy").mkdir()
     _, output = compare_warm_and_cold(
@@ -189,7 +189,7 @@ def test_a_standby_imports_nothing_that_creates_a_cuda_context(tmp_path):
     """
     library = "import sys, types\nsys.modules['torch.cuda'] = types.SimpleNamespace(_initialized=True)\n"
     library += "open('contexts', 'a').write('x')"
-    with launch(tmp_path, "import one\nfound = 0", libraries={"one": library}) as launcher:
+    with launch(tmp_path, "import one\nresult = 0", libraries={"one": library}) as launcher:
         launcher.expect(STANDBY)
     assert "because it creates a CUDA context" in launcher.output
     assert (tmp_path / "contexts").read_text() == "x"
@@ -204,7 +204,7 @@ def test_edited_code_restarts_cold_with_a_warning(tmp_path, edited):
         "libraries": {"one": "import inner\nX = 1 + inner.X - 1", "inner": "X = 1"},
         "modules": {"helper": "X = 1"},
     }
-    with launch(tmp_path, "import one, helper\nX = 1\nfound = X + one.X + helper.X", **files) as launcher:
+    with launch(tmp_path, "import one, helper\nX = 1\nresult = X + one.X + helper.X", **files) as launcher:
         pid, _ = report(launcher, 1)
         old = launcher.expect(STANDBY)
         (tmp_path / edited).write_text((tmp_path / edited).read_text().replace("X = 1", "X = 10"))
@@ -217,7 +217,7 @@ def test_edited_code_restarts_cold_with_a_warning(tmp_path, edited):
 def test_a_newly_installed_library_makes_the_restart_cold(tmp_path):
     """An optional dependency is installed after the standby is ready. The restarted worker imports it."""
     optional = "try:\n    from extra import X\nexcept ImportError:\n    X = 0"
-    with launch(tmp_path, "from one import X as found", libraries={"one": optional}) as launcher:
+    with launch(tmp_path, "from one import X as result", libraries={"one": optional}) as launcher:
         launcher.expect(STANDBY)
         (tmp_path / "site-packages/extra.py").write_text("X = 1")
         assert restarted(launcher, 1) == [0, 1]
@@ -226,7 +226,7 @@ def test_a_newly_installed_library_makes_the_restart_cold(tmp_path):
 def test_a_python_without_memfd_restarts_warm(tmp_path):
     """Warm restarts work without `os.memfd_create`, which conda-forge's Python lacks."""
     libraries = {"sitecustomize": "import os\nvars(os).pop('memfd_create', None)"}
-    with launch(tmp_path, "import os\nfound = os.nice(0)", libraries=libraries) as launcher:
+    with launch(tmp_path, "import os\nresult = os.nice(0)", libraries=libraries) as launcher:
         assert restarted(launcher, 1, (1,)) == [os.nice(0)] * 2
 
 
@@ -236,7 +236,7 @@ def test_a_python_without_memfd_restarts_warm(tmp_path):
 )
 def test_a_standby_that_fails_reports_the_cause(tmp_path, name, failure):
     library = f"import os\nif os.environ.get('TORCHELASTIC_RESTART_COUNT') == '1':\n    {failure}"
-    with launch(tmp_path, f"import {name}\nfound = 0", libraries={name: library}) as launcher:
+    with launch(tmp_path, f"import {name}\nresult = 0", libraries={name: library}) as launcher:
         launcher.expect(r"exited with code \d+ \(.*no license\): this rank now restarts cold")
 
 
@@ -244,7 +244,7 @@ def test_a_standby_that_dies_is_replaced_and_costs_no_restart(tmp_path):
     """After the standby is killed, a new one serves restart 1. Stopping the launcher stops both the standby and the
     worker.
     """
-    with launch(tmp_path, "found = 0") as launcher:
+    with launch(tmp_path, "result = 0") as launcher:
         os.kill(int(launcher.expect(STANDBY)), signal.SIGKILL)
         launcher.expect(r"the standby of rank 0 on \S+ \(process \d+\) was killed by SIGKILL: starting another")
         restarted(launcher, 1, (2,))
@@ -264,7 +264,7 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "1":
     while not os.path.exists("continue"):
         time.sleep(0.01)
 """
-    with launch(tmp_path, "import one\nfound = 0", libraries={"one": library}) as launcher:
+    with launch(tmp_path, "import one\nresult = 0", libraries={"one": library}) as launcher:
         wait_for((tmp_path / "importing").exists, "the standby's import", 60)
         os.kill(report(launcher, 1)[0], signal.SIGKILL)
         launcher.expect(r"restart 1 of 9, process \d+ \(warm\)")
@@ -274,7 +274,7 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "1":
 
 def test_the_installations_own_sitecustomize_still_runs(tmp_path):
     with launch(
-        tmp_path, "import sitecustomize\nfound = sitecustomize.X", libraries={"sitecustomize": "X = 7"}
+        tmp_path, "import sitecustomize\nresult = sitecustomize.X", libraries={"sitecustomize": "X = 7"}
     ) as launcher:
         assert restarted(launcher, 1, (1,)) == [7, 7]
 
