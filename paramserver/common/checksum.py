@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache, reduce
 from typing import TypeAlias
 
 import crc32c as _crc32c
@@ -48,13 +48,13 @@ def _product(one: int, other: int) -> int:
 @lru_cache(maxsize=64)
 def _shift(length: int) -> int:
     """Return x ** (8 * length). Appending `length` bytes to a buffer multiplies its CRC by this factor."""
-    power, square = _ONE, _ONE >> 8
-    while length:
-        if length & 1:
-            power = _product(power, square)
-        square = _product(square, square)
-        length >>= 1
-    return power
+    return reduce(_product, (_square(bit) for bit in range(length.bit_length()) if length >> bit & 1), _ONE)
+
+
+@cache
+def _square(bit: int) -> int:
+    """Return x ** (8 * 2**bit)."""
+    return _product(_square(bit - 1), _square(bit - 1)) if bit else _ONE >> 8
 
 
 def digest(parts: Iterable[Buffer]) -> bytes:
