@@ -2391,6 +2391,7 @@ class LookupRequest(google.protobuf.message.Message):
     MIN_CLOCKS_FIELD_NUMBER: builtins.int
     PIN_FIELD_NUMBER: builtins.int
     KEEP_LANE_FIELD_NUMBER: builtins.int
+    SMALL_LOOKUPS_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     model: builtins.int
@@ -2411,6 +2412,8 @@ class LookupRequest(google.protobuf.message.Message):
     """Asks for a data connection (lane) instead of rows. The server responds with an offer, and serves LookupRequests on
     that lane until the call ends. Servers before 0.5.0 ignore this field.
     """
+    small_lookups: builtins.bool
+    """With `keep_lane`, a hint that the responses will be small. It affects only speed."""
     @property
     def page(self) -> global___PageRequest:
         """Requests one page of stored rows instead of `keys`. This needs a pinned version."""
@@ -2439,9 +2442,10 @@ class LookupRequest(google.protobuf.message.Message):
         min_clocks: collections.abc.Iterable[builtins.int] | None = ...,
         pin: builtins.int = ...,
         keep_lane: builtins.bool = ...,
+        small_lookups: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["min_version", b"min_version", "page", b"page", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keep_lane", b"keep_lane", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keep_lane", b"keep_lane", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "small_lookups", b"small_lookups", "version", b"version", "want", b"want"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["want", b"want"]) -> typing.Literal["version", "min_version"] | None: ...
 
 global___LookupRequest = LookupRequest

@@ -28,7 +28,7 @@ from paramserver.worker.concurrency.event_loop import LoopThread
 from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.pull.replicas import PullPolicy
-from paramserver.worker.tables.lookup import LookupResult, RowReader, _check, _copy, _Request
+from paramserver.worker.tables.lookup import LANE_BYTES, LookupResult, RowReader, _check, _copy, _Request
 from paramserver.worker.transport.network import LookupLanes
 
 REOPEN_S = 1.0
@@ -71,7 +71,8 @@ class LaneRowReader(RowReader):
         if lanes is None:
             if not self._owned and time.monotonic() >= self._reopen_at_s:
                 self._owned = True
-                thread.submit(self._open(thread))
+                small = all(one.size < LANE_BYTES for one in self._requests(hashes, self._empty_rows(hashes)))
+                thread.submit(self._open(thread, small=small))
             yield lambda: None
             return
         want, reusable = PullTarget(version), False
@@ -106,8 +107,8 @@ class LaneRowReader(RowReader):
             return False
         return True
 
-    async def _open(self, thread: LoopThread) -> None:
-        """Open a lane to the leader of each part, or to a nearer replica."""
+    async def _open(self, thread: LoopThread, *, small: bool) -> None:
+        """Open a lane to the leader of each part, or to a nearer replica. `small` announces small lookups."""
         lanes, network, model = _Lanes(self._leaders()), self._network, self._model()
         try:
             if self._replicas.policy is PullPolicy.ROUND_ROBIN:  # It chooses a replica for each request.
@@ -118,6 +119,7 @@ class LaneRowReader(RowReader):
                 if address not in lanes.by_address:
                     nothing = _Request(part, [np.empty(0, HASH)] * len(model.spec.tables))
                     request = self._message(shard, nothing, PullTarget())
+                    request.small_lookups = small
                     opened = await network.lookup_lane(address, request) if isinstance(network, LookupLanes) else None
                     if opened is None:
                         return

@@ -375,7 +375,7 @@ class DataService:
         lookup = self._checked_lookup(request)
         try:
             if request.keep_lane:
-                await self._serve_lookups(context)
+                await self._serve_lookups(context, small=request.small_lookups)
                 return
             async with (
                 contextlib.aclosing(lookup.frames(context.time_remaining())) as frames,
@@ -389,9 +389,10 @@ class DataService:
         except NoRoom:
             raise self._busy.refusal("limit reached for rows queued for lookups (--pulls-bytes-max)") from None
 
-    async def _serve_lookups(self, context: Context) -> None:
+    async def _serve_lookups(self, context: Context, *, small: bool) -> None:
         """Offer a lane, and serve the lookups that arrive on it. Any rejection ends the call and closes the lane."""
-        if self._pull_lanes is None or (lane := await self._pull_lanes.take(b"", context, reads=True)) is None:
+        pool = self._pull_lanes
+        if pool is None or (lane := await pool.take(b"", context, reads=True, small=small)) is None:
             return
         with contextlib.closing(lane):
             while (data := await lane.read()) is not None:

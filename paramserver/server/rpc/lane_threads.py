@@ -59,7 +59,7 @@ class LaneThreadPool:
             return LaneThreads(lane, callbacks, ahead=AHEAD, closed=self._freed)
         if (turn := next(self._turns)) == len(self._pollers):
             self._pollers.append(_Poller())
-        return _Shared(lane, callbacks, self._pollers[turn])
+        return _Shared(lane, callbacks, self._pollers[turn].loop, self._pollers[turn].post)
 
     def _freed(self) -> None:
         self._dedicated -= 1
@@ -68,6 +68,12 @@ class LaneThreadPool:
         """Stop the shared threads."""
         for poller in self._pollers:
             poller.post(poller.loop.stop)
+
+
+def on_this_loop(lane: lanes.Lane, callbacks: LaneCallbacks) -> LaneTransport:
+    """Serve a lane on the running event loop. For small frames, this is faster than waking two threads."""
+    loop = asyncio.get_running_loop()
+    return _Shared(lane, callbacks, loop, partial(notify, loop.call_soon))
 
 
 class _Poller:
@@ -106,15 +112,21 @@ class _Stall:
 
 
 class _Shared:
-    """A lane that a poller serves. All its private methods run on the poller's thread."""
+    """A lane that `loop` polls. `post` schedules a call on that loop, where all private methods run."""
 
-    def __init__(self, lane: lanes.Lane, callbacks: LaneCallbacks, poller: _Poller) -> None:
+    def __init__(
+        self,
+        lane: lanes.Lane,
+        callbacks: LaneCallbacks,
+        loop: asyncio.AbstractEventLoop,
+        post: Callable[[Callable[[], None]], None],
+    ) -> None:
         self._lane = lane
         self._socket = lane.connection
         self._descriptor = self._socket.fileno()
         self._callbacks = callbacks
-        self._poller = poller
-        self._loop = poller.loop
+        self._loop = loop
+        self._post = post
         self._buffers = self._frames()
         self._into = next(self._buffers)
         """The buffer that receives the next bytes."""
@@ -128,17 +140,17 @@ class _Shared:
 
     def start(self) -> None:
         self._socket.setblocking(False)
-        self._poller.post(self._resume)
+        self._post(self._resume)
 
     def send(self, header: bytes, payload: memoryview | bytes) -> None:
-        self._poller.post(partial(self._enqueue, lanes.framed(header, payload)))
+        self._post(partial(self._enqueue, lanes.framed(header, payload)))
 
     def taken(self) -> None:
-        self._poller.post(self._resume)
+        self._post(self._resume)
 
     def close(self) -> None:
         self._lane.end()
-        self._poller.post(self._close)
+        self._post(self._close)
 
     # --- Receiving
 

@@ -18,7 +18,7 @@ from paramserver.consensus.runtime.mailbox import PostLetter
 from paramserver.net import lanes
 from paramserver.net.lane_threads import LaneCallbacks, notify
 from paramserver.server.rpc.calls import Context
-from paramserver.server.rpc.lane_threads import LaneThreadPool
+from paramserver.server.rpc.lane_threads import LaneThreadPool, on_this_loop
 from paramserver.server.rpc.lanes import LaneListener
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, block_header, encode_block
@@ -33,14 +33,14 @@ class ServedPullLane:
     """The server's end of a lane for pulls. Its public methods run on the event loop.
 
     `post` schedules a function on that loop. `ended` is called when the lane can no longer send. With `reads`, the
-    client may send requests on the lane.
+    client may send requests on the lane. If `threads` is None, the event loop itself sends and receives.
     """
 
     def __init__(
         self,
         lane: lanes.Lane,
         key: bytes,
-        threads: LaneThreadPool,
+        threads: LaneThreadPool | None,
         post: PostLetter,
         ended: Callable[[ServedPullLane], None],
         *,
@@ -48,14 +48,15 @@ class ServedPullLane:
     ) -> None:
         self._requests: asyncio.Queue[memoryview | None] = asyncio.Queue()
         self.key = key
-        self._notify = partial(notify, post)
+        self._notify = partial(notify, asyncio.get_running_loop().call_soon if threads is None else post)
         self._told = ended
         self._problem: Exception | None = None
         self._over = False
         self._written = asyncio.Event()
         self._queued = self._done = self._awaited = 0
         """The numbers of the last frame that was queued, that was sent, and that `_write` waits for."""
-        self._threads = threads.carrier(
+        carrier = on_this_loop if threads is None else threads.carrier
+        self._threads = carrier(
             lane,
             LaneCallbacks(received=self._received if reads else _nothing_comes, sent=self._sent, ended=self._ended),
         )
@@ -141,11 +142,14 @@ class ServedPullLanes:
         self._idle: dict[bytes, ServedPullLane] = {}
         """The idle lanes by key, starting with the least recently used."""
 
-    async def take(self, key: bytes, context: Context, *, reads: bool = False) -> ServedPullLane | None:
+    async def take(
+        self, key: bytes, context: Context, *, reads: bool = False, small: bool = False
+    ) -> ServedPullLane | None:
         """Return the idle lane for `key`, or wait for the client to open a new lane.
 
         In both cases, the first reply on the gRPC call tells the client which lane is used. Return None if no lane is
-        available. Raise `Refusal` if the client does not connect.
+        available. Raise `Refusal` if the client does not connect. With `small`, the client expects only small frames,
+        so a new lane gets no threads.
         """
         lane = self._idle.pop(key, None)
         if lane is not None:
@@ -170,7 +174,8 @@ class ServedPullLanes:
             raise Refusal(Reason.NOT_READY, refusal.message) from None
         finally:
             self._listener.withdraw(offer)
-        lane = ServedPullLane(opened, offer.key, self._listener.threads, self._post, self._ended, reads=reads)
+        threads = None if small else self._listener.threads
+        lane = ServedPullLane(opened, offer.key, threads, self._post, self._ended, reads=reads)
         self._open.add(lane)
         self._listener.open += 1
         return lane
