@@ -14,6 +14,7 @@ import torch
 
 import paramserver.torch
 from benchmarks.common.gloo import exit_without_teardown
+from paramserver.lab.cluster import wait_for
 
 DIM, DENSE, RATE = 16, 13, 0.01
 
@@ -108,6 +109,11 @@ class Checkpoints:
             new.replace(self._latest)
 
 
+def await_standbys(launcher_log: Path) -> None:
+    """Wait during the warm-up until both standby processes are ready, because their imports take CPU time."""
+    wait_for(lambda: launcher_log.read_text().count("has a standby") >= 2, "the standbys", 120)
+
+
 def train(directory: Path, system: str, tables: int, batch: int, steps: int, rows: int = 0, interval: int = 0) -> None:
     """With `rows`, the tables have that many rows in total, and all rows exist from the start."""
     torch.set_num_threads(1)
@@ -135,6 +141,8 @@ def train(directory: Path, system: str, tables: int, batch: int, steps: int, row
             if system == "prefetch":
                 net.sparse.prefetch(net.jagged(following))
             optimizer.step()
+            if ours and step == 1:
+                await_standbys(directory / "log")
             began_s, save_s = time.monotonic(), 0.0
             if checkpoints and (step + 1) % interval == 0:
                 checkpoints.save(step + 1)
