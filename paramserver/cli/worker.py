@@ -90,7 +90,7 @@ FLAGS = (
          "[auto]", flags.choice("auto", "grpc"), metavar="NAME"),
     Flag("--device", "where to compute gradients: auto, numpy or cupy", flags.choice("auto", "numpy", "cupy"), "auto",
          "NAME"),
-    Flag("--session", "this rank's session file [in the state directory, by cluster, model and rank]",
+    Flag("--session", "this rank's session file [the launcher's, or in the state directory, by cluster, model and rank]",
          flags.path, metavar="FILE"),
     Flag("--record", "append events to this file as JSON lines", flags.path, metavar="FILE"),
     Flag("--timeout", "how long to wait for the servers at startup", flags.number(0.1, 86_400), 30.0, "SECONDS"),
@@ -222,7 +222,7 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
         log_codec=codec_named(values["log_codec"] or "fp32"),
         device=values["device"],
         transport=values["transport"],
-        session_file=_path(values["session"]),
+        session_file=_path(values["session"] or _launcher_session(values["rank"])),
         connect_timeout_s=values["timeout"],
         patience_s=values["patience"],
     )
@@ -420,6 +420,11 @@ def leading(leaders: Mapping[int, str]) -> list[str]:
     """
     counts = sorted(Counter(leaders.values()).items())
     return [f"{who} leads {count} group{'s' * (count > 1)}" for who, count in counts]
+
+
+def _launcher_session(rank: int) -> str | None:
+    """Return the session file that the launcher assigned to this rank, if there is one."""
+    return os.environ.get("PARAMSERVER_SESSION") if os.environ.get("PARAMSERVER_RANK") == str(rank) else None
 
 
 def _path(text: str | None) -> Path | None:

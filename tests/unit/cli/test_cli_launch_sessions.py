@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.cli.entry import run
+from paramserver.lab.cluster import PARAMSERVER, Cluster
 
 WARNING = "warning: ranks 0, 1 exited without using their session files"
 CONNECTS = (
@@ -38,3 +39,11 @@ def test_a_single_worker_or_a_failed_job_is_not_reported(
 ) -> None:
     assert launch(tmp_path, workers, f"raise SystemExit({code})") == code
     assert "session files" not in capfd.readouterr().err
+
+
+def test_bundled_worker_uses_the_launchers_session_files(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    """The README's first job trains two ranks together, so it must end without the warning."""
+    with Cluster(1) as cluster:
+        flags = ["-n", "2", "--servers", cluster.endpoints, "--session-dir", str(tmp_path), "--cold-restarts"]
+        assert run(["launch", *flags, "--", *PARAMSERVER, "worker", "--steps", "2"]) == 0
+    assert WARNING not in capfd.readouterr().err
