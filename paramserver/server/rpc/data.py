@@ -398,8 +398,8 @@ class DataService:
             while (data := await lane.read()) is not None:
                 for request in parse(pb.LookupRequests, bytes(data)).requests:
                     lookup = self._checked_lookup(request)
-                    if lane.idle and (small := lookup.at_once()) is not None:
-                        await self._write_rows(request, small, lane)
+                    if lane.idle and (rows := lookup.at_once()) is not None:
+                        await self._write_rows(request, rows, lane)
                         continue
                     async with contextlib.aclosing(lookup.frames(None)) as frames:
                         async for frame in frames:
