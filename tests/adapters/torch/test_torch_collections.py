@@ -132,7 +132,7 @@ def test_stored_rows_are_matched_by_table_name(client):
         ({"a": KEYS, "B": KEYS}, "no feature 'b'.*'B'"),
         ({"a": KEYS, "b": KEYS[:2]}, "'b' has 2 samples"),
         ({"a": KEYS, "b": (KEYS, KEYS)}, "'b' has 3 keys, but its lengths add up to 4"),
-        ({"a": KEYS, "b": (KEYS, torch.tensor([4, -1, 0]))}, "cannot be negative"),
+        ({"a": KEYS, "b": (KEYS, torch.tensor([4, -1, 0]))}, "negative length -1"),
         ({"a": KEYS, "b": (KEYS, KEYS * 0 + 1, torch.ones(2))}, "one weight per key"),
         ({"a": KEYS, "b": KEYS.float()}, "keys of feature 'b'.*float32"),
         ({"a": KEYS, "b": KEYS + 8}, "key 9 of feature 'b' is out of range"),

@@ -100,7 +100,7 @@ class _Collection(torch.nn.Module):
                     one = outputs[np.cumsum(counts).searchsorted(outside.argmax(), "right")]
                     raise IndexError(
                         f"key {keys[outside][0]} of feature {one.feature!r} is out of range for the {one.limit} "
-                        f"embeddings of table {one.table.name!r}; any_key=True allows any key"
+                        f"embeddings of table {one.table.name!r}; raise num_embeddings, or list it in any_key"
                     )
                 keys += np.repeat([one.offset for one in outputs], counts)
             found[stored] = keys

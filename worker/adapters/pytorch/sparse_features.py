@@ -28,7 +28,7 @@ def read_features(batch: Any, names: Collection[str]) -> dict[str, Feature]:
     if not plain and not hasattr(batch, "variable_stride_per_key"):
         raise InvalidArgument(f"features: received {type(batch).__name__}", "pass a KeyedJaggedTensor or a dict")
     if missing := sorted(set(names) - set(batch.keys())):
-        hint = f"it has {listed(map(repr, batch.keys()), ', ')}; give a feature without keys lengths of zero"
+        hint = f"it has {listed(map(repr, batch.keys()), ', ')}; if a feature has no keys, pass lengths of zero"
         raise InvalidArgument(f"the batch has no feature {listed(map(repr, missing), ', ')}", hint)
     return {name: _plain(f"feature {name!r}", batch[name]) for name in names} if plain else _jagged(batch)
 
@@ -48,7 +48,8 @@ def _jagged(batch: Any) -> dict[str, Feature]:
         raise InvalidArgument(f"{what} has a batch size per feature, which is not supported", "use one batch size")
     keys, lengths, weights = _checked(what, batch.values(), batch.lengths(), batch.weights_or_none())
     if len(lengths) % len(names):
-        raise InvalidArgument(f"{what} has {len(lengths)} lengths for {len(names)} features", "use one batch size")
+        cause = f"{what} has {len(lengths)} lengths for {len(names)} features"
+        raise InvalidArgument(cause, "pass one length per feature and sample")
     lengths = lengths.reshape(len(names), len(lengths) // len(names))
     counts = lengths.sum(axis=1)
     split = [None] * len(names) if weights is None else weights.split(counts.tolist())
@@ -58,9 +59,11 @@ def _jagged(batch: Any) -> dict[str, Feature]:
 
 def _checked(what: str, keys: Any, lengths: Any, weights: Any = None) -> Feature:
     keys, lengths = integers(f"keys of {what}", keys).ravel(), integers(f"lengths of {what}", lengths).ravel()
-    if lengths.min(initial=0) < 0 or lengths.sum() != len(keys):
+    if lengths.min(initial=0) < 0:
+        raise InvalidArgument(f"{what} has the negative length {lengths.min()}", "pass each sample's number of keys")
+    if lengths.sum() != len(keys):
         cause = f"{what} has {len(keys)} keys, but its lengths add up to {lengths.sum()}"
-        raise InvalidArgument(cause, "pass the number of keys of each sample, which cannot be negative")
+        raise InvalidArgument(cause, "pass each sample's number of keys")
     if weights is not None and (not torch.is_tensor(weights) or weights.numel() != len(keys)):
         raise InvalidArgument(f"{what} has {len(keys)} keys, but not as many weights", "pass one weight per key")
     return Feature(keys, lengths, None if weights is None else weights.reshape(-1))

@@ -67,7 +67,10 @@ class ModuleTables:
         at = next((at for at, one in enumerate(groups) if any(p is module.touched for p in one["params"])), None)
         if at is None and module.optimizer is None:
             if module.touched.requires_grad:
-                hint = f"create the optimizer afterwards and with its parameters(), freeze it, or {_OWN_OPTIMIZER}"
+                hint = (
+                    "create the optimizer from the module's parameters() after you add or convert its tables, "
+                    f"freeze the table, or {_OWN_OPTIMIZER}"
+                )
                 raise InvalidArgument(f"table {name!r} has no optimizer", hint)
             return sgd(0.0)
         group = groups[at or 0]
