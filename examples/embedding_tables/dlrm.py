@@ -1,11 +1,13 @@
 """Train TorchRec's DLRM with its embedding tables on the servers, and serve its predictions from another process.
 
     paramserver launch -n 2 --local-servers state -- python dlrm.py [FILE]
-    PARAMSERVER_SERVERS=HOST:PORT python dlrm.py --serve 8080
+    PARAMSERVER_SERVERS=HOST:PORT python dlrm.py --serve 8080                # during training
+    paramserver launch --local-servers state -- python dlrm.py --serve 8080  # after training
+    head -3 FILE | curl --data-binary @- 127.0.0.1:8080
 
 FILE is in the Criteo format. Each line has a label, 13 integers and 26 hexadecimal ids, separated by tabs. Any field
 except the label may be empty. Without a file, the samples are generated. The last tenth is held out. To get click
-probabilities, POST such lines to the serving process, with or without their labels.
+probabilities, POST such lines to the serving process. Their labels may be empty, but keep all their tabs.
 
 This example requires TorchRec.
 """
@@ -49,13 +51,13 @@ class Samples:
             if (fields := line.rstrip("\r\n").split("\t")) == [""]:
                 continue
             try:
-                if len(fields) != 40 and (labeled or len(fields) != 39):
+                if len(fields) != 40:
                     raise ValueError(f"expected 40 tab-separated fields, found {len(fields)}")
                 if labeled and fields[0] not in ("0", "1"):
                     raise ValueError(f"expected the label 0 or 1, found {fields[0]!r}")
                 labels.append(float(labeled and fields[0]))
-                dense.append(np.array([math.log1p(max(int(value or 0), 0)) for value in fields[-39:-26]], np.float32))
-                keys.append(np.array([int(value, 16) % rows if value else EMPTY for value in fields[-26:]]))
+                dense.append(np.array([math.log1p(max(int(value or 0), 0)) for value in fields[1:14]], np.float32))
+                keys.append(np.array([int(value, 16) % rows if value else EMPTY for value in fields[14:]]))
             except ValueError as error:
                 raise ValueError(f"line {number}: {error}") from None
         if len(labels) < (minimum := 10 if labeled else 1):
@@ -174,7 +176,7 @@ def main() -> None:
     parser.add_argument("--batch-size", type=int, default=256, help="samples per rank and step (default: 256)")
     parser.add_argument("--rows", type=int, default=10_000, help="rows per table, also for --serve (default: 10000)")
     parser.add_argument("--device", default="cpu", help="the device for the dense layers (default: cpu)")
-    parser.add_argument("--name", default="dlrm", help="the model's name; change it for new data (default: dlrm)")
+    parser.add_argument("--name", default="dlrm", help="change this name for new data or flags (default: dlrm)")
     parser.add_argument("--compare", action="store_true", help="afterwards, train the same model with TorchRec alone")
     parser.add_argument("--serve", type=int, metavar="PORT", help="serve the newest step instead of training")
     options = parser.parse_args()

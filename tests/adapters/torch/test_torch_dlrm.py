@@ -88,9 +88,9 @@ def test_example_serves_during_training_and_survives_kills(tmp_path):
                 connection.request("POST", "/", text)
                 return json.load(connection.getresponse())
 
-        during = predict(f"{LINE}\n{LINE[2:]}\n")
+        during = predict(f"{LINE}\n{LINE[1:]}\n")
         assert (during["step"], during["clicks"][0]) == (10, pytest.approx(during["clicks"][1]))
-        assert "40 tab-separated" in predict("1,2")["error"]
+        assert "40 tab-separated" in predict(LINE.rpartition("\t")[0])["error"]  # The last tab was stripped.
         cluster.kill(cluster.leader_of(1))
         os.kill(int(marker.read_text()), signal.SIGKILL)
         assert job.wait(200) == 0, job.output()
