@@ -90,7 +90,7 @@ FLAGS = (
          "[auto]", flags.choice("auto", "grpc"), metavar="NAME"),
     Flag("--device", "where to compute gradients: auto, numpy or cupy", flags.choice("auto", "numpy", "cupy"), "auto",
          "NAME"),
-    Flag("--session", "this rank's session file [the launcher's, or in the state directory, by cluster, model and rank]",
+    Flag("--session", "the session file [the launcher's, or in the state directory, by cluster, model and rank]",
          flags.path, metavar="FILE"),
     Flag("--record", "append events to this file as JSON lines", flags.path, metavar="FILE"),
     Flag("--timeout", "how long to wait for the servers at startup", flags.number(0.1, 86_400), 30.0, "SECONDS"),
