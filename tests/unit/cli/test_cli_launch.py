@@ -32,7 +32,7 @@ HANDLES_SIGNALS = (
     "print('listening', os.getpid())\n"
     "while True: signal.pause()\n"
 )
-IGNORES_SIGNALS = HANDLES_SIGNALS.replace("signal.signal(one, heard)", "signal.signal(one, signal.SIG_IGN)")
+IGNORES_SIGNALS = HANDLES_SIGNALS.replace("signal.signal(signum, heard)", "signal.signal(signum, signal.SIG_IGN)")
 
 
 def command(*args: str) -> list[str]:
