@@ -424,7 +424,8 @@ def leading(leaders: Mapping[int, str]) -> list[str]:
 
 def _launcher_session(rank: int) -> str | None:
     """Return the session file that the launcher assigned to this rank, if there is one."""
-    return os.environ.get("PARAMSERVER_SESSION") if os.environ.get("PARAMSERVER_RANK") == str(rank) else None
+    launched = "PARAMSERVER_LAUNCH" in os.environ and os.environ.get("PARAMSERVER_RANK") == str(rank)
+    return os.environ.get("PARAMSERVER_SESSION") if launched else None
 
 
 def _path(text: str | None) -> Path | None:
