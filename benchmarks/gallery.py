@@ -13,7 +13,6 @@ import importlib.util
 import os
 import re
 import shutil
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -21,7 +20,7 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.common import markdown, results
+from benchmarks.common import results
 
 STORED = results.ROOT / "benchmarks/results/gallery.json"
 SEEDS = (1, 2, 3, 4, 5)
@@ -149,20 +148,6 @@ def page(stored: dict[str, Any]) -> str:
     for example in EXAMPLES:
         topics[example.path.parent.name].append(section(example, stored["runs"].get(example.name)))
     return "\n\n".join(text for sections in topics.values() for text in sections)
-
-
-def table(stored: dict[str, Any]) -> str:
-    rows = [
-        [
-            f"`{invocation}`",
-            what,
-            ", ".join(f"{one[what]:g}" for one in runs),
-            f"{round(statistics.mean(one[what] for one in runs), 1):g}",
-        ]
-        for invocation, runs in stored["seeds"].items()
-        for what in runs[0]
-    ]
-    return "\n".join(markdown.grid(["Example", "Result", "Seeds 1 to 5", "Mean"], rows)) if rows else "Not measured."
 
 
 def main() -> None:

@@ -67,7 +67,6 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "codecs": lambda: report.codecs(stored("codecs")),
     "export": lambda: export.table(stored("export")),
     "gallery": lambda: gallery.page(stored("gallery")),
-    "gallery-seeds": lambda: gallery.table(stored("gallery")),
     "mutations": catalogue.table,
     "options": options_table.table,
 }
