@@ -2,7 +2,7 @@
 
     .venv-torch/bin/python -m benchmarks.tables.dlrm --out benchmarks/results/dlrm.json
 
-It takes about 25 minutes, 16 GB of memory and 30 GB of disk space. docs/benchmarks/tables.md has the method.
+It takes about 15 minutes, 16 GB of memory and 30 GB of disk space. docs/benchmarks/tables.md has the method.
 """
 
 from __future__ import annotations
@@ -136,8 +136,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parts = [*SIZES, *KILLED]
     parser.add_argument("--only", nargs="+", choices=parts, default=parts, help="keep the other parts in --out")
-    parser.add_argument("--turns", type=int, default=5, help="[5]")
-    parser.add_argument("--kills", type=int, default=3, help="[3]")
+    parser.add_argument("--turns", type=int, default=3, help="[3]")
+    parser.add_argument("--kills", type=int, default=2, help="[2]")
     parser.add_argument("--out", metavar="FILE", type=Path, help="write the JSON here too")
     options = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"
