@@ -36,7 +36,7 @@ _TORCH, _SHARD = "paramserver.worker.adapters.pytorch", "paramserver.server.shar
 _WAL, _SEND = "paramserver.consensus.storage.wal.wal:Wal", "paramserver.net.lanes:Lane.send"
 EVENTS = (
     ("worker", "main", "Forward and backward pass are done", "torch:Tensor.backward"),
-    ("worker", "main", "Gradient is checked and copied", f"{_TORCH}.server_update:ServerUpdate._submit"),
+    ("worker", "main", "Gradient is checked and copied", f"{_TORCH}.optimizer.server_update:ServerUpdate._submit"),
     ("worker", "lane writer", "Gradient is sent", _SEND),
     ("leader", "lane reader", "Last gradient is received", "paramserver.server.rpc.lanes:PushLane._received"),
     ("leader", "sum", "Sum and norm are computed", f"{_SHARD}.open_sum:OpenSum.take"),
@@ -49,7 +49,7 @@ EVENTS = (
     ("leader", "apply", "Entry is committed and applied", f"{_SHARD}.machine:ShardMachine._update"),
     ("leader", "lane writer", "Weights are sent to both workers", _SEND),
     ("worker", "event loop", "Weights are received and verified", "paramserver.worker.push.engine:Engine._finish"),
-    ("worker", "main", "Weights are in the module", f"{_TORCH}.weights.transfer:WeightTransfer.copy_step"),
+    ("worker", "main", "Weights are in the module", f"{_TORCH}.optimizer.weights.transfer:WeightTransfer.copy_step"),
 )
 _times: dict[str, list[Any]] = {}
 

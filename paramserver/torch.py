@@ -8,16 +8,16 @@ from paramserver.worker.adapters.versions import require as _require
 
 try:
     _require(__name__, "torch")
-    from paramserver.worker.adapters.pytorch.diloco import DiLoCo as DiLoCo
-    from paramserver.worker.adapters.pytorch.embedding_collections import (
+    from paramserver.worker.adapters.pytorch.diloco.api import DiLoCo as DiLoCo
+    from paramserver.worker.adapters.pytorch.embedding.collections import (
         EmbeddingBagCollection as EmbeddingBagCollection,
     )
-    from paramserver.worker.adapters.pytorch.embedding_collections import EmbeddingCollection as EmbeddingCollection
-    from paramserver.worker.adapters.pytorch.embedding_collections import convert_collections as convert_collections
-    from paramserver.worker.adapters.pytorch.embeddings import Embedding as Embedding
-    from paramserver.worker.adapters.pytorch.embeddings import EmbeddingBag as EmbeddingBag
-    from paramserver.worker.adapters.pytorch.embeddings import attach_tables as attach_tables
-    from paramserver.worker.adapters.pytorch.optimizer import DistributedOptimizer as DistributedOptimizer
+    from paramserver.worker.adapters.pytorch.embedding.collections import EmbeddingCollection as EmbeddingCollection
+    from paramserver.worker.adapters.pytorch.embedding.collections import convert_collections as convert_collections
+    from paramserver.worker.adapters.pytorch.embedding.modules import Embedding as Embedding
+    from paramserver.worker.adapters.pytorch.embedding.modules import EmbeddingBag as EmbeddingBag
+    from paramserver.worker.adapters.pytorch.embedding.modules import attach_tables as attach_tables
+    from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer as DistributedOptimizer
     from paramserver.worker.adapters.pytorch.run.api import Run as Run
 except ModuleNotFoundError as error:
     if error.name != "torch":

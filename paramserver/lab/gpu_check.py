@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import torch
 
 from paramserver.lab.cluster import Cluster
-from paramserver.worker.adapters.pytorch.optimizer import DistributedOptimizer
+from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer
 from paramserver.worker.errors import ParameterServerError
 
 STEPS = 4

@@ -14,7 +14,7 @@ def group_for(process_group: Any) -> WorkerGroup:
     """Wrap a PyTorch process group. None gives a group of only this process. Raises InvalidArgument."""
     if process_group is None:
         return WorkerGroup()
-    from paramserver.worker.adapters.pytorch.process_group import group_of
+    from paramserver.worker.adapters.pytorch.common.process_group import group_of
 
     return group_of({}, (), process_group)
 
@@ -23,7 +23,7 @@ def gathered(weights: Mapping[str, Any], group: WorkerGroup) -> Mapping[str, Any
     """Return the weights with each DTensor gathered into the first process's host memory. Raises InvalidArgument."""
     if "torch.distributed.tensor" not in sys.modules or not isinstance(weights, Mapping):
         return weights
-    from paramserver.worker.adapters.pytorch.process_group import TorchGroup, check_supported, is_sharded
+    from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, check_supported, is_sharded
 
     # Look for DTensors only in a dict. Other mappings may load each value from a file when it is accessed.
     sharded = {name: one for name, one in weights.items() if is_sharded(one)} if isinstance(weights, dict) else {}

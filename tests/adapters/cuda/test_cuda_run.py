@@ -2,7 +2,7 @@
 
 import torch
 
-from paramserver.worker.adapters.pytorch.process_group import TorchGroup
+from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.adapters.pytorch.run.capture import Copier
 from paramserver.worker.adapters.pytorch.run.modules import ModuleState
 from tests.adapters.cuda.stream_recorder import Recorder

@@ -10,7 +10,8 @@ from torch import nn
 
 from paramserver.errors import NonFinite
 from paramserver.torch import Embedding
-from paramserver.worker.adapters.pytorch.weights import changes, staging
+from paramserver.worker.adapters.pytorch.common import staging
+from paramserver.worker.adapters.pytorch.optimizer.weights import changes
 from tests.adapters.cuda.stream_recorder import Recorder
 from tests.adapters.devices import DEVICE
 from tests.adapters.torch.ranks import Job, assert_close, servers_step

@@ -12,8 +12,8 @@ from paramserver.cli import main
 from paramserver.errors import FailedPrecondition
 from paramserver.lab import gpu_check
 from paramserver.lightning import ParamServerStrategy
-from paramserver.worker.adapters.pytorch.weights import fingerprint, staging
-from paramserver.worker.adapters.pytorch.weights.fingerprint import differing, fingerprints
+from paramserver.worker.adapters.pytorch.common import fingerprint, staging
+from paramserver.worker.adapters.pytorch.common.fingerprint import differing, fingerprints
 from tests.adapters.cuda.stream_recorder import Recorder
 from tests.adapters.devices import DEVICE
 from tests.adapters.torch.ranks import Job, Net, assert_close, assert_equal, loss_of, step_once

@@ -15,7 +15,7 @@ import torch
 
 import paramserver
 from paramserver.errors import FailedPrecondition
-from paramserver.worker.adapters.pytorch.gradients import kept_means
+from paramserver.worker.adapters.pytorch.optimizer.gradients import kept_means
 from tests.adapters.torch.own import Average, Killed, assert_same
 from tests.adapters.torch.ranks import Job, Net, loss_of, step_once
 

@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import paramserver
 from paramserver.torch import DiLoCo, DistributedOptimizer
-from paramserver.worker.adapters.pytorch.groups.exchange import ShareExchange
+from paramserver.worker.adapters.pytorch.common.exchange import ShareExchange
 from tests.adapters import devices
 from tests.adapters.torch.processes import Processes, own_group
 

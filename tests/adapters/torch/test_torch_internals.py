@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor, init_device_mesh
 from torch.utils.checkpoint import checkpoint
 
-from paramserver.worker.adapters.pytorch import internals
+from paramserver.worker.adapters.pytorch.common import internals
 
 
 @pytest.mark.parametrize(("nested", "expected"), [(False, [True]), (True, [False])])

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from paramserver.worker.adapters.pytorch.weights import module_weights
+from paramserver.worker.adapters.pytorch.optimizer.weights import module_weights
 from tests.adapters.torch.ranks import Job, Net, assert_close, step_once
 
 

@@ -12,7 +12,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import paramserver
 from paramserver.errors import FailedPrecondition
 from paramserver.torch import DiLoCo, DistributedOptimizer
-from paramserver.worker.adapters.pytorch.run_facts import data_digest
+from paramserver.worker.adapters.pytorch.common.run_facts import data_digest
 from tests.adapters.new_process import new_process
 
 DATA = TensorDataset(torch.arange(64.0).view(16, 4) / 64)

@@ -13,7 +13,7 @@ import pytest
 import paramserver.torch
 from paramserver.cli import main, rehearse
 from paramserver.common.rehearsal import VARIABLE, Observation, Plan
-from paramserver.worker.adapters.pytorch import probe
+from paramserver.worker.adapters.pytorch.resume import probe
 from paramserver.worker.api import run_identity
 from tests.adapters.torch.own import Killed
 

@@ -9,7 +9,7 @@ import torch
 import paramserver
 import paramserver.torch
 from paramserver.numerics.tables.keys import distinct, unhashed
-from paramserver.worker.adapters.pytorch.embeddings import read_with
+from paramserver.worker.adapters.pytorch.embedding.modules import read_with
 
 
 @pytest.mark.parametrize(

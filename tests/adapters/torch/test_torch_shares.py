@@ -22,8 +22,8 @@ import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster
 from paramserver.torch import DiLoCo, DistributedOptimizer
-from paramserver.worker.adapters.pytorch.groups import exchange
-from paramserver.worker.adapters.pytorch.process_group import set_local_part
+from paramserver.worker.adapters.pytorch.common import exchange
+from paramserver.worker.adapters.pytorch.common.process_group import set_local_part
 from paramserver.worker.api.model import components
 from paramserver.worker.push.group_step import GroupStep
 from tests.adapters import devices

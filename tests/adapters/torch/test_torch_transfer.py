@@ -14,8 +14,9 @@ from safetensors.torch import load_file
 
 import paramserver
 from paramserver.errors import FailedPrecondition, InvalidArgument
-from paramserver.worker.adapters.pytorch.weights import changes, fingerprint, transfer
-from paramserver.worker.adapters.pytorch.weights.module_weights import ModuleWeights
+from paramserver.worker.adapters.pytorch.common import fingerprint
+from paramserver.worker.adapters.pytorch.optimizer.weights import changes, transfer
+from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
 from paramserver.worker.pull import puller
 from paramserver.worker.push.group_step import GroupStep
 from tests.adapters.devices import DEVICE

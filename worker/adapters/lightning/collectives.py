@@ -22,8 +22,8 @@ import torch
 from lightning.fabric.utilities.apply_func import apply_to_collection
 
 from paramserver.numerics.optimizers import sgd
-from paramserver.worker.adapters.pytorch.connection import OptimizerClient, once_free
-from paramserver.worker.adapters.pytorch.settings import RESTART_TIMEOUT_S
+from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient, once_free
+from paramserver.worker.adapters.pytorch.optimizer.settings import RESTART_TIMEOUT_S
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model
 from paramserver.worker.errors import FailedPrecondition

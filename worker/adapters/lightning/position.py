@@ -13,7 +13,7 @@ from typing import Any
 import lightning.pytorch as pl
 import torch
 
-from paramserver.worker.adapters.pytorch.state.stateful import random_state, set_random_state
+from paramserver.worker.adapters.pytorch.resume.stateful import random_state, set_random_state
 from paramserver.worker.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")

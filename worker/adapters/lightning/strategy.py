@@ -31,11 +31,11 @@ from paramserver.common.checksum import digest
 from paramserver.worker.adapters.lightning import checks, metrics
 from paramserver.worker.adapters.lightning.collectives import Collectives, on_device, with_devices
 from paramserver.worker.adapters.lightning.progress import FitProgress
-from paramserver.worker.adapters.pytorch.embeddings import check_no_tables
-from paramserver.worker.adapters.pytorch.optimizer import DistributedOptimizer
-from paramserver.worker.adapters.pytorch.run_facts import data_digest, plain_settings
-from paramserver.worker.adapters.pytorch.state.server_state import ServerState
-from paramserver.worker.adapters.pytorch.state_dicts import STAMP
+from paramserver.worker.adapters.pytorch.common.run_facts import data_digest, plain_settings
+from paramserver.worker.adapters.pytorch.embedding.modules import check_no_tables
+from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer
+from paramserver.worker.adapters.pytorch.optimizer.state.server_state import ServerState
+from paramserver.worker.adapters.pytorch.optimizer.state_dicts import STAMP
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.run_identity import DATA, RunIdentity
 from paramserver.worker.device.arrays import bytes_of

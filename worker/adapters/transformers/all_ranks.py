@@ -14,7 +14,7 @@ import torch
 import transformers
 from accelerate.utils import recursively_apply
 
-from paramserver.worker.adapters.pytorch.optimizer import DistributedOptimizer
+from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer
 from paramserver.worker.errors import InvalidArgument
 
 

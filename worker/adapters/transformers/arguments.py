@@ -18,7 +18,7 @@ import torch
 import transformers
 from accelerate.utils import DistributedType
 
-from paramserver.worker.adapters.pytorch.collectives.backend import exchange_of
+from paramserver.worker.adapters.pytorch.optimizer.collectives.backend import exchange_of
 from paramserver.worker.environment import local_rank_from_environment, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 

@@ -15,7 +15,7 @@ import torch
 import transformers
 from accelerate.data_loader import BatchSamplerShard, SeedableRandomSampler
 
-from paramserver.worker.adapters.pytorch.state.random_state import random_state_kept
+from paramserver.worker.adapters.pytorch.resume.random_state import random_state_kept
 
 
 class _Indices(list[Any]):

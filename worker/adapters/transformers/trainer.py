@@ -21,11 +21,11 @@ import torch
 import transformers
 from transformers.trainer_utils import get_last_checkpoint
 
-from paramserver.worker.adapters.pytorch import collectives
-from paramserver.worker.adapters.pytorch.embeddings import check_no_tables
-from paramserver.worker.adapters.pytorch.optimizer import DistributedOptimizer
-from paramserver.worker.adapters.pytorch.run_facts import data_digest, plain_settings
-from paramserver.worker.adapters.pytorch.state.random_state import random_state_kept
+from paramserver.worker.adapters.pytorch.common.run_facts import data_digest, plain_settings
+from paramserver.worker.adapters.pytorch.embedding.modules import check_no_tables
+from paramserver.worker.adapters.pytorch.optimizer import collectives
+from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer
+from paramserver.worker.adapters.pytorch.resume.random_state import random_state_kept
 from paramserver.worker.adapters.transformers.all_ranks import AllRanks
 from paramserver.worker.adapters.transformers.arguments import (
     TrainingArguments,

@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 
+from paramserver.worker.adapters.pytorch.resume.running_totals import loop_frame
 from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
 from paramserver.worker.adapters.pytorch.run.loaders import LoaderState, Pass
 from paramserver.worker.adapters.pytorch.run.variables import warn_about_carried
-from paramserver.worker.adapters.pytorch.state.running_totals import loop_frame
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import Closed, FailedPrecondition, InvalidArgument
 

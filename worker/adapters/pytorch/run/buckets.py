@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from paramserver.worker.adapters.pytorch import internals
-from paramserver.worker.adapters.pytorch.process_group import is_distributed, wrappers_around
+from paramserver.worker.adapters.pytorch.common import internals
+from paramserver.worker.adapters.pytorch.common.process_group import is_distributed, wrappers_around
 from paramserver.worker.adapters.pytorch.run.objects import RunObject, State
 
 log = logging.getLogger("paramserver")

@@ -15,9 +15,9 @@ from typing import Any, TypeVar
 import torch
 
 from paramserver.common.checksum import digest
-from paramserver.worker.adapters.pytorch.process_group import check_supported, is_sharded, local_part
+from paramserver.worker.adapters.pytorch.common.fingerprint import fingerprints
+from paramserver.worker.adapters.pytorch.common.process_group import check_supported, is_sharded, local_part
 from paramserver.worker.adapters.pytorch.run.objects import TENSOR, RunObject, replace_tensors, tensors_in
-from paramserver.worker.adapters.pytorch.weights.fingerprint import fingerprints
 from paramserver.worker.api import plain_data
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.device.arrays import bytes_of

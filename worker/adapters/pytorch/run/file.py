@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.adapters.pytorch.process_group import TorchGroup
+from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.adapters.pytorch.run.restore import StoredState
 from paramserver.worker.adapters.pytorch.run.state import RANDOM
 from paramserver.worker.api.client import Client

@@ -20,9 +20,9 @@ import torch
 import torch.distributed as dist
 
 from paramserver.model.versions import SEPARATOR
-from paramserver.worker.adapters.pytorch.connection import OptimizerClient, once_free
-from paramserver.worker.adapters.pytorch.probe import Probe
-from paramserver.worker.adapters.pytorch.process_group import TorchGroup
+from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient, once_free
+from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
+from paramserver.worker.adapters.pytorch.resume.probe import Probe
 from paramserver.worker.adapters.pytorch.run.capture import Captured, Copier
 from paramserver.worker.adapters.pytorch.run.pacing import Pacer
 from paramserver.worker.adapters.pytorch.run.restore import StoredState

@@ -15,14 +15,14 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.adapters.pytorch import internals
-from paramserver.worker.adapters.pytorch.run.objects import RunObject, State
-from paramserver.worker.adapters.pytorch.state.random_state import (
+from paramserver.worker.adapters.pytorch.common import internals
+from paramserver.worker.adapters.pytorch.resume.random_state import (
     host_random_state,
     random_state_kept,
     set_host_random_state,
 )
-from paramserver.worker.adapters.pytorch.state.stateful import reporting_workers
+from paramserver.worker.adapters.pytorch.resume.stateful import reporting_workers
+from paramserver.worker.adapters.pytorch.run.objects import RunObject, State
 from paramserver.worker.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.adapters.pytorch.process_group import (
+from paramserver.worker.adapters.pytorch.common.process_group import (
     assembled,
     check_supported,
     is_sharded,

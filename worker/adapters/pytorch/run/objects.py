@@ -10,9 +10,9 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.adapters.pytorch.process_group import local_part
-from paramserver.worker.adapters.pytorch.state.random_state import random_state, set_random_state
-from paramserver.worker.adapters.pytorch.state.stateful import Tracked
+from paramserver.worker.adapters.pytorch.common.process_group import local_part
+from paramserver.worker.adapters.pytorch.resume.random_state import random_state, set_random_state
+from paramserver.worker.adapters.pytorch.resume.stateful import Tracked
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import InvalidArgument
 

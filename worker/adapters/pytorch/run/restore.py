@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from paramserver.worker.adapters.pytorch.process_group import TorchGroup, is_sharded, local_part
+from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, is_sharded, local_part
 from paramserver.worker.adapters.pytorch.run.capture import region, sharded_dims
 from paramserver.worker.adapters.pytorch.run.objects import State, replace_tensors
 from paramserver.worker.errors import FailedPrecondition

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.adapters.pytorch.process_group import TorchGroup, local_part
+from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, local_part
 from paramserver.worker.adapters.pytorch.run.buckets import Buckets
 from paramserver.worker.adapters.pytorch.run.loaders import LoaderState
 from paramserver.worker.adapters.pytorch.run.modules import ModuleState, OptimizerState, check_kind

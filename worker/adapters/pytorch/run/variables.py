@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from types import FrameType
 from typing import Any
 
-from paramserver.worker.adapters.pytorch.state.running_totals import loop_frame
+from paramserver.worker.adapters.pytorch.resume.running_totals import loop_frame
 
 log = logging.getLogger("paramserver")
 

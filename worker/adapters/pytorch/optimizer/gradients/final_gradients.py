@@ -1,0 +1,86 @@
+"""Detects whether the script changes the gradients of a DDP or FSDP2 module between `backward()` and `step()`.
+
+DDP and FSDP2 average the gradients within their process group, so the values are final only when the backward pass has
+ended. This module takes their fingerprints (checksums) at that point, and compares them in `step()`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+
+from paramserver.worker.adapters.pytorch.common import internals
+from paramserver.worker.adapters.pytorch.common.fingerprint import Fingerprint, differing, fingerprints
+from paramserver.worker.adapters.pytorch.common.process_group import is_offloaded, local_part, sharded_modules
+from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import CHANGED
+from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
+from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
+from paramserver.worker.errors import FailedPrecondition
+
+
+class FinalGradients:
+    """Remembers the gradients at the end of each backward pass, so that `step()` can detect changes."""
+
+    def __init__(self, module: torch.nn.Module, parameters: Mapping[str, torch.nn.Parameter], *, watch: bool) -> None:
+        """Register the gradient hooks. If `watch` is False, changes to the gradients are allowed."""
+        self._parameters, self._watch = parameters, watch
+        self.tracker: Tracker | SecondaryOptimizer | None = None
+        self.waiting = self.replaying = False
+        """These flags have the same meaning as in `GradientCollector`."""
+        self._seen: dict[str, tuple[int, Fingerprint]] = {}
+        self._end = internals.BackwardEnd(self._remember, nested=True, last=True)
+        self._hooks: dict[Any, Any] = {}
+        # A hook on an offloaded parameter makes FSDP2 copy its gradient synchronously, so watch the outputs instead.
+        for one in sharded_modules(module) if any(map(is_offloaded, parameters.values())) else ():
+            self._hooks[one] = one.register_forward_hook(self._watch_outputs)
+        self.discard()
+
+    @internals.uncompiled
+    def _watch_outputs(self, _module: torch.nn.Module, _inputs: Any, outputs: Any) -> None:
+        for one in internals.tree_leaves(outputs):
+            if torch.is_tensor(one) and one.grad_fn is not None:
+                one.register_hook(self._hook)
+
+    @internals.uncompiled
+    def _hook(self, _: torch.Tensor) -> None:
+        if self.tracker is not None:
+            self.tracker.computing()
+        if self._watch:
+            self._end.watch()
+
+    def _remember(self) -> None:
+        gradients = self._gradients(self._parameters)
+        known = fingerprints({name: local_part(one).to_dense() for name, one in gradients.items()})
+        self._seen = {name: (internals.version(one), known[name]) for name, one in gradients.items()}
+
+    def _gradients(self, names: Iterable[str]) -> dict[str, torch.Tensor]:
+        return {name: gradient for name in names if (gradient := self._parameters[name].grad) is not None}
+
+    def check_unchanged(self, *, unscaled: bool) -> None:
+        """Raise FailedPrecondition if a gradient was changed after the backward pass.
+
+        If `unscaled` is True, a GradScaler has changed the values, so only PyTorch's version counters are compared.
+        """
+        gradients = self._gradients(self._seen)
+        changed = [name for name, one in gradients.items() if internals.version(one) != self._seen[name][0]]
+        if not (changed or unscaled):
+            known = {name: seen[1] for name, seen in self._seen.items()}
+            changed = differing(known, {name: local_part(one).to_dense() for name, one in gradients.items()})
+        if changed:
+            raise FailedPrecondition(
+                f"tensor {changed[0]!r}: its gradient was changed between backward() and step(), for example by "
+                "clip_grad_norm_(), before it was averaged with the other groups; nothing was applied",
+                CHANGED,
+            )
+
+    def discard(self) -> None:
+        self._seen = {}
+        for name, parameter in self._parameters.items():
+            if parameter.requires_grad and name not in self._hooks and not is_offloaded(parameter):
+                self._hooks[name] = parameter.register_post_accumulate_grad_hook(self._hook)
+
+    def close(self) -> None:
+        for hook in self._hooks.values():
+            hook.remove()

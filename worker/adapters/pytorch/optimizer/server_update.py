@@ -1,0 +1,210 @@
+"""Runs `DistributedOptimizer` for a single process whose optimizer runs on the servers.
+
+`ServerUpdate` checks each step, has `GradientCollector` send the gradients, and has `WeightTransfer` copy the new
+weights into the module.
+
+The servers apply nothing until `step` has checked the gradients and the parameters. The checks reject any change that
+would make the result differ from the result of PyTorch's own optimizer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from paramserver.numerics.optimizers import OptimizerSpec
+from paramserver.numerics.tables.keys import Distinct
+from paramserver.numerics.types import Flat
+from paramserver.worker.adapters.pytorch.common.process_group import wrappers_around
+from paramserver.worker.adapters.pytorch.embedding.modules import tables_in
+from paramserver.worker.adapters.pytorch.embedding.table_names import naming_members
+from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import GradientCollector, Scaling
+from paramserver.worker.adapters.pytorch.optimizer.gradients.mean_gradients import MeanGradients
+from paramserver.worker.adapters.pytorch.optimizer.hyperparameters import to_torch
+from paramserver.worker.adapters.pytorch.optimizer.options import Options
+from paramserver.worker.adapters.pytorch.optimizer.settings import OptimizerSettings
+from paramserver.worker.adapters.pytorch.optimizer.single_process import SingleProcess, reusable
+from paramserver.worker.adapters.pytorch.optimizer.state import moments
+from paramserver.worker.adapters.pytorch.optimizer.ungrouped import Ungrouped
+from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import named_groups
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
+from paramserver.worker.types.tensors import Tensors
+
+log = logging.getLogger("paramserver")
+
+
+class ServerUpdate(SingleProcess):
+    """The default implementation of `DistributedOptimizer`."""
+
+    gradients: GradientCollector
+
+    def __init__(self, owner: torch.optim.Optimizer, optimizer: Any, source: Any, options: Options) -> None:
+        """Open the model. `owner` is the `DistributedOptimizer` that the script calls."""
+        source = reusable(source)
+        needs_groups = options.model["max_grad_norm"] is not None or options.asynchronous or not _is_pairs(source)
+        if isinstance(optimizer, OptimizerSpec) and (needs_groups or not options.store_frozen):
+            groups, source = named_groups(source)
+            optimizer = to_torch(optimizer, groups)
+        settings: OptimizerSettings
+        if isinstance(optimizer, OptimizerSpec):
+            settings = Ungrouped(owner, optimizer, options.unused, options.timeout)
+        else:
+            settings = OptimizerSettings(owner, optimizer, options.unused)
+        self._applied = 0
+        """The steps below this number were applied before a restart. This rank repeats them without pushing."""
+        self._table_modules = tables_in(source) if isinstance(source, torch.nn.Module | list) else {}
+        with naming_members(self._table_modules):
+            super().__init__(settings, source, options, options.model)
+
+    def _new_gradients(self, undo: contextlib.ExitStack) -> GradientCollector:
+        options, steps = self.options, self._steps
+        watch = options.overlap and not options.asynchronous and (steps.preparer.piecewise or self.settings.grouped)
+        parts = steps, self._weights.parameters, self._tables, self.settings, self.transfer.out
+        gradients: GradientCollector
+        if watch and options.model["local_update"]:
+            gradients = MeanGradients(*parts, watch=True, prepare=self._prepare_to_send, timeout=self._timeout)
+        else:
+            gradients = GradientCollector(*parts, watch=watch)
+        undo.enter_context(self._tables.attach(self.model, self._read_rows, gradients.note))
+        return gradients
+
+    # --- a step
+
+    def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
+        with naming_members(self._table_modules):
+            return self._step(scaling, timeout)
+
+    def _step(self, scaling: Scaling | None, timeout: float | None) -> bool:
+        gradients, version = self.gradients, self.model.step + 1
+        if self.model.step < self._applied:
+            return self._pass_over()
+        try:
+            future = self._steps.resume(timeout) if gradients.waiting else self._submit(scaling, timeout)
+            if future is None:
+                return False
+            gradients.waiting = True
+            with self._tables.reading_ahead(self.model, version):
+                future.result()
+            # Copy the weights before marking the step as done. After an error or Ctrl-C, the next step() call then
+            # repeats the copy.
+            self.transfer.copy_step()
+        except BaseException:
+            if not gradients.waiting:
+                gradients.discard()
+                gradients.scale_lost |= scaling is not None and scaling.scale is not None
+            raise
+        gradients.done()
+        self._stepped(identical=self._steps.identical)
+        return True
+
+    def _submit(self, scaling: Scaling | None, timeout: float | None) -> Future[Tensors] | None:
+        """Check the step and send it.
+
+        Return None if a GradScaler overflow skips the step on this rank only. The rank then computes the step again.
+        """
+        self._steps.check()
+        gradients, overflow = self.gradients, scaling is not None and scaling.overflow
+        if gradients.scale_lost:
+            raise FailedPrecondition("the GradScaler's last step failed", "call zero_grad() and compute the step again")
+        self._check_wrappers()
+        if self._tables.announced and self.tracker is not None and self.tracker.state.loaders:
+            raise FailedPrecondition(
+                "prefetch() needs the next batch early, so a restart would skip a batch of the tracked loader",
+                "select each batch by its step number instead of tracking a loader, or remove prefetch()",
+            )
+        if overflow and not self.settings.grouped:
+            gradients.discard()
+            gradients.may_stream = False
+            return None
+        if not overflow:
+            gradients.check_unchanged(unscaled=scaling is not None and scaling.scale is None)
+        self.settings.check()
+        buffers = self._weights.values(self._before_step())
+        return gradients.send(scaling, buffers, timeout)
+
+    def _check_wrappers(self) -> None:
+        if not self.started and wrappers_around(self._weights.parameters.values()):
+            if self._tables.specs:
+                raise InvalidArgument("DistributedDataParallel does not support embedding tables", "remove the wrapper")
+            # The module is wrapped in DDP, but each of its processes is a separate rank here. DDP overwrites the
+            # gradients with their mean after the hooks have seen them. That change is allowed, so stop checking for
+            # changes.
+            self.gradients.stop_watching()
+
+    def _prepare_to_send(self) -> None:
+        """Run the first step's checks early, because its gradients are sent during `backward()`, before `_submit`."""
+        if not self.started:
+            self._check_wrappers()
+            self._check_weights(may_restore=False)
+
+    def _read_rows(self, keys: dict[str, Distinct]) -> dict[str, Flat]:
+        try:
+            rows = self.model.tables.lookup(keys, timeout=self._timeout)
+        except Gone:
+            if not self.gradients.replaying:
+                raise
+            # This step is being repeated after a restart, and the servers no longer have the rows that it used. Use
+            # newer rows. This is safe because the step's result is discarded, and `rewind_to` has already warned that
+            # the reported loss will differ.
+            rows = self.model.tables.lookup(keys, min_version=self.model.step, timeout=self._timeout)
+        return rows
+
+    # --- resuming
+
+    def _import(self, step: int, state: Mapping[str, Any]) -> None:
+        self._start_at(step, lambda checkpoint: moments.fill(checkpoint, state))
+
+    def rewind(self) -> None:
+        self.rewind_to(self.model.step - 1)
+        # `rewind_to` may have set `_applied`, which keeps the repeated step from being pushed. Clear it, because
+        # pushing is safe here. This rank has not submitted a later step, so the servers still have the repeated step's
+        # result.
+        self._applied = 0
+
+    def rewind_to(self, step: int) -> None:
+        model = self.model
+        kept = step == model.step - 1
+        try:
+            # In asynchronous training, each block of the weights advances separately. There is no earlier version of
+            # the complete model to pull, so keep the newest weights.
+            if kept and not self.options.asynchronous:
+                model.pull(version=step, out=self.transfer.out, timeout=self._timeout)
+        except Gone:
+            kept = False
+        if not kept:
+            message = "%r repeats step %d to restore the tracked state; its loss differs because its weights are gone"
+            log.warning(message, model.name, step)
+            self._applied = model.step
+        self.transfer.copy_all()
+        self._steps.seek(step)
+        self.gradients.replaying = True
+
+    def _pass_over(self) -> bool:
+        """Finish a repeated step without pushing it, because the servers may no longer have its result."""
+        if self.tracker is not None:
+            self.tracker.before_step()
+        self.gradients.discard()
+        self._steps.seek(self.model.step + 1)
+        if self.model.step == self._applied:
+            self.gradients.replaying = False
+            self.broadcast_parameters()  # Undo the changes that the repeated forward passes made to the buffers.
+        return True
+
+    def broadcast_parameters(self) -> None:
+        if self.gradients.waiting:
+            raise FailedPrecondition(f"step {self.model.step} is in flight", "call step() to finish it first")
+        self.gradients.withdraw(self._timeout)
+        if not self.gradients.replaying:
+            self.model.pull(out=self.transfer.out, timeout=self._timeout)
+        self.transfer.copy_all()
+
+
+def _is_pairs(source: Any) -> bool:
+    """Return whether `source` holds (name, parameter) pairs, as opposed to a module or a list of parameter groups."""
+    groups = isinstance(source, list) and bool(source) and isinstance(source[0], dict)
+    return not groups and not isinstance(source, torch.nn.Module)

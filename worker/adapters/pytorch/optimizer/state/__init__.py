@@ -1,0 +1,12 @@
+"""Implements `track()`, which stores the script's state with every step and restores it after a restart.
+
+The stored state of one rank at one step is called a record. The modules are, in reading order:
+
+- `tracking`: Decides when to store a record, and which record to restore.
+- `optimizer_state`: Captures and loads one optimizer's part of a record.
+- `followers`: Resumes a loop that has several optimizers.
+- `large_objects`: Moves objects that are too large for a record into the shared state.
+- `shared_state`: Stores state that is equal on all ranks, with each rank uploading a part of it.
+- `boundary`: Notices an interrupted iteration, which must not be stored.
+- `server_state`, `moments`: Present the servers' optimizer state as PyTorch's.
+"""

@@ -1,0 +1,168 @@
+"""Resumes a training loop that has several optimizers, such as a GAN's loop.
+
+The first optimizer to call `track()` is the *lead*. It stores a record of the script's state at the beginning of each
+of its steps. The other optimizers of the same thread and rank are its *followers*. Each record also holds the state and
+the step number of every follower, and it is durable before any optimizer submits a step.
+
+A restart takes every model back to its recorded step. Steps that the servers have already applied are repeated without
+effect.
+
+For example, a record shows the generator and the critic both at step 7. The critic applies step 7, and then the worker
+is killed. After the restart, the critic repeats step 7 without effect, and the generator applies its step 7.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Protocol
+
+import torch
+
+from paramserver.worker.adapters.pytorch.common import internals
+from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState
+from paramserver.worker.api.model import Model
+from paramserver.worker.errors import FailedPrecondition
+
+log = logging.getLogger("paramserver")
+
+
+class RecordKeeper(Protocol):
+    """The members of `tracking.Tracker` that a follower uses."""
+
+    model: Model
+    state: OptimizerState
+    followers: list[SecondaryOptimizer]
+    begun: bool
+    beginning: Any
+
+    @property
+    def epoch(self) -> int: ...
+    def begin(self) -> None: ...
+    def epochs(self, count: int) -> Iterator[int]: ...
+    def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]: ...
+    def scalers(self) -> list[Any]: ...
+    def track_for(self, follower: SecondaryOptimizer, objects: Mapping[str, Any]) -> None: ...
+    def before_step_of(self, follower: SecondaryOptimizer) -> None: ...
+
+
+class SecondaryOptimizer:
+    """Replaces the `Tracker` of a follower, whose state is stored in the records of the lead optimizer."""
+
+    def __init__(
+        self, tracker: RecordKeeper, own: RecordKeeper, rewind: Callable[[int], None], groups: list[Any]
+    ) -> None:
+        """Attach a follower to the lead's `tracker`.
+
+        Args:
+            own: A tracker for the follower, which provides its model and state but never stores a record.
+            rewind: Takes the follower's model back to a given step.
+            groups: The follower's parameter groups.
+        """
+        self._tracker, self._rewind, self._groups = tracker, rewind, groups
+        self.model: Model = own.model
+        self.state: OptimizerState = own.state
+        self.beginning = own.beginning
+        self._tracks = False
+        self._spent: tuple[int, int] | None = None
+        """The `id` and the version counter of one gradient, as of the last `step()` or `zero_grad()`.
+
+        To detect gradient accumulation, this class watches only the first gradient among the follower's parameters
+        (`_gradient`). That gradient is called the sample gradient.
+        """
+        self._carried: weakref.ref[torch.Tensor] | None = None
+        """The sample gradient, if the follower is accumulating it across steps of the lead. Otherwise None.
+
+        `capture` sets this when it finds that the gradient has changed since the follower's last `step()` or
+        `zero_grad()`.
+        """
+        self._warned = False
+        self.begin, self.epochs, self.enumerate = tracker.begin, tracker.epochs, tracker.enumerate
+        self.scalers = tracker.scalers
+
+    @property
+    def epoch(self) -> int:
+        return self._tracker.epoch
+
+    def track(self, objects: Mapping[str, Any]) -> bool:
+        """Add the objects from the follower's own `track()` call. Return False if that call is repeated or late."""
+        if self._tracks or self._tracker.begun:
+            return False
+        self._tracker.track_for(self, objects)
+        self._tracks = True
+        return True
+
+    # --- resuming
+
+    def find(self, record: Mapping[str, Any]) -> Mapping[str, Any] | None:
+        """Return this follower's part of the record, or None.
+
+        The part is matched by model name. If the models were loaded under new names, it is matched by position.
+        """
+        parts, followers = record.get("followers", ()), self._tracker.followers
+        known = {one.model.name for one in followers}
+        unknown = [part for part in parts[followers.index(self) :][:1] if part["model"] not in known]
+        return next((part for part in parts if part["model"] == self.model.name), next(iter(unknown), None))
+
+    def resume(self, record: Mapping[str, Any] | None) -> None:
+        """Take the model back to its recorded step. Raises FailedPrecondition if the model is behind that step."""
+        part = None if record is None else self.find(record)
+        name, step, lead = self.model.name, self.model.step, self._tracker.model
+        if part is None:
+            if step:
+                message = "model %r resumes at step %d without tracked state, so it may be out of step with model %r"
+                log.warning(message, name, step, lead.name)
+        elif step < part["step"]:
+            raise FailedPrecondition(
+                f"the optimizers are out of step: model {name!r} is at step {step}, but was at step {part['step']} "
+                f"when model {lead.name!r} began step {lead.step}",
+                "restore all models from the same backup, or start over with new names for all of them",
+            )
+        elif step > part["step"]:
+            self._rewind(part["step"])
+
+    def capture(self) -> dict[str, Any]:
+        gradient = self._gradient()
+        unchanged = gradient is None or self._spent == (id(gradient), internals.version(gradient))
+        self._carried = None if unchanged else weakref.ref(gradient)
+        return {"model": self.model.name, "step": self.model.step, **self.state.capture(buffers=True)}
+
+    def _gradient(self) -> Any:
+        return next((one.grad for group in self._groups for one in group["params"] if one.grad is not None), None)
+
+    # --- the same step callbacks as in `Tracker`
+
+    def computing(self) -> None:
+        """Do nothing. A new gradient does not show that this follower's step has begun.
+
+        The gradient may come from a backward pass that is meant for another optimizer.
+        """
+
+    def zeroed(self) -> None:
+        gradient = self._gradient()
+        self._carried, self._spent = None, None if gradient is None else (id(gradient), internals.version(gradient))
+
+    def before_step(self) -> None:
+        gradient = self._gradient()
+        if self._carried is not None and self._carried() is gradient and gradient is not None and not self._warned:
+            self._warned = True
+            log.warning(
+                "model %r accumulates gradients over several steps of model %r, and a restart would lose them; "
+                "call track() first on the optimizer that steps less often",
+                self.model.name,
+                self._tracker.model.name,
+            )
+        self._tracker.before_step_of(self)
+
+    def after_step(self) -> None:
+        self.zeroed()
+
+    def wait(self) -> None:
+        """Do nothing, because a follower stores no records."""
+
+    def store_again(self) -> None:
+        """Do nothing, because a follower stores no records."""
+
+    def close(self) -> None:
+        self.state.close()

@@ -1,0 +1,93 @@
+"""Captures and restores one optimizer's hyperparameters, its module's buffers and the objects passed to `track()`.
+
+`Tracker` (`tracking.py`) stores this state with every step, so that a restarted rank can resume.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+
+from paramserver.wire.records import STATE_BYTES_MAX
+from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
+from paramserver.worker.adapters.pytorch.resume.peeks import PeekableLoader
+from paramserver.worker.adapters.pytorch.resume.stateful import Tracked, TrackedLoader
+from paramserver.worker.api import plain_data
+from paramserver.worker.errors import FailedPrecondition
+
+_FIXED_KEYS = ("params", "param_names")
+
+
+class OptimizerState:
+    """The state that is tracked for one optimizer."""
+
+    def __init__(self, weights: ModuleWeights, groups: list[dict[str, Any]]) -> None:
+        self._weights = weights
+        self._groups = groups
+        self.objects: dict[str, Tracked] = {}
+        self.loaders: list[PeekableLoader] = []
+
+    def track(self, objects: Mapping[str, Any], fetch: Callable[[TrackedLoader, Iterator[Any]], Any]) -> None:
+        """Start tracking these objects. `fetch` is called to get each batch from a data loader (see `TrackedLoader`).
+
+        Raises:
+            InvalidArgument: The state of an object cannot be stored.
+        """
+        tracked = {name: Tracked(name, target) for name, target in sorted(objects.items())}
+        loaders = [name for name, one in objects.items() if issubclass(type(one), torch.utils.data.DataLoader)]
+        for name, one in tracked.items():
+            if name not in loaders:
+                plain_data.dumps(one.get(), f"the state of {name}", STATE_BYTES_MAX)
+        self.loaders = [PeekableLoader(name, objects[name], fetch) for name in loaders]
+        self.objects = tracked | {loader.name: loader for loader in self.loaders}
+
+    def close(self) -> None:
+        for loader in self.loaders:
+            loader.close()
+
+    @property
+    def names(self) -> str:
+        return ", ".join(self.objects) or "the random state"
+
+    def devices(self) -> list[str]:
+        """Return the distinct devices of the parameters, in parameter order."""
+        return list(map(str, dict.fromkeys(one.device for group in self._groups for one in group["params"])))
+
+    def check_names(self, state: Mapping[str, Any], model: str) -> None:
+        """Raise FailedPrecondition if the stored state has different object names from the objects tracked now."""
+        if state["objects"].keys() != self.objects.keys():
+            raise FailedPrecondition(
+                f"track() was given {self.names}, but model {model!r} has stored "
+                f"{', '.join(state['objects']) or 'only the random state'}",
+                "pass the same objects under the same names as before the restart",
+            )
+
+    def sources(self) -> dict[str, Any]:
+        return {name: one.get() for name, one in self.objects.items() if one.is_source}
+
+    def capture(self, *, buffers: bool) -> dict[str, Any]:
+        changed = self._weights.changed_buffers() if buffers else []
+        return {
+            "objects": {name: one.get() for name, one in self.objects.items()},
+            "groups": [{key: group[key] for key in group if key not in _FIXED_KEYS} for group in self._groups],
+            "buffers": {name: self._weights.tensor(name) for name in changed},
+        }
+
+    def load(self, state: Mapping[str, Any], *, sources: bool, buffers: bool) -> None:
+        """Restore the state that `capture` returned, skipping objects that are not tracked yet.
+
+        `sources` selects whether to restore the sources of batches, such as data loaders. `buffers` selects whether to
+        restore the module's buffers.
+        """
+        # Load a copy, because an object or a scheduler may keep and modify the values it gets.
+        objects, groups = plain_data.copy((state["objects"], state.get("groups", ())))
+        for name, value in objects.items():
+            one = self.objects.get(name)
+            if one is not None and (sources or one.is_counters or not one.is_source):
+                one.set(value)
+        for group, values in zip(self._groups, groups, strict=False):
+            group.update(values)
+        for name, value in state.get("buffers", {}).items() if buffers else ():
+            self._weights.tensor(name).data.copy_(value)

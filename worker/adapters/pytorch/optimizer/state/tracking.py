@@ -1,0 +1,537 @@
+"""Stores a rank's state at the beginning of each step, and restores it after a restart (S17 tracked-state).
+
+The stored state is called a *record*. It also covers the loop's other optimizers, which are called *followers*
+(`followers.py`). A *source* is a tracked object that produces batches, such as a data loader.
+
+A step can begin in two ways. The script may *mark* the beginning, through `Model.steps` or `begin_step`. Otherwise, the
+step begins just before a tracked loader fetches its first batch. The record is captured at the beginning, and it is
+durable before the step is submitted. A restarted rank therefore finds a record for the model's current step, or for the
+step before.
+
+For example, a rank is killed just after the servers apply step 7, so the model is at step 8 and the newest record is
+for step 7. The restarted rank restores that record, and repeats step 7 with the weights of version 7. The servers do
+not apply the step again, but the code after `step()`, such as `scheduler.step()`, runs again.
+
+If a loop has neither marks nor a tracked loader, its record is captured inside `step()`. The sources and the random
+state are then taken from the end of the previous step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+
+from paramserver.common.checksum import digest
+from paramserver.model.spec import Mode
+from paramserver.wire.records import STATE_BYTES_MAX, Record
+from paramserver.worker.adapters.pytorch.optimizer import collectives
+from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
+from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState
+from paramserver.worker.adapters.pytorch.optimizer.state.step_state import LoopStyle, Phase, StepState
+from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
+from paramserver.worker.adapters.pytorch.resume.peeks import PeekableLoader
+from paramserver.worker.adapters.pytorch.resume.random_state import (
+    exists,
+    moves_between,
+    random_state,
+    set_random_state,
+)
+from paramserver.worker.adapters.pytorch.resume.running_totals import BestScores
+from paramserver.worker.adapters.pytorch.resume.stateful import TrackedLoader
+from paramserver.worker.api import plain_data
+from paramserver.worker.api.model import Model, steps_of
+from paramserver.worker.api.model_steps import ModelSteps
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.errors import FailedPrecondition
+
+log = logging.getLogger("paramserver")
+
+KEY = "tracked"
+_ONE_STEP = (
+    "call track() first on the optimizer that steps last and at most once per iteration, and loop over its "
+    "model.steps() or a tracked loader, or call begin_step()"
+)
+
+
+class Tracker:
+    """Captures, stores and restores the records of one rank."""
+
+    def __init__(
+        self,
+        model: Model,
+        weights: ModuleWeights,
+        groups: list[dict[str, Any]],
+        objects: Mapping[str, Any],
+        timeout: float | None,
+        beginning: Callable[[], None],
+    ) -> None:
+        """Start tracking the objects.
+
+        Args:
+            groups: The optimizer's parameter groups.
+            beginning: Called before the beginning of a step is recorded.
+
+        Raises:
+            InvalidArgument: An object has no state, or its state cannot be stored.
+        """
+        self.model = model
+        self._timeout = timeout
+        self.beginning = beginning
+        self.state = OptimizerState(weights, groups)
+        self.state.track(objects, self._fetch)
+        self.followers: list[SecondaryOptimizer] = []
+        self.begun = False
+        """Whether the loop has begun. Optimizers that are created afterwards cannot become followers."""
+        self.superseded_by: str | None = None
+        """The model name of an optimizer that called `track()` later and stores its own records, or None."""
+        self._early: set[SecondaryOptimizer] | None = None
+        """The followers that stepped before this optimizer's first step. It is None until that step."""
+        self._followed: dict[SecondaryOptimizer, bool] = {}
+        """The followers that have stepped since this step began.
+
+        A follower maps to True if a batch was fetched after that follower's step.
+        """
+        self._epoch = 0
+        self._counts_epochs = False
+        self._epoch_begins = False
+        """Whether `epochs` has yielded since the last step."""
+        self._scores = BestScores()
+        self._current = StepState()
+        self._storing: Future[None] | None = None
+        self._previous: bytes | None = None
+        """The sources and the random state at the end of the previous step.
+
+        It is None if the previous step was marked or fetched a batch from a tracked loader.
+        """
+        self._resumed: dict[str, Any] | None = None
+        """The restored record. It is kept until its step has been computed."""
+        self._moves: dict[str, str] = {}
+        """Maps each device that the module used before the restart to the device that it uses now."""
+        self._style = LoopStyle.UNMARKED
+        self._was_marked = False
+        """Whether the script marked the beginning of the previous step."""
+        self._restored: bytes | None = None
+        """The digest of the sources just after `track()` restored them.
+
+        If the digest differs when the loop begins, the script has drawn a batch or random numbers since `track()`.
+        """
+
+    @property
+    def _steps(self) -> ModelSteps:
+        return steps_of(self.model)
+
+    @property
+    def _states(self) -> list[OptimizerState]:
+        return [self.state, *(one.state for one in self.followers)]
+
+    @property
+    def _loaders(self) -> list[PeekableLoader]:
+        return [loader for state in self._states for loader in state.loaders]
+
+    @property
+    def epoch(self) -> int:
+        return self._epoch
+
+    @property
+    def resumes(self) -> bool:
+        """Whether a record was restored, and its step has not been computed yet."""
+        return self._resumed is not None
+
+    def announce(self) -> None:
+        """Send the names of the tracked objects with every step, so that the servers reject ranks that disagree."""
+        self._steps.announce(self.state.names)
+
+    def scalers(self) -> list[Any]:
+        targets = (one.target for state in self._states for one in state.objects.values())
+        kind = getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler  # PyTorch 2.2 has only the latter.
+        return [target for target in targets if isinstance(target, kind)]
+
+    def close(self) -> None:
+        self.state.close()
+
+    # --- resuming
+
+    def find(self) -> tuple[int, dict[str, Any]] | None:
+        """Return the step at which to resume and its decoded record, or None if there is no usable record.
+
+        Raises:
+            FailedPrecondition: The record has different object names from the objects tracked now.
+        """
+        return self._resumable(*self._newest())
+
+    def _newest(self) -> tuple[Record | None, Record | None]:
+        """Return the record to resume from, and this rank's own newest record. They differ only in elastic training."""
+        model, step = self.model, self.model.step
+        own = self._get(step, model.rank or 0)
+        if model.spec.mode is Mode.ELASTIC and (own is None or own.step < step - 1):
+            # The other ranks have continued without this rank. Use the newest record of any rank for objects such as
+            # the scheduler. `_resumable` still takes the sources from this rank's own record.
+            _, index = self._steps.get_record(step, "", 0, self._timeout)
+            newest = max((one for one in index if one.key == KEY), key=lambda one: one.step, default=None)
+            return None if newest is None else self._get(step, newest.rank), own
+        return own, own
+
+    def _resumable(self, record: Record | None, own: Record | None) -> tuple[int, dict[str, Any]] | None:
+        model, step = self.model, self.model.step
+        if record is None or record.step < step - 1:
+            if step:
+                message = "model %r resumes at step %d, which has no tracked state: %s will start from the beginning"
+                log.warning(message, model.name, step, self.state.names)
+            return None
+        value = record.value
+        if "processes" in (state := plain_data.loads(value)):  # A process group stored this record.
+            value, own = state["processes"][0], None
+        self._moves = moves_between(plain_data.loads(value).get("devices", []), self.state.devices())
+        state = self._decode(value)
+        # At step 0 the script has just created the same state, so there is nothing to restore. A record with followers
+        # is still restored, because the followers may already have made steps.
+        if not step and not (state.get("followers") and state["objects"].keys() == self.state.objects.keys()):
+            return None
+        self.state.check_names(state, model.name)
+        if record is not own:
+            mine = {} if own is None else self._decode(own.value)
+            kept = {name: one for name, one in state["objects"].items() if not self.state.objects[name].is_source}
+            sources = {name: value for name, value in mine.get("objects", {}).items() if name not in kept}
+            state |= {"objects": kept | sources, "previous": None, "buffers": {}, "explicit": True}
+            state |= {"random": mine.get("random"), "epoch": mine.get("epoch", 0)}
+        return record.step, state
+
+    def _decode(self, value: bytes) -> dict[str, Any]:
+        """Decode a record.
+
+        If a tensor's device no longer exists and has no replacement, the tensor goes to the module's device.
+        """
+
+        def place(device: str) -> str:
+            return self._moves.get(device) or (device if exists(device) else self.state.devices()[0])
+
+        state: dict[str, Any] = plain_data.loads(value, place)
+        return state
+
+    def _get(self, step: int, rank: int) -> Record | None:
+        return self._steps.get_record(step, KEY, rank, self._timeout)[0]
+
+    def start(self, state: dict[str, Any] | None) -> None:
+        """Restore the record that `find` returned, if there is one."""
+        self._resumed = state
+        self._restore()
+
+    def add(self, follower: SecondaryOptimizer) -> None:
+        """Add a follower to the records, and take its model back to its recorded step."""
+        self.followers.append(follower)
+        try:
+            follower.resume(self._resumed)
+        except BaseException:
+            self.followers.pop()
+            raise
+        self._restore()
+
+    def track_for(self, follower: SecondaryOptimizer, objects: Mapping[str, Any]) -> None:
+        """Track the objects that were passed to a follower's `track()`."""
+        follower.state.track(objects, self._fetch)
+        self._check_names([follower])
+        self._restore()
+
+    def _check_names(self, followers: list[SecondaryOptimizer]) -> None:
+        for follower in followers if self._resumed is not None else ():
+            if (part := follower.find(self._resumed or {})) is not None:
+                follower.state.check_names(part, follower.model.name)
+
+    def _restore(self) -> None:
+        for loader in self._loaders:
+            loader.on_peek = self._peeked
+        if (state := self._resumed) is not None:
+            self._load(state, sources=True)
+            if state["previous"] is not None:
+                self._load(self._decode(state["previous"]), sources=True)
+            self._restored = self._digest()
+        self._previous = self._sources()
+
+    def _load(self, state: Mapping[str, Any], *, sources: bool) -> None:
+        self.state.load(state, sources=sources, buffers=not self._current.computing)
+        for follower in self.followers:
+            if (part := follower.find(state)) is not None:
+                follower.state.load(part, sources=sources, buffers=not self._current.computing)
+        if sources:
+            self._epoch = state["epoch"]
+        if state["random"] is not None:
+            set_random_state(state["random"], self._moves)
+
+    # --- the beginning of a step
+
+    def epochs(self, count: int) -> Iterator[int]:
+        objects = (one for state in self._states for one in state.objects.values())
+        if not any(one.is_source and not one.is_counters for one in objects):
+            raise FailedPrecondition(
+                "epochs() needs a tracked data loader, or a restart would repeat a part of an epoch",
+                "use a StatefulDataLoader of torchdata, and pass it to track()",
+            )
+        self._counts_epochs = True
+        if self._resumed is not None and self._resumed.get("ended") and self._epoch < count:
+            self._capture_beginning(self._resumed)
+            # The stored run had finished, and the script now asks for more epochs. The code before the next epoch is
+            # about to run for the first time. Forget the record, because restoring it again would undo that code's
+            # effects.
+            self._resumed = None
+        while self._epoch < count:
+            collectives.report(self.model, "epoch", self._epoch)
+            self._epoch_begins = True
+            with self._iteration():
+                yield self._epoch
+            for loader in self._loaders:
+                loader.unused = False
+            self._epoch += 1
+        self._begin(ended=True)
+        self.wait()
+        collectives.report(self.model, "end", count)
+
+    def _iteration(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext()
+
+    def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]:
+        tracked = next((one for one in self._loaders if one.target is loader), None)
+        if tracked is None:
+            raise FailedPrecondition("enumerate() was given a loader that is not tracked", "pass it to track() first")
+        return tracked.enumerate()
+
+    def begin(self) -> None:
+        """Mark the beginning of a step. Nothing is recorded if the step's backward pass has already started."""
+        if not self.begun:
+            self._warn_about_draws()
+        if self._style is LoopStyle.UNMARKED:
+            fetched_first = self._current.batch_fetched and self._early is None
+            self._style = LoopStyle.FETCH_THEN_MARK if fetched_first else LoopStyle.MARK_THEN_FETCH
+        if (
+            self._style is LoopStyle.FETCH_THEN_MARK
+            and self._current.batch_fetched
+            and self._current.phase is Phase.OPEN
+        ):
+            # The script fetched this step's batch before it marked the step. A restarted script fetches that batch
+            # again before it enters the loop, so keep the state from before the fetch.
+            self._current.before_fetch = self._current.record
+        self._begin()
+
+    def _begin(self, *, ended: bool = False) -> None:
+        if not self._current.computing:
+            self._current.phase = Phase.MARKED
+            self._current.record = self._capture_beginning(
+                self._resumed, previous=self._current.before_fetch, ended=ended
+            )
+            self._store()
+
+    def _capture_beginning(self, resumed: Mapping[str, Any] | None, **more: Any) -> bytes:
+        if not self.begun:
+            self._check_names(self.followers)
+        self.begun, self._followed = True, {}
+        self.beginning()
+        self._scores.check()
+        for follower in self.followers:
+            follower.beginning()
+        if resumed is not None:
+            self._load(resumed, sources=False)  # Undo the changes that the script made between track() and the loop.
+        self._current.record_sent = False
+        return self._capture(explicit=True, **more)
+
+    def _fetch(self, loader: TrackedLoader, iterator: Iterator[Any]) -> Any:
+        if self._current.record is None and not self._current.computing:
+            resumed = self._resumed
+            if resumed is not None and resumed["explicit"] and resumed["previous"] is not None:
+                resumed = self._decode(resumed["previous"])
+            else:
+                self._warn_about_epochs()
+            self._current.record = self._capture_beginning(resumed)
+        try:
+            batch = loader.next(iterator)
+        except StopIteration:
+            if self._current.phase is Phase.OPEN:
+                self._current.record = None  # The step will begin in the next epoch, after the code between the epochs.
+            elif self._current.phase is Phase.COMPUTING_UNMARKED:
+                loader.ended_within_step()
+            raise
+        self._current.batch_fetched, self._followed = True, dict.fromkeys(self._followed, True)
+        collectives.report(self.model, "fetch")
+        return batch
+
+    def _peeked(self) -> bool:
+        """Forget a step's beginning that was only a look at a batch, and return True if it was one."""
+        if peeked := self._epoch_begins and self._current.phase is Phase.OPEN and not self._current.record_sent:
+            self._current.record, self._current.batch_fetched = None, False
+        return peeked
+
+    def _warn_about_draws(self) -> None:
+        """Warn if a restarted script has drawn its first batch before the loop, as nanoGPT does."""
+        modules = (type(one.target).__module__ for one in self.state.objects.values())
+        # Our framework integrations restore their own batches.
+        integration = any(name.startswith("paramserver.") and ".pytorch." not in name for name in modules)
+        if self._restored is not None and not integration and not self._loaders and self._restored != self._digest():
+            log.warning(
+                "the script drew a batch or random numbers between track() and the loop, so step %d may use a "
+                "different batch than before the restart; fetch each step's batches after the previous step(), and "
+                "draw any other random numbers before track()",
+                self.model.step,
+            )
+
+    def _warn_about_epochs(self) -> None:
+        if self._resumed is not None and not self._counts_epochs:
+            for loader in self._loaders:
+                if loader.passes > 1 and not loader.epoch:
+                    message = "%s resumes in pass %d over its data; to count epochs, use optimizer.epochs(n)"
+                    log.warning(message, loader.name, loader.passes)
+
+    def computing(self) -> None:
+        """Note that a gradient was computed, and start storing the record while the backward pass continues."""
+        # In a loop that marks its steps, a backward pass before the next mark still belongs to the last iteration.
+        if self._current.computing or (self._was_marked and not self._current.marked and not self.followers):
+            return
+        for loader in self._loaders:
+            loader.check_iterator()
+        # If there are followers, this backward pass may belong to one of them. `before_step` then calls
+        # `_check_batches` instead.
+        if not self.followers:
+            self._check_batches()
+        self._current.start_computing()
+        if self._current.record is not None and not self.followers:
+            self._store()
+
+    def _check_batches(self) -> None:
+        if not self._current.batch_fetched and any(loader.passes for loader in self._loaders):
+            raise FailedPrecondition(
+                f"step {self.model.step} fetched no batch from the tracked loader, so a restart cannot repeat it",
+                "fetch each step's batches after the previous step(), or do not track the loader",
+            )
+        if not self._current.batches_counted:
+            self._current.batches_counted = True
+            for loader in self._loaders:
+                loader.count_batches()
+
+    def zeroed(self) -> None:
+        """Do nothing. Only a follower needs to know about `zero_grad()`."""
+
+    # --- the end of a step
+
+    def before_step(self) -> None:
+        """Wait until the record of this step is durable."""
+        if self.superseded_by is not None:
+            raise FailedPrecondition(
+                f"the optimizers of models {self.model.name!r} and {self.superseded_by!r} step in turn but are tracked "
+                "separately, so they could resume one step apart",
+                "create all optimizers before the loop",
+            )
+        if self.followers:
+            self._check_order()
+            self._check_batches()
+        self.begun = True
+        self._current.start_computing()
+        if self._current.record is None:
+            self._current.record = self._capture_in_step()
+        self._store()
+        self.wait()
+
+    def _check_order(self) -> None:
+        """Raise FailedPrecondition unless the record was captured at the beginning of this loop iteration."""
+        if self._early is None:
+            self._early = set(self._followed)
+        # A step normally begins at the first fetch after the previous step. A follower may step after this optimizer
+        # and fetch its own batch. That fetch is then mistaken for the beginning of this optimizer's next step, so the
+        # record is captured too early. `late` is True if this has happened.
+        late = any(fetched and one not in self._early for one, fetched in self._followed.items())
+        if self._current.record is None or (late and not self._current.marked):
+            raise self._no_beginning(self.model)
+
+    def _no_beginning(self, model: Model) -> FailedPrecondition:
+        cause = f"with several optimizers, a restart could not find where step {model.step} of {model.name!r} begins"
+        return FailedPrecondition(cause, _ONE_STEP)
+
+    def before_step_of(self, follower: SecondaryOptimizer) -> None:
+        """Wait until the current record is durable, so that a restart would repeat the follower's next step."""
+        if not self.begun:
+            raise self._no_beginning(follower.model)
+        self._resumed = None
+        if self._current.record is None or (self._style is not LoopStyle.UNMARKED and not self._current.marked):
+            self._reset()  # The follower steps after this optimizer, so the previous record covers it.
+        else:
+            self._followed[follower] = False
+            self._store()
+            self.wait()
+
+    def _capture_in_step(self) -> bytes:
+        resumed = self._resumed
+        if resumed is not None and not resumed["explicit"]:
+            if self._digest() != resumed["sources"]:
+                log.warning(
+                    "step %d did not draw the same batch or random numbers as before the restart; to resume exactly, "
+                    "write the loop as `for step in optimizer.model.steps(n)`",
+                    self.model.step,
+                )
+            self._load(resumed, sources=False)
+        return self._capture(explicit=False)
+
+    def after_step(self) -> None:
+        self._previous = None if self._current.marked or self._current.batch_fetched else self._sources()
+        self._early = self._early or set()
+        self._was_marked, self._epoch_begins = self._current.marked, False
+        self._reset()
+
+    def _reset(self) -> None:
+        self._current, self._resumed = StepState(), None
+        for loader in self._loaders:
+            loader.step_done()
+
+    # --- records
+
+    def _sources(self) -> bytes:
+        return _encode({"objects": self.state.sources(), "random": random_state(), "epoch": self._epoch})
+
+    def _digest(self) -> bytes:
+        """Return a digest of the sources and the random state, omitting the device list that a restart may change."""
+        generators = {name: value for name, value in random_state().items() if name != "devices"}
+        state = {"objects": self.state.sources(), "random": generators, "epoch": self._epoch}
+        return digest([plain_data.dumps(state, "the tracked state", STATE_BYTES_MAX)])
+
+    def _capture(self, *, explicit: bool, **more: Any) -> bytes:
+        state = {
+            # Inside `step()`, the forward pass has already changed the buffers. Leave them out, because a restart
+            # repeats that forward pass.
+            **self.state.capture(buffers=explicit),
+            "followers": [one.capture() for one in self.followers],
+            "devices": self.state.devices(),
+            "random": random_state(),
+            "epoch": self._epoch,
+            "explicit": explicit,
+            "previous": None if explicit else self._previous,
+            "sources": None if explicit else self._digest(),
+        }
+        return _encode(state | more)
+
+    def _store(self) -> None:
+        if self._current.record_sent or self._current.record is None:
+            return
+        self.wait()
+        self._put(self._current.record)
+
+    def _put(self, value: bytes) -> None:
+        self._storing, self._current.record_sent = self._steps.put_record(KEY, value, self._timeout), True
+
+    def store_again(self) -> None:
+        """Forget that this step's record was stored, so that it is stored again.
+
+        Call this after the model on the servers was replaced to install new initial weights. The new model has no
+        records.
+        """
+        self._current.record_sent = False
+
+    def wait(self) -> None:
+        """Wait until the record that is being stored is durable. If storing fails, the next `step()` retries it."""
+        storing, self._storing = self._storing, None
+        if storing is not None:
+            stored, self._current.record_sent = self._current.record_sent, False
+            self._steps.result(storing)
+            self._current.record_sent = stored
+
+
+def _encode(state: dict[str, Any]) -> bytes:
+    return plain_data.dumps(state, "the tracked state", STATE_BYTES_MAX, devices=True)

@@ -1,0 +1,248 @@
+"""Provides the specs, learning rates and gradients of the embedding tables that a `DistributedOptimizer` trains.
+
+`embedding/modules.py` defines the modules whose rows these tables store.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+import torch
+
+from paramserver.common.listing import listed
+from paramserver.model.spec import ModelSpec
+from paramserver.numerics.optimizers import OptimizerSpec, adam, sgd
+from paramserver.numerics.tables.batches import RowGradients
+from paramserver.numerics.tables.keys import Distinct, Keys, distinct
+from paramserver.numerics.tables.optimizers import ROW_OPTIMIZERS, RowOptimizer
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import Flat
+from paramserver.worker.adapters.pytorch.common.staging import to_host
+from paramserver.worker.adapters.pytorch.embedding.modules import Found, check_free, read_with, tables_in
+from paramserver.worker.adapters.pytorch.optimizer.hyperparameters import Hyperparameters
+from paramserver.worker.api.model import Model
+from paramserver.worker.checkpoint.table_import import with_files_opened
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+
+_OWN_OPTIMIZER = "give the table its own optimizer, by creating it with optimizer=paramserver.adagrad(0.05)"
+
+
+class ModuleTables:
+    """The embedding tables of one module. The collection may be empty."""
+
+    def __init__(self, source: Any, optimizer: Any, hyperparameters: Hyperparameters | None) -> None:
+        """Find the tables in `source`, and choose an optimizer for each one.
+
+        `hyperparameters` is None if `optimizer` is a paramserver optimizer instead of a `torch.optim` optimizer.
+
+        Raises:
+            InvalidArgument: A table has no supported optimizer.
+            FailedPrecondition: Another open optimizer is training a table.
+        """
+        self._modules = tables_in(source) if isinstance(source, torch.nn.Module | list) else {}
+        self.parameters = {name: module.touched for name, module in self._modules.items()}
+        self.specs: dict[str, TableSpec] = {}
+        self._hyperparameters = hyperparameters
+        self._groups: dict[str, int] = {}
+        """For each table, the index of the parameter group whose learning rate it follows."""
+        self._first_rates: dict[str, float] = {}
+        self._ahead: dict[tuple[str, int], tuple[Keys, Distinct, Flat]] = {}
+        """The announced keys and the rows that the last step returned for them, by table name and version."""
+        for name, module in self._modules.items():
+            check_free(name, module)
+            module._warn_if_initialized(name)
+            self.specs[name] = module._spec(self._choose_optimizer(name, optimizer))
+
+    def _choose_optimizer(self, name: str, optimizer: Any) -> RowOptimizer:
+        module = self._modules[name]
+        if self._hyperparameters is None:
+            return module.optimizer or _for_rows(name, optimizer)
+        groups = optimizer.param_groups
+        at = next((at for at, one in enumerate(groups) if any(p is module.touched for p in one["params"])), None)
+        if at is None and module.optimizer is None:
+            if module.touched.requires_grad:
+                hint = (
+                    "create the optimizer from the module's parameters() after you add or convert its tables, "
+                    f"freeze the table, or {_OWN_OPTIMIZER}"
+                )
+                raise InvalidArgument(f"table {name!r} has no optimizer", hint)
+            return sgd(0.0)
+        group = groups[at or 0]
+        self._groups[name], self._first_rates[name] = at or 0, float(group.get("initial_lr", group["lr"]))
+        return module.optimizer or self._of_group(name, group)
+
+    def _of_group(self, name: str, group: Mapping[str, Any]) -> RowOptimizer:
+        """Return the row optimizer that matches the parameter group, with the group's initial learning rate."""
+        assert self._hyperparameters is not None
+        return _for_rows(name, self._hyperparameters.read([{**group, "lr": self._first_rates[name]}])[0])
+
+    def creation(self, given: Mapping[str, Any] | None, *, sends: bool, found: ModelSpec | None) -> dict[str, Any]:
+        """Return the table-related arguments for `Client.model`.
+
+        Args:
+            given: The initial rows that the caller passed.
+            sends: Whether this rank may send initial values.
+            found: The spec of the existing model, if known. The new table specs take their learning rates from it, so
+                that they match the stored specs. These rates do not affect training, because each step sends its own
+                rates.
+        """
+        if not self.specs:
+            return {"initial_rows": given}
+        specs = dict(self.specs)
+        for table in found.tables if found is not None else ():
+            if (own := specs.get(table.name)) is not None:
+                rate = table.optimizer.learning_rate
+                specs[table.name] = replace(own, optimizer=replace(own.optimizer, learning_rate=rate))
+        rows: dict[str, Any] = {
+            name: (np.arange(len(module._pretrained)), module._pretrained.to("cpu", torch.float32).numpy())
+            for name, module in self._modules.items()
+            if sends and module._pretrained is not None
+        }
+        rows |= {name: partial(_chunks, one._blocks) for name, one in self._modules.items() if one._blocks}
+        rows |= given or {}
+        for name, module in self._modules.items():
+            if sends and module.padding_idx is not None and module._pretrained is None:
+                rows[name] = _with_zero_row(specs[name].named(name), rows.get(name), module.padding_idx)
+        return {"tables": specs, "initial_rows": (rows or None) if sends else None}
+
+    def attach(
+        self,
+        model: Model,
+        lookup: Callable[[dict[str, Distinct]], Mapping[str, Flat]],
+        notify: Callable[[str, torch.Tensor], None],
+    ) -> contextlib.ExitStack:
+        """Connect the modules to their tables, and return a context manager that disconnects them.
+
+        `lookup` reads rows. `notify` is called whenever a table's gradient changes.
+        """
+
+        def read(keys: Mapping[str, Keys]) -> Found:
+            found = {}
+            for name, own in keys.items():
+                # Use announced rows only for the same keys at the same version (T7 announced-rows).
+                if (ahead := self._ahead.get((name, model.step))) and np.array_equal(ahead[0], own):
+                    found[name] = ahead[1:]
+            return found | read_with(lookup, {name: own for name, own in keys.items() if name not in found})
+
+        attached = contextlib.ExitStack()
+        for name, module in self._modules.items():
+            placeholder, trained = module.touched, module.touched.requires_grad
+            module._connect(read, name, self.specs[name].named(name))
+            module._notify = partial(notify, name, placeholder)
+            placeholder.grad, names = None, listed(map(repr, module._members or [name]), ", ")
+            attached.callback(module.__dict__.update, _read=None, _notify=None)
+            attached.callback(placeholder.requires_grad_().register_hook(partial(_reject_use, names)).remove)
+            placeholder.requires_grad_(trained)
+        return attached
+
+    @property
+    def announced(self) -> dict[str, Keys]:
+        """The keys that `prefetch` has announced since the last step, by table name."""
+        return {name: one._announced for name, one in self._modules.items() if one._announced is not None}
+
+    @contextlib.contextmanager
+    def reading_ahead(self, model: Model, version: int) -> Iterator[None]:
+        """Request the announced rows. The body must wait for the step that creates `version`."""
+        self._ahead = {}
+        if not (announced := self.announced):
+            yield
+            return
+        for name in announced:
+            self._modules[name]._announced = None
+        keys = {name: distinct(own) for name, own in announced.items()}
+        with model.tables._ahead(keys, version) as receive:
+            yield
+            for name, rows in (receive() or {}).items():
+                self._ahead[name, version] = announced[name], keys[name], rows
+
+    def rates(self, groups: Sequence[Mapping[str, Any]]) -> dict[str, float] | None:
+        """Return each table's learning rate for this step. Raises FailedPrecondition if another setting has changed."""
+        rates = {}
+        checked: set[int] = set()
+        for name, at in self._groups.items():
+            own, first, now = self.specs[name].optimizer, self._first_rates[name], float(groups[at]["lr"])
+            if self._modules[name].optimizer is not None:
+                # This table has its own optimizer, but still follows the group's schedule. Scale its rate by the ratio
+                # of the group's current rate to a reference rate. The reference is normally the group's initial rate.
+                # OneCycleLR overwrites that rate, possibly after the constructor has read it, so use `max_lr` instead
+                # if the group has one.
+                nominal = float(groups[at].get("max_lr", first))
+                now = own.learning_rate * (now / nominal if nominal else 1.0)
+            elif at not in checked and (changed := self._of_group(name, groups[at])) != own:
+                raise FailedPrecondition(
+                    f"the optimizer of table {name!r} changed from {own} to {changed}, but only its rate can change",
+                    f"{_OWN_OPTIMIZER}; if OneCycleLR or CyclicLR changed it, you can pass cycle_momentum=False",
+                )
+            else:
+                checked.add(at)
+            rates[name] = now
+        return rates or None
+
+    def rows(self, unused: str) -> dict[str, RowGradients]:
+        """Return the row gradients of the tables that the step updates.
+
+        Raises:
+            InvalidArgument: A table has a gradient but no optimizer, or lacks a required gradient.
+            FailedPrecondition: The placeholder parameter that represents a table in the optimizer was replaced.
+        """
+        found = {}
+        gradients = to_host(
+            {name: one for name in self._modules if (one := self._modules[name]._gradient()) is not None}
+        )
+        for name, module in self._modules.items():
+            if module.touched is not self.parameters[name]:
+                cause = f"the parameter of table {name!r} was replaced after the optimizer was created"
+                raise FailedPrecondition(cause, "change the module first, and then create the optimizer")
+            if name in gradients:
+                if self._hyperparameters is not None and name not in self._groups:
+                    raise InvalidArgument(f"table {name!r} was unfrozen, but has no optimizer", _OWN_OPTIMIZER)
+                found[name] = module._batch(gradients[name])
+            elif module.touched.requires_grad and unused == "zeros":
+                found[name] = RowGradients.empty(self.specs[name])
+            elif module.touched.requires_grad and unused == "error":
+                raise InvalidArgument(
+                    f"table {name!r}: expected a gradient, received none",
+                    "use it in the loss, or pass unused='zeros' to leave it unchanged",
+                )
+        return found
+
+
+def _chunks(blocks: Mapping[int, torch.Tensor]) -> Iterator[tuple[Keys, Flat]]:
+    for first, rows in blocks.items():
+        yield np.arange(first, first + len(rows)), rows.to("cpu", torch.float32).numpy()
+
+
+def _with_zero_row(spec: TableSpec, given: Any, key: int) -> Any:
+    """Append a zero row for the padding key to the initial rows, so that lookups and exports match training."""
+    zeros = np.array([key]), np.zeros((1, spec.dim), np.float32)
+    if given is None:
+        return zeros
+    given = with_files_opened({spec.name: given}, [spec])[spec.name]
+    return lambda: itertools.chain(given() if callable(given) else [given], [zeros])
+
+
+def _for_rows(name: str, optimizer: OptimizerSpec) -> RowOptimizer:
+    """Return the equivalent optimizer for table rows. Raises InvalidArgument if there is no equivalent."""
+    numbers: dict[str, Any] = dict(optimizer.numbers())
+    if optimizer.kind in ROW_OPTIMIZERS:
+        return cast(RowOptimizer, optimizer)
+    if optimizer.kind == "momentum" and not numbers["momentum"]:
+        return sgd(optimizer.learning_rate, weight_decay=numbers["weight_decay"])
+    if optimizer.kind == "adamw" and not numbers["weight_decay"]:
+        return adam(numbers.pop("learning_rate"), **numbers)
+    what = {"momentum": "SGD with momentum", "adamw": "AdamW with weight decay"}.get(optimizer.kind, optimizer.kind)
+    raise InvalidArgument(f"table {name!r} cannot use the optimizer {what}", _OWN_OPTIMIZER)
+
+
+def _reject_use(names: str, gradient: torch.Tensor | None) -> None:
+    if gradient is not None:
+        raise InvalidArgument(
+            f"the loss uses the parameter of table {names}, which is only a placeholder for its rows",
+            "apply a penalty to the module's output, or use weight_decay",
+        )
