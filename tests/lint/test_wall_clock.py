@@ -31,7 +31,8 @@ ALLOWED = {
     "paramserver/server/security/clock.py": "access tokens have an expiry date",
     "paramserver/net/tls_chain.py": "shows the time when a certificate is out of date",
     "paramserver/server/security/expiry.py": "certificates have an expiry date",
-    "worker/adapters/pytorch/run/variables.py": "recognizes the timestamps of a script",
+    "worker/adapters/pytorch/resume/variables.py": "recognizes the timestamps of a script",
+    "worker/adapters/pytorch/run/changes.py": "recognizes the timestamps of a script",
 }
 
 

@@ -9,7 +9,14 @@ import uuid
 import lightning as L
 import pytest
 import torch
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, StochasticWeightAveraging, WeightAveraging
+from lightning.pytorch.callbacks import (
+    EarlyStopping,
+    ModelCheckpoint,
+    StochasticWeightAveraging,
+    Timer,
+    WeightAveraging,
+)
+from lightning.pytorch.tuner import Tuner
 from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -156,3 +163,89 @@ def test_fast_dev_run_stores_nothing_and_an_unsupported_callback_raises(servers,
         fit(RunCallback(name, servers=servers), StochasticWeightAveraging(0.1))
     with paramserver.connect(servers) as client, pytest.raises(errors.NotFound):
         client.describe(name)
+
+
+def test_the_tuner_neither_takes_the_run_nor_makes_its_rate_a_change(servers, name, tmp_path):
+    """Each start finds another rate. The second one continues the run with the stored rate."""
+
+    class Tuned(L.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer, self.lr = torch.nn.Linear(4, 1), 0.01
+
+        def training_step(self, batch):
+            return self.layer(batch).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=self.lr)
+
+    rates, loader = [], DataLoader(torch.ones(20, 4))
+    for epochs, largest in ((1, 0.1), (2, 0.001)):
+        callbacks, net = [RunCallback(name, servers=servers)], Tuned()
+        trainer = L.Trainer(max_epochs=epochs, accelerator="cpu", default_root_dir=tmp_path, callbacks=callbacks)
+        Tuner(trainer).lr_find(net, loader, max_lr=largest, num_training=20)
+        trainer.fit(net, loader)
+        rates.append(trainer.optimizers[0].param_groups[0]["lr"])
+    assert (trainer.global_step, rates[0]) == (40, rates[1])
+    assert net.lr != rates[1]
+
+
+def test_checkpoint_hooks_receive_the_documented_keys(servers, name):
+    loaded = {}
+
+    class Reading(Classifier):
+        def __init__(self):
+            super().__init__()
+            self.save_hyperparameters({"width": 4})
+
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["architecture"] = f"linear-{checkpoint['hyper_parameters']['width']}"
+
+        def on_load_checkpoint(self, checkpoint):
+            loaded.update(checkpoint)
+
+    for epochs in (1, 2):
+        fit(RunCallback(name, servers=servers), module=Reading, max_epochs=epochs)
+    assert (loaded["architecture"], list(loaded["callbacks"])) == ("linear-4", ["History"])
+    assert loaded["loops"]["fit_loop"]["epoch_loop.batch_progress"]["total"]["completed"] == 5
+
+
+def test_each_job_with_a_time_limit_makes_progress(servers, name):
+    """The limit has passed after the first batch. A last job without it finishes exactly."""
+    job = {"accumulate_grad_batches": 1, "val_check_interval": 1}
+    steps = [
+        fit(RunCallback(name, servers=servers), max_time={"hours": 1}, more=lambda: [Hurry()], **job)[0]["step"]
+        for _ in range(2)
+    ]
+    assert steps == [1, 2]
+    torch.testing.assert_close(fit(RunCallback(name, servers=servers), **job)[0], fit(**job)[0], rtol=0, atol=0)
+
+
+class Hurry(L.Callback):
+    def on_train_batch_start(self, trainer, *_):
+        next(one for one in trainer.callbacks if isinstance(one, Timer))._offset += 3600
+
+
+def test_a_stream_that_is_cut_into_epochs_continues_through_its_state_dict(servers, name, tmp_path):
+    class Endless(torch.utils.data.IterableDataset):
+        position = 0
+
+        def __iter__(self):
+            while True:
+                self.position += 1
+                loaded.append(self.position)
+                yield Samples(20)[self.position % 20]
+
+        def state_dict(self):
+            return {"position": self.position}
+
+        def load_state_dict(self, state):
+            self.position = state["position"]
+
+    loaded, job = [], {"loader": lambda: StatefulDataLoader(Endless(), 1), "limit_train_batches": 6}
+    with pytest.raises(Crash):
+        fit(RunCallback(name, servers=servers, every=1), Kill(tmp_path, ["on_after_backward:0:5"], crash), **job)
+    loaded.clear()
+    result, _ = fit(RunCallback(name, servers=servers), **job)
+    assert set(loaded).isdisjoint(range(3, 12))
+    torch.testing.assert_close(result, fit(**job)[0], rtol=0, atol=0)

@@ -208,3 +208,47 @@ def test_two_ranks_resume_exactly_and_the_example_runs(servers, tmp_path):
 def test_ignore_data_skip_is_rejected(servers, tmp_path):
     with pytest.raises(errors.InvalidArgument, match="ignore_data_skip"):
         train(new_trainer(str(tmp_path), ignore_data_skip=True), "unused", servers=servers)
+
+
+def test_a_lora_classifier_without_a_seed_resumes(servers, tmp_path):
+    """The frozen original of the new head differs at each start. The second job trains the remaining steps."""
+    import peft
+
+    config = transformers.BertConfig(16, 16, 1, 2, 16)
+    transformers.BertModel(config).save_pretrained(tmp_path / "base")
+    rows = [{"input_ids": torch.arange(6) + at % 2, "labels": at % 2} for at in range(32)]
+    for steps in (2, 5):
+        torch.seed()
+        model = transformers.AutoModelForSequenceClassification.from_pretrained(tmp_path / "base")
+        model = peft.get_peft_model(model, peft.LoraConfig(task_type="SEQ_CLS"))
+        args = transformers.TrainingArguments(tmp_path, max_steps=steps, use_cpu=True, save_strategy="no")
+        trainer = transformers.Trainer(model, args, train_dataset=rows, callbacks=[counted := Steps(None)])
+        train(trainer, "unseeded", servers=servers)
+    assert counted.count == 3
+
+
+def test_a_trainer_with_a_larger_batch_trains_on_the_rest_of_its_epoch(servers, tmp_path):
+    """The first job fails after 26 of 40 samples. The change is rejected, and then accepted without skipping any."""
+    seen = []
+
+    class Numbers(torch.nn.Linear):
+        def forward(self, number):
+            seen.extend(number.tolist())
+            return {"loss": super().forward(number[:, None] / 40).square().mean()}
+
+    def job(batch, crash=None, **options):
+        settings = {"per_device_train_batch_size": batch, "num_train_epochs": 1, "save_strategy": "no"}
+        args, rows = (
+            transformers.TrainingArguments(tmp_path, use_cpu=True, **settings),
+            [{"number": 1.0 * at} for at in range(40)],
+        )
+        trainer = transformers.Trainer(Numbers(1, 1), args, train_dataset=rows, callbacks=[Steps(crash)])
+        train(trainer, "larger", servers=servers, every=1, **options)
+
+    with pytest.raises(Crash):
+        job(2, crash=14)
+    del seen[26:]
+    with pytest.raises(errors.SpecMismatch, match=r"2 samples per step, but now has 4.*accept_changes=True"):
+        job(4)
+    job(4, accept_changes=True)
+    assert (len(seen), set(seen)) == (42, set(range(40)))

@@ -14,6 +14,7 @@ import threading
 import time
 import types
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -133,10 +134,10 @@ def test_plain_values_and_unusual_tensors_are_restored_without_sharing_memory(se
     assert restored_values["twins"][0].data_ptr() != restored_values["twins"][1].data_ptr()
 
 
-def test_frozen_weights_are_not_stored_and_must_be_unchanged(servers, name):
-    """A 4 MiB frozen parameter is left out of the version. Changing one of its values makes a restart raise."""
+def test_large_frozen_weights_are_not_stored_and_must_be_unchanged(servers, name):
+    """An 8 MiB frozen parameter is left out of the version. Changing one of its values makes a restart raise."""
     job = linear(width=1)
-    job["net"].base = nn.Parameter(torch.randn(1 << 20), requires_grad=False)
+    job["net"].base = nn.Parameter(torch.randn(1 << 21), requires_grad=False)
     complete_run(name, servers, job)
     with paramserver.connect(servers) as client:
         assert client.describe(name).published[-1].size < 100_000
@@ -269,13 +270,22 @@ def test_training_continues_during_an_upload_and_does_not_change_it(servers, nam
     assert torch.equal(weights.torch()["0.weight"], history[weights.version])
 
 
+@contextlib.contextmanager
+def run_of_another_thread(name, servers, job):
+    with ThreadPoolExecutor(1) as thread, thread.submit(Run, name, servers=servers, **job).result() as run:
+        yield run
+
+
 def test_a_second_job_is_rejected_while_the_first_is_alive(servers, name):
-    with Run(name, servers=servers, **linear()), pytest.raises(errors.RankTaken, match="belongs to another job"):
+    with (
+        run_of_another_thread(name, servers, linear()),
+        pytest.raises(errors.RankTaken, match="belongs to another job"),
+    ):
         Run(name, servers=servers, **linear())
 
 
 def test_a_superseded_job_cannot_write_even_after_its_successor_has_ended(servers, name):
-    with paramserver.connect(servers) as client, Run(name, servers=client, **(job := linear())) as old:
+    with paramserver.connect(servers) as client, run_of_another_thread(name, client, job := linear()) as old:
         complete_run(name, client, linear())  # The same session takes the lease at once, as after a restart.
         with pytest.raises(errors.RankTaken, match="another job"):
             [take_step(**job) for _ in old.steps(5)]

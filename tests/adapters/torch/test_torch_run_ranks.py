@@ -8,8 +8,12 @@ import signal
 import pytest
 import torch
 import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler
 
 import paramserver
+from paramserver.torch import Run
 from tests.adapters.torch.processes import Processes
 from tests.adapters.torch.runs import Training, digest, train
 
@@ -84,3 +88,81 @@ def test_diverged_ranks_are_named_and_the_last_version_is_kept(three, servers):
 
 def test_sigterm_for_one_rank_makes_all_ranks_store_their_last_step_and_exit(three, servers):
     assert three.run(disturb_rank_1, servers=servers, how="terminate") == [(143, 5, 5)] * 3
+
+
+def with_uneven_batches(servers, name=None, crash=None, loop="epochs"):
+    torch.manual_seed(0)
+    net = DistributedDataParallel(nn.Linear(4, 1))
+    optimizer, loader = torch.optim.Adam(net.parameters()), DataLoader(torch.randn(3 + 2 * dist.get_rank(), 4))
+    run = name and Run(name, servers=servers, every=1, net=net, optimizer=optimizer, loader=loader)
+    with run or contextlib.nullcontext():
+        if loop == "steps":
+            with net.join():
+                next(run.steps(len(loader)))
+        for epoch in (run.epochs if run else range)(3):
+            if epoch == crash:
+                return run.flush()
+            with net.join():
+                for batch in loader:
+                    optimizer.zero_grad()
+                    net(batch).square().mean().backward()
+                    optimizer.step()
+    return digest(net.parameters())
+
+
+def test_ranks_with_uneven_batches_resume_exactly_and_uneven_steps_are_rejected(three, servers):
+    three.run(with_uneven_batches, servers=servers, name="run-join", crash=2)
+    assert three.run(with_uneven_batches, servers=servers, name="run-join") == three.run(
+        with_uneven_batches, servers=None
+    )
+    for error in three.errors(with_uneven_batches, servers=servers, name="run-join-steps", loop="steps"):
+        assert "join()" in error
+
+
+def with_work_of_single_ranks(servers, name=None, crash=None):
+    """Rank 0 validates after every other step, and each rank has a layer that DDP ignores."""
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(4, 4), nn.Dropout(0.5), nn.Linear(4, 1))
+    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(net, ["2.weight", "2.bias"])
+    net, rows = DistributedDataParallel(net), torch.randn(6, 4) + dist.get_rank()
+    optimizer, loader, held_out = torch.optim.Adam(net.parameters()), DataLoader(rows, shuffle=True), DataLoader(rows)
+    run = name and Run(name, servers=servers, every=1, net=net, optimizer=optimizer, loader=loader, held_out=held_out)
+    first = run and run.step
+    with run or contextlib.nullcontext():
+        for _ in (run.epochs if run else range)(2):
+            for index, batch in (run.enumerate if run else enumerate)(loader):
+                if run and run.step == crash:
+                    return run.flush()
+                optimizer.zero_grad()
+                net(batch).square().mean().backward()
+                optimizer.step()
+                with torch.no_grad():
+                    [net.module(one) for one in (held_out if index % 2 and not dist.get_rank() else ())]
+    return first, digest(net.parameters())
+
+
+def test_validation_on_rank_0_and_ignored_parameters_resume_exactly(three, servers):
+    three.run(with_work_of_single_ranks, servers=servers, name="run-single", crash=8)
+    expected = [(8, weights) for _, weights in three.run(with_work_of_single_ranks, servers=None)]
+    assert three.run(with_work_of_single_ranks, servers=servers, name="run-single") == expected
+    assert len(set(expected)) == 3
+
+
+def samples_of_one_epoch(servers, crash=None):
+    rank, ranks = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+    loader, seen = DataLoader(range(60), 2, sampler=DistributedSampler(range(60), ranks, rank)), []
+    with Run("run-long-epoch", servers=servers, every=1, loader=loader) as run:
+        for _ in run.epochs(1):
+            for batch in loader:
+                if run.step == crash:
+                    run.flush()
+                    return seen
+                seen += batch.tolist()
+    return seen
+
+
+def test_one_long_epoch_continues_near_its_position_with_other_ranks(three, servers):
+    """One rank uses 22 of 60 samples, and three ranks continue. They repeat four samples, and skip none."""
+    seen = samples_of_one_epoch(servers, crash=11)
+    seen += [sample for own in three.run(samples_of_one_epoch, servers=servers) for sample in own]
+    assert (len(seen), set(seen)) == (64, set(range(60)))

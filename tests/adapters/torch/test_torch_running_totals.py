@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -25,8 +26,8 @@ def progress_bar(batches):
     yield from batches
 
 
-def test_resumed_epoch_warns_about_untracked_running_totals(servers, caplog):
-    """After a restart within an epoch, the tracked total is complete. One warning lists the four untracked totals."""
+def test_the_first_job_warns_about_untracked_running_totals(servers, caplog):
+    """One warning lists the four untracked totals. After a restart within an epoch, the tracked total is complete."""
     job, reports = Job(servers, 1), []
 
     def script(crash_at):
@@ -51,15 +52,15 @@ def test_resumed_epoch_warns_about_untracked_running_totals(servers, caplog):
                     if (epoch, index) == crash_at:
                         raise Crash
                 reports.append((seen + unchanged, totals["batches"]))
+                assert len(losses) == seen
 
     with contextlib.suppress(Crash):
         script((1, 2))
+    assert re.findall(r"a restart would reset (.*), which .* to track\(\)", caplog.text) == [
+        "losses, meter, seen, sums"
+    ]
     script(None)
     assert reports == [(4, 4), (2, 4), (4, 4)]
-    (warning,) = [message for message in caplog.messages if "started from zero" in message]
-    assert (
-        "loader resumed after 2 batches, but these variables started from zero: losses, meter, seen, sums;" in warning
-    )
 
 
 @pytest.mark.parametrize("iterable", [Totals(batches=0), torch.nn.Sequential(torch.nn.Linear(1, 1))])

@@ -1,85 +1,105 @@
-"""Restores a DataLoader's position within an epoch after a restart.
-
-An ordinary DataLoader cannot seek. This module restores the random state from the start of the epoch, and then fetches
-and discards the batches that were already trained on.
-"""
+"""Connects the loader tracker to Lightning's training loaders and its data fetcher."""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import lightning.pytorch as pl
 import torch
 
-from paramserver.worker.adapters.pytorch.resume.stateful import random_state, set_random_state
+from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
+from paramserver.worker.adapters.pytorch.resume.objects import State
+from paramserver.worker.adapters.pytorch.resume.random_state import set_random_state
 from paramserver.worker.errors import FailedPrecondition
-
-log = logging.getLogger("paramserver")
 
 
 class DataPosition:
-    """Records the random states that determine an epoch's batch order and the seeds of DataLoader workers."""
+    def __init__(self, trainer: pl.Trainer, *, brief: bool) -> None:
+        """`brief` is True if the position is stored with every step."""
+        self._trainer, self._brief = trainer, brief
+        self._known: dict[int, LoaderState] = {}
+        self._fetcher: Any = None
+        self.adapt: Callable[[LoaderState, State], State] = lambda _, state: state
+        """Converts a stored state if the loader has changed."""
+        self.ended: Mapping[str, Any] | None = None
+        """The stored position at the end of an epoch, from which the next epoch continues."""
 
-    def __init__(self, trainer: pl.Trainer) -> None:
-        self._trainer = trainer
-        self._loaders: list[Any] = []
-        self.state: dict[str, Any] = {}
+    def track(self, loader: Any) -> Any:
+        """Return the object that Lightning should use as this training loader."""
+        if id(loader) not in self._known:
+            loader = loader if hasattr(loader, "__dict__") else _Iterable(loader)
+            self._known[id(loader)] = tracked = LoaderState("the training loader", loader, brief=self._brief)
+            tracked.checks_epoch = False
+            tracked.reads_ahead = tracked.length is None  # Lightning then looks for the end of the epoch in advance.
+        return loader
 
-    def loader_added(self, loader: object) -> None:
-        """Remember a training loader, and record the current random state.
+    @property
+    def loaders(self) -> list[LoaderState]:
+        combined = self._trainer.fit_loop._combined_loader
+        return [] if combined is None else [self._known[id(self.track(one))] for one in combined.flattened]
 
-        Lightning creates the first iterator right after it prepares the loaders, so that iterator starts from this
-        state.
-        """
-        self._loaders.append(loader)
-        self._mark(self._loaders)
+    def close(self, keep: list[LoaderState] | None = None) -> None:
+        for key in [key for key, one in self._known.items() if one not in (keep or ())]:
+            self._known.pop(key).close()
 
     def start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
-        """Wrap the epoch loop's `on_run_start`, which normally creates the iterator."""
-        trainer = self._trainer
-        if trainer.fit_loop.is_resuming or trainer.fit_loop.epoch_loop.restarting:
-            # After `ckpt_path`, Lightning keeps its first iterator, and counts batches that it has not fetched.
-            if any(getattr(one, "num_workers", 0) for one in trainer.fit_loop._combined_loader.flattened):
-                # The workers have already drawn the order of epoch 0, which a restart would not repeat.
-                self.recreate_iterator(fetcher)
-            self.state["unfetched"] = trainer.fit_loop.epoch_loop.batch_progress.current.ready
-        elif trainer.current_epoch:
-            self.before_iterator()
+        """Wrap the epoch loop's `on_run_start`, which creates the iterator in every epoch but the first."""
+        trainer, loaders, self._fetcher = self._trainer, self.loaders, fetcher
+        self.close(keep=loaders)
+        for one in loaders:
+            one.reads_ahead = fetcher.length is None
+        if self.ended is not None:
+            for one, facts in zip(loaders, self.ended.get("loaders", ()), strict=False):
+                one.set(self.adapt(one, State(None, facts)))
+            self.ended = None
+        elif trainer.fit_loop.is_resuming or trainer.fit_loop.epoch_loop.restarting:
+            # After `ckpt_path`, Lightning keeps its first iterator, whose workers have drawn the order of epoch 0.
+            if any(one.base is not None and one.base.num_workers for one in loaders):
+                for one in loaders:
+                    state = one.get()
+                    state.facts["pass"]["origin"].get("shuffling", {})["attributes"] = one.sources.get()["attributes"]
+                    one.set(state)
+                iter(fetcher)
         start(fetcher)
 
-    def before_iterator(self) -> None:
-        self._loaders.clear()
-        self._mark(self._trainer.fit_loop._combined_loader.flattened)
+    def state(self, *, between_epochs: bool = False) -> dict[str, Any]:
+        states = (one.between_passes() if between_epochs else one.get() for one in self.loaders)
+        used_up = getattr(getattr(self._fetcher, "combined_loader", None), "_iterator", None)
+        return {"loaders": [one.facts for one in states], "used up": list(getattr(used_up, "_consumed", ()))}
 
-    def _mark(self, loaders: list[Any]) -> None:
-        self.state = {"iterator": random_state(), "generators": [one.get_state() for one in _generators(loaders)]}
+    def restore(self, state: Mapping[str, Any], fetcher: Any, batches: int) -> int:
+        """Continue the stored epoch after `batches` batches. Return that number for loaders that may have changed.
 
-    def before_fetch(self, fetcher: Any) -> None:
-        if "first" not in self.state:
-            self.state["first"] = random_state()  # a RandomSampler draws its seed in the first fetch
-        if fetcher.length is None:
-            self.state["last"] = random_state()  # If the length is unknown, Lightning fetches one batch ahead.
-
-    def recreate_iterator(self, fetcher: Any) -> None:
-        """Create the iterator again from its recorded random state, now that Lightning has set the samplers' epoch."""
-        generators = _generators(self._trainer.fit_loop._combined_loader.flattened)
-        for generator, stored in zip(generators, self.state["generators"], strict=True):
-            generator.set_state(stored)
-        set_random_state(self.state["iterator"])
-        iter(fetcher)
-
-    def restore(self, state: dict[str, Any], fetcher: Any, batches: int) -> None:
-        """Restart the epoch from `state` and skip `batches` batches. This changes the global random state.
-
-        Raises FailedPrecondition if the loader has too few batches.
+        This changes the global random state. Raises FailedPrecondition if a loader has too few batches.
         """
-        loaders = self._trainer.fit_loop._combined_loader.flattened
-        if any(getattr(loader, "persistent_workers", False) for loader in loaders):
-            log.warning("with persistent_workers=True, random augmentations differ after a restart")
-        self.state = state
-        self.recreate_iterator(fetcher)
+        if "loaders" not in state:
+            self._replay(state, fetcher, batches)
+            return batches
+        before = state["loaders"]
+        states = [self.adapt(one, State(None, facts)) for one, facts in zip(self.loaders, before, strict=True)]
+        if (moved := states[0].facts["pass"]) and moved.get("adapted"):
+            batches = moved["position"] = moved["position"] - moved["position"] % self._trainer.accumulate_grad_batches
+        for one, own in zip(self.loaders, states, strict=True):
+            one.set(own)
+        iter(fetcher)
+        fetcher.fetched += batches
+        if state["used up"] and hasattr(iterator := fetcher.combined_loader._iterator, "_consumed"):
+            iterator._consumed = list(state["used up"])
+        return batches
+
+    def _replay(self, state: Mapping[str, Any], fetcher: Any, batches: int) -> None:
+        """Restore a position that a release before 0.6.0 stored, by repeating the epoch's fetches."""
+        owners = []
+        for loader in fetcher.combined_loader.flattened:
+            sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
+            # If Lightning wrapped the sampler in a DistributedSamplerWrapper, the original one is `dataset._sampler`.
+            owners += [loader, sampler, getattr(getattr(sampler, "dataset", None), "_sampler", None)]
+        generators = [one.generator for one in owners if isinstance(getattr(one, "generator", None), torch.Generator)]
+        for generator, stored in zip(generators, state["generators"], strict=True):
+            generator.set_state(stored)
+        set_random_state(state["iterator"])
+        iter(fetcher)
         fetcher.fetched += state.get("unfetched", 0)
         batches -= state.get("unfetched", 0)
         for index in range(batches):
@@ -95,11 +115,14 @@ class DataPosition:
                 )
 
 
-def _generators(loaders: list[Any]) -> list[torch.Generator]:
-    owners = []
-    for loader in loaders:
-        sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
-        # If Lightning wrapped the sampler in a DistributedSamplerWrapper, the original sampler is `dataset._sampler`.
-        wrapped = getattr(getattr(sampler, "dataset", None), "_sampler", None)
-        owners += [loader, sampler, wrapped]
-    return [one.generator for one in owners if isinstance(getattr(one, "generator", None), torch.Generator)]
+class _Iterable:
+    """Wraps a list or a generator, whose class cannot be replaced."""
+
+    def __init__(self, batches: Any) -> None:
+        self._batches = (batches,)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._batches[0])
+
+    def __len__(self) -> int:
+        return len(self._batches[0])

@@ -26,9 +26,9 @@ affect which collective calls the callback makes.
 
 
 class FitProgress:
-    def __init__(self, trainer: pl.Trainer) -> None:
+    def __init__(self, trainer: pl.Trainer, *, brief: bool = True) -> None:
         self._trainer = trainer
-        self.position = DataPosition(trainer)
+        self.position = DataPosition(trainer, brief=brief)
         self._stored: dict[str, Any] | None = None
 
     def state_dict(self) -> dict[str, Any]:
@@ -39,7 +39,7 @@ class FitProgress:
             "frozen": [index for index, one in enumerate(module.parameters()) if not one.requires_grad],
             "evaluating": [name for name, one in module.named_modules() if not one.training],
             "metrics": metrics.capture(trainer),
-            "position": self.position.state,
+            "position": self.position.state(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -68,7 +68,9 @@ class FitProgress:
         """
         if self._stored is not None:
             batches = self._stored["objects"]["batches"]["current"]["ready"]
-            self.position.restore(self._stored["position"], fetcher, batches)
+            if (moved := self.position.restore(self._stored["position"], fetcher, batches)) != batches:
+                counts = self._stored["objects"]["batches"]["current"]
+                counts.update(dict.fromkeys(counts, moved))
             self._restore(self._stored)
             self._trainer.fit_loop._last_train_dl_reload_epoch = self._stored["fields"]["reloaded"]
 

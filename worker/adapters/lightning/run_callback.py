@@ -7,19 +7,27 @@ does that. No callback runs just before a batch is fetched, so the epoch loop's 
 from __future__ import annotations
 
 import contextlib
+import copy
 import signal
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import lightning.pytorch as pl
+from lightning.pytorch.callbacks import EarlyStopping
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 
 from paramserver.worker.adapters.lightning.progress import FitProgress
+from paramserver.worker.adapters.pytorch.resume import resizing
+from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
+from paramserver.worker.adapters.pytorch.resume.objects import State
+from paramserver.worker.adapters.pytorch.resume.random_state import random_state, set_random_state
+from paramserver.worker.adapters.pytorch.run import changes
 from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
+from paramserver.worker.adapters.pytorch.run.state import ACCEPT
 from paramserver.worker.adapters.pytorch.run.wrapping import wrapped_method
 from paramserver.worker.api.client import Client
-from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.errors import InvalidArgument, SpecMismatch
 
 _UNSUPPORTED = {
     "StochasticWeightAveraging": "use WeightAveraging, which does not replace the scheduler during fit()",
@@ -43,6 +51,7 @@ class RunCallback(pl.Callback):
         every: int | None = None,
         servers: str | Sequence[str] | Client | None = None,
         timeout: float = TIMEOUT_S,
+        accept_changes: bool = False,
         **objects: Any,
     ) -> None:
         """Create the callback. `fit` connects, and raises the errors of `paramserver.torch.Run`.
@@ -52,19 +61,24 @@ class RunCallback(pl.Callback):
             every: Store a version every this many steps. None chooses the interval as `Run` does.
             servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`.
             timeout: Seconds to wait for the servers.
+            accept_changes: Continue a stored run although the script has other settings, data or objects.
             **objects: State that Lightning does not know about, as for `Run`.
         """
-        self._arguments, self._objects = (name, servers, every, timeout), objects
+        self._arguments, self._objects = (name, servers, every, timeout, accept_changes), objects
+        self._tuned = False
         self._fit: _Fit | None = None
 
     def setup(self, trainer: pl.Trainer, pl_module: pl.LightningModule, stage: str) -> None:
-        """Open the run at the start of `fit`. With `fast_dev_run`, do nothing.
+        """Open the run at the start of `fit`. With `fast_dev_run` and within the Tuner, do nothing.
 
         Raises:
             InvalidArgument: The Trainer has a callback or a kind of training step that cannot resume.
             ParameterServerError: Any error of `Run`.
         """
         if stage != "fit" or trainer.fast_dev_run:
+            return
+        if any(getattr(one, "_early_exit", False) for one in trainer.callbacks):
+            self._tuned = True
             return
         for name in _UNSUPPORTED.keys() & {kind.__name__ for one in trainer.callbacks for kind in type(one).__mro__}:
             raise InvalidArgument(f"RunCallback does not support {name}", _UNSUPPORTED[name])
@@ -75,6 +89,8 @@ class RunCallback(pl.Callback):
     def on_fit_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         """Restore the run's state."""
         if self._fit is not None:
+            if self._tuned:  # The Tuner may suggest another rate at each start. The stored one counts.
+                changes.trained.update(trainer.optimizers)
             self._fit.restore(self._objects)
 
     def on_train_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
@@ -108,11 +124,16 @@ class _Fit:
     """One call of `Trainer.fit`."""
 
     def __init__(self, trainer: pl.Trainer, job: Job) -> None:
-        self._trainer, self._job, self.progress = trainer, job, FitProgress(trainer)
-        self._mid_epoch = job.position.get("mid_epoch", False) and not job.resized
+        self._trainer, self._job, self.progress = trainer, job, _RunProgress(trainer)
+        self._mid_epoch = job.position.get("mid_epoch", False)
+        self._ranks = len(job.stored.manifest.objects) if job.stored else job.group.size
         self._step = 0
+        self._random: dict[str, Any] | None = None
+        """The random state before the validation that Lightning adds when it stops early."""
+        self.progress.position.adapt = self._adapt
         self.closing = contextlib.ExitStack()
         self.closing.callback(job.close)
+        self.closing.callback(self.progress.position.close)
         # A restarted logger chooses a new directory, in which ModelCheckpoint would forget its best checkpoint.
         self._checkpoints = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None]
         for one in self._checkpoints:
@@ -129,41 +150,109 @@ class _Fit:
         objects |= {f"scheduler{at or ''}": one.scheduler for at, one in enumerate(trainer.lr_scheduler_configs)}
         objects |= {".trainer": self.progress, ".manual steps": loop.manual_optimization.optim_step_progress}
         job.track(objects, extra)
-        job.state.restore_objects(again=self._mid_epoch)
+        job.state.restore_objects(again=["hooks"])
+        self._mid_epoch |= self.progress.continues_last_epoch(job.first_step)
+        job.state.hold(without=".trainer") if self._mid_epoch else job.state.release()
         self.progress.enter_epoch()
+        if not self._mid_epoch:
+            self.progress.between_epochs()
+        self.closing.enter_context(wrapped_method(trainer.fit_loop, "on_advance_start", self._begin_epoch))
         self.closing.enter_context(wrapped_method(loop, "on_run_start", self.progress.position.start_epoch))
         self.closing.enter_context(wrapped_method(loop, "advance", self._advance))
+        self.closing.enter_context(wrapped_method(loop, "run", self._run_epoch))
 
     def start(self) -> None:
         self._step = self._trainer.global_step
         self._job.state.restore_loaders()
         self._job.notices.install()
         if not self._mid_epoch:
-            self._job.state.restore_random_state()
+            self._job.resume()
 
     def _process_loader(self, process: Callable[[Any], Any], loader: Any) -> Any:
-        if self._trainer.training:
-            self.progress.position.loader_added(loader)
-        return process(loader)
+        return self.progress.position.track(process(loader)) if self._trainer.training else process(loader)
+
+    def _adapt(self, loader: LoaderState, state: State) -> State:
+        job, cause = self._job, resizing.change(loader, state.facts)
+        if cause and state.facts["pass"] and not (job.resized or job.accepts_changes):
+            raise SpecMismatch(f"run {job.name!r} cannot resume: {cause}", ACCEPT)
+        job.state.other_data |= bool(cause)
+        return resizing.resized(loader, state, self._ranks, job.group.index) if cause or job.resized else state
+
+    def _begin_epoch(self, begin: Callable[[], None]) -> None:
+        self._job.state.hold_rates()  # A hook may have set another rate in `on_train_start`.
+        begin()
 
     def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
+        trainer = self._trainer
         if self._mid_epoch:
             self._mid_epoch = False
-            self._job.state.restore_objects()  # This undoes the hooks that ran again at the start of the epoch.
+            self._job.state.undo()  # This undoes the hooks that ran again at the start of the epoch.
             self.progress.enter_step(fetcher)
-            self._job.state.restore_random_state()
-        elif self._trainer.global_step > self._step:
+            self._job.resume()
+            set_random_state(self.progress.random)
+        elif trainer.global_step > self._step:
             self.boundary(last=False)
-        self.progress.position.before_fetch(fetcher)
         advance(fetcher)
+        if trainer.should_stop:
+            trainer.should_stop = False
+            self._random = None if trainer.fit_loop.epoch_loop._should_check_val_fx(fetcher) else random_state()
+            trainer.should_stop = True
+
+    def _run_epoch(self, run: Callable[[Any], None], fetcher: Any) -> None:
+        run(fetcher)
+        if self._trainer.fit_loop.done and not self._trainer.fit_loop.epoch_loop._num_ready_batches_reached():
+            self.progress.interrupt(self._random or random_state())
 
     def boundary(self, *, last: bool) -> None:
-        self._step = self._trainer.global_step
+        self._step, self.progress.is_last = self._trainer.global_step, last
         directories = {one.state_key: one.dirpath for one in self._checkpoints}
         position = {"epoch": self._trainer.current_epoch, "mid_epoch": not last, "directories": directories}
         self._job.boundary(self._step, position, last=last)
         if self._trainer.received_sigterm:  # Lightning would exit with 0, which a launcher takes for success.
             raise SIGTERMException(128 + signal.SIGTERM)
+
+
+class _RunProgress(FitProgress):
+    """Also lets a job that has stopped, or has reached `max_steps`, continue within its last epoch."""
+
+    def __init__(self, trainer: pl.Trainer) -> None:
+        super().__init__(trainer, brief=False)
+        self.is_last = False
+        self.random: dict[str, Any] = {}
+        self._interrupted: dict[str, Any] | None = None
+
+    def interrupt(self, random: dict[str, Any]) -> None:
+        """Remember the state before Lightning ends the unfinished epoch."""
+        self._interrupted = copy.deepcopy(super().state_dict()) | {"random": random}
+
+    def state_dict(self) -> dict[str, Any]:
+        state = super().state_dict() | {"interrupted": self._interrupted}
+        return state | {"position": self.position.state(between_epochs=True)} if self.is_last else state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Only early stopping ends a run. After any other stop, such as a time limit, the next job continues."""
+        super().load_state_dict(state)
+        if state["fields"]["should_stop"] and not any(map(self._stopped_early, self._trainer.callbacks)):
+            for own in filter(None, (state, state.get("interrupted"))):
+                own["fields"]["should_stop"] = False
+                own["objects"].pop("Timer", None)
+
+    def _stopped_early(self, callback: Any) -> bool:
+        assert self._stored is not None
+        state = self._stored["objects"].get(callback.state_key, {}) if isinstance(callback, EarlyStopping) else {}
+        if state.get("wait_count", 0) >= state.get("patience", 1):
+            return bool(state["wait_count"] >= callback.patience)
+        return bool(state.get("stopped_epoch") or state.get("stopping_reason"))
+
+    def continues_last_epoch(self, step: int) -> bool:
+        state = (self._stored or {}).get("interrupted")
+        if state is None or state["fields"]["should_stop"] or 0 <= self._trainer.max_steps <= step:
+            return False
+        self._stored, self.random = state, state["random"]
+        return True
+
+    def between_epochs(self) -> None:
+        self.position.ended = self._stored and self._stored["position"]
 
 
 class _CheckpointHooks:
@@ -173,8 +262,15 @@ class _CheckpointHooks:
         self._trainer = trainer
 
     def _checkpoint(self) -> dict[str, Any]:
-        trainer = self._trainer
-        return {
+        trainer, settings = self._trainer, {}
+        for owner in (one for one in (trainer.lightning_module, trainer.datamodule) if one and one.hparams):
+            settings[owner.CHECKPOINT_HYPER_PARAMS_KEY] = dict(owner.hparams)
+            settings[owner.CHECKPOINT_HYPER_PARAMS_NAME] = getattr(owner, "_hparams_name", None)
+        loops = {f"{name}_loop": getattr(trainer, f"{name}_loop") for name in ("fit", "validate", "test", "predict")}
+        return settings | {
+            "pytorch-lightning_version": pl.__version__,
+            "loops": {name: _counters(one) for name, one in loops.items()},
+            "callbacks": {one.state_key: state for one in trainer.callbacks if (state := one.state_dict())},
             "epoch": trainer.current_epoch,
             "global_step": trainer.global_step,
             "state_dict": trainer.lightning_module.state_dict(),
@@ -189,10 +285,16 @@ class _CheckpointHooks:
             callback.on_save_checkpoint(self._trainer, module, checkpoint)
         module.on_save_checkpoint(checkpoint)
         changed = {key: value for key, value in checkpoint.items() if key not in before or value is not before[key]}
-        return {key: before[key] for key in ("epoch", "global_step")} | changed
+        return {key: before[key] for key in ("epoch", "global_step", "loops", "callbacks")} | changed
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         module, checkpoint = self._trainer.lightning_module, self._checkpoint() | state
         module.on_load_checkpoint(checkpoint)
         for callback in self._trainer.callbacks:
             callback.on_load_checkpoint(self._trainer, module, checkpoint)
+
+
+def _counters(loop: Any) -> dict[str, Any]:
+    """Return a loop's state without that of its loaders, which would start a pass if they have none."""
+    with wrapped_method(loop, "on_save_checkpoint", lambda _: {}):
+        return dict(loop.state_dict())

@@ -159,6 +159,7 @@ class ParamServerStrategy(ParallelStrategy):
         if trainer.state.fn == TrainerFn.FITTING:
             checks.check_fit(trainer)
             self._progress = FitProgress(trainer)
+            self._closing.callback(self._progress.position.close)
         if len(self.parallel_devices) > self._ranks:
             message = "the Trainer has %d devices, but the job has %d workers; start one worker per device with %s"
             log.warning(message, len(self.parallel_devices), self._ranks, "`paramserver launch -n` or torchrun")
@@ -268,9 +269,9 @@ class ParamServerStrategy(ParallelStrategy):
     # --- the training loop
 
     def process_dataloader(self, dataloader: object) -> object:
-        """Return the loader unchanged. For a training loader, also record the current random state."""
+        """Track the position of a training loader."""
         if self._progress is not None and self.lightning_module.trainer.training:
-            self._progress.position.loader_added(dataloader)
+            return self._progress.position.track(dataloader)
         return dataloader
 
     def _start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
@@ -326,7 +327,6 @@ class ParamServerStrategy(ParallelStrategy):
             self._begun = trainer.global_step
             self._collectives.begin_step()
             optimizer.begin_step()
-        progress.position.before_fetch(fetcher)
         advance(fetcher)
 
     def optimizer_step(self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:

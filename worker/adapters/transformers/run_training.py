@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-import logging
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -20,9 +19,10 @@ import torch
 import transformers
 from transformers.trainer_callback import ExportableState
 
+from paramserver.worker.adapters.pytorch.resume.loaders import Pass
 from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
-from paramserver.worker.adapters.pytorch.run.loaders import Pass
 from paramserver.worker.adapters.pytorch.run.wrapping import wrapped_method
+from paramserver.worker.adapters.transformers.data_place import DataPlace
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, SpecMismatch
 
@@ -37,6 +37,7 @@ def train(
     every: int | None = None,
     servers: str | Sequence[str] | Client | None = None,
     timeout: float = TIMEOUT_S,
+    accept_changes: bool = False,
     **objects: Any,
 ) -> Any:
     """Call `trainer.train()`, resuming from the servers and storing the state there in the background.
@@ -48,6 +49,7 @@ def train(
         every: Store a version every this many steps. None chooses the interval as `paramserver.torch.Run` does.
         servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`.
         timeout: Seconds to wait for the servers.
+        accept_changes: Continue a stored run although the script has other settings, data or objects.
         **objects: State that the Trainer does not know about, as for `Run`.
 
     Returns:
@@ -63,17 +65,20 @@ def train(
     if trainer.is_fsdp_enabled and hasattr(trainer.model, "peft_config"):
         raise InvalidArgument("paramserver.transformers.train does not support PEFT with FSDP", "use DDP")
     with contextlib.ExitStack() as stack:
-        job = stack.enter_context(contextlib.closing(Job(name, servers, every, timeout)))
+        job = stack.enter_context(contextlib.closing(Job(name, servers, every, timeout, accept_changes)))
         callback = _RunCallback(trainer, job, objects)
         stack.callback(callback.loading.close)
         if job.stored is not None:
             resume_from_checkpoint = stack.enter_context(_checkpoint(trainer, job))
             stack.callback(setattr, trainer.args, "eval_on_start", trainer.args.eval_on_start)
             trainer.args.eval_on_start = False  # A second evaluation would count towards early stopping.
-            callback.loading.enter_context(_missing_keys_hidden())
+            # The temporary checkpoint lacks all weights. Only a PreTrainedModel could even report that.
+            callback.loading.enter_context(wrapped_method(trainer, "_issue_warnings_after_load", lambda *_: None))
         trainer.add_callback(callback)
         stack.callback(trainer.remove_callback, callback)
         stack.enter_context(wrapped_method(trainer, "get_batch_samples", callback.batch_samples))
+        stack.enter_context(wrapped_method(trainer, "set_initial_training_values", callback.place.totals))
+        stack.enter_context(wrapped_method(trainer, "_init_training_state", callback.place.first_batch))
         return trainer.train(resume_from_checkpoint=resume_from_checkpoint)
 
 
@@ -85,7 +90,9 @@ def _checkpoint(trainer: transformers.Trainer, job: Job) -> Iterator[str]:
         raise SpecMismatch(f"run {job.name!r} was not stored by a Trainer", "give this run another name")
     args, state = trainer.args, job.stored.objects[_TRAINER]["state"]["state"]
     with tempfile.TemporaryDirectory(prefix="paramserver-") as own:
-        Path(own, "trainer_state.json").write_text(state)
+        Path(own, "trainer_state.json").write_text(
+            json.dumps(json.loads(state) | {"train_batch_size": args.train_batch_size})
+        )
         directory = job.group.collect(lambda: own)[args.process_index - args.local_process_index]
         if type(trainer)._load_from_checkpoint is not transformers.Trainer._load_from_checkpoint:
             # The subclass loads a format of its own, so let it write its initial weights in that format.
@@ -102,25 +109,15 @@ def _checkpoint(trainer: transformers.Trainer, job: Job) -> Iterator[str]:
         yield directory
 
 
-@contextlib.contextmanager
-def _missing_keys_hidden() -> Iterator[None]:
-    def shown(record: logging.LogRecord) -> bool:
-        return "missing keys" not in record.getMessage()
-
-    logger = logging.getLogger("transformers.trainer")
-    logger.addFilter(shown)
-    try:
-        yield
-    finally:
-        logger.removeFilter(shown)
-
-
 class _RunCallback(transformers.TrainerCallback):
     def __init__(self, trainer: transformers.Trainer, job: Job, objects: dict[str, Any]) -> None:
         self._trainer, self._job, self._objects = trainer, job, objects
         self.loading = contextlib.ExitStack()
+        self.place = DataPlace(trainer, job)
         self._step = 0
-        self._began = self._ended = False
+        self._began = self._ended = self._within_step = False
+        self._batches: Any = None
+        """The current pass, which must stay open for a job that continues with more steps."""
         self._replaced: tuple[Any, Any] = None, None
         """The Trainer's iterator for the resumed epoch, and the iterator that is used in its place."""
 
@@ -153,34 +150,45 @@ class _RunCallback(transformers.TrainerCallback):
             _TRAINER: self,
         }
         job.track(objects, self._objects)
-        job.state.restore_objects(again=job.position.get("mid_epoch", False))
+        job.state.restore_objects(again=[_TRAINER])
+        job.state.hold() if job.position.get("mid_epoch") else job.state.release()
         job.state.restore_loaders()
+        self.place.move(job.state.loaders.get("loader"))
+        if job.first_step:  # Use the script's intervals for logging, evaluation and saving, and not the stored ones.
+            state.compute_steps(args, state.max_steps)
         job.notices.install()
 
     def batch_samples(self, fetch: Callable[..., Any], batches: Any, *args: Any, **kwargs: Any) -> Any:
         trainer, job, loader = self._trainer, self._job, self._job.state.loaders.get("loader")
+        self._batches = batches
         stream = loader if loader and loader.length is None and job.first_step and not job.resized else None
-        if stream and isinstance(batches, Pass) and batches.origin and hasattr(stream.loader, "iteration"):
+        if stream and isinstance(batches, Pass) and batches.origin and hasattr(stream.target, "iteration"):
             # A resumed Trainer counts the epochs of a data set without a length from 0.
-            stream.loader.iteration = batches.origin["shuffling"]["iteration"] = stream.passes - 1
-        if job.position.get("stopped") or job.first_step >= trainer.state.max_steps:
+            stream.target.iteration = batches.origin["shuffling"]["iteration"] = stream.passes - 1
+        if (job.position.get("stopped") and self._stopped_early()) or job.first_step >= trainer.state.max_steps:
             trainer.control.should_training_stop = True  # The Trainer would otherwise take a step too many.
             return [], None
         if not self._began:
             self._began = True
-            job.state.restore_objects()  # This undoes the callbacks that ran again at the start of the epoch.
-            job.state.restore_random_state()
+            job.resume()  # This undoes the callbacks that ran again at the start of the epoch.
             if stream and not stream.pending:  # The last step has exhausted the stream.
                 self._replaced = batches, iter(())
             elif loader and loader.pending:
                 # The Trainer skips batches without restoring the random numbers of samplers, collators and workers.
                 if loader.pending["position"] != loader.length:
-                    self._replaced = batches, iter(loader.loader)
+                    self._replaced = batches, iter(loader.target)
                 else:
-                    loader.pending = None
+                    loader.abandon()
         elif trainer.state.global_step > self._step and self._uses_new_batch():
             self._boundary(last=False)
-        return fetch(self._replaced[1] if batches is self._replaced[0] else batches, *args, **kwargs)
+        fetched = fetch(self._replaced[1] if batches is self._replaced[0] else batches, *args, **kwargs)
+        self._within_step = bool(fetched[0])
+        return fetched
+
+    def _stopped_early(self) -> bool:
+        """Only early stopping ends a run. After any other stop, such as a time limit, the next job continues."""
+        found = (one for one in self._stateful_callbacks().values() if hasattr(one, "early_stopping_patience"))
+        return any(one.early_stopping_patience_counter >= one.early_stopping_patience for one in found)
 
     def _uses_new_batch(self) -> bool:
         """TRL's online trainers reuse generated samples for several steps, and cannot resume between those."""
@@ -188,11 +196,26 @@ class _RunCallback(transformers.TrainerCallback):
         reused = (getattr(args, "steps_per_generation", None) or 1) * getattr(args, "num_iterations", 1)
         return bool(self._trainer.state.global_step * args.gradient_accumulation_steps % reused == 0)
 
-    def _boundary(self, *, last: bool) -> None:
+    def _boundary(self, *, last: bool, mid_epoch: bool = False) -> None:
         state = self._trainer.state
         self._step, self._ended, stopped = state.global_step, last, last and state.global_step < state.max_steps
-        position = {"epoch": int(state.epoch or 0), "mid_epoch": not last, "stopped": stopped}
+        position = {"epoch": int(state.epoch or 0), "mid_epoch": mid_epoch or not last, "stopped": stopped}
+        position["data"] = self.place.stored
         self._job.boundary(self._step, position, last=last)
+
+    def on_step_end(self, *_: Any, **__: Any) -> None:
+        self._within_step = False
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """If the Trainer stops within an epoch, store the step before the evaluation that ends this epoch."""
+        if control.should_training_stop and self._began and state.global_step < state.max_steps:
+            if (
+                self._within_step or not self._uses_new_batch()
+            ):  # The next job repeats the steps since the last version.
+                self._ended = True
+                self._job.wait()
+            elif state.epoch % 1 and not self._stopped_early():
+                self._boundary(last=True, mid_epoch=True)
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
         # This entry is logged after the last step, and before `load_best_model_at_end` replaces the weights.

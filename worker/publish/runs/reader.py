@@ -113,7 +113,8 @@ async def read_weights(to: PublishingContext, version: PublishedVersion) -> Name
         keys = [objects[name] for objects in reader.manifest.objects]
         found = await reader.descriptions(keys)
         ranks = [found[key] for key in keys]
-        parts = {path: distinct_parts(ranks, path) for path in ranks[0]["tensors"] if path in ranks[0]["state"]}
+        names = ranks[0]["state"].keys() - ranks[0]["facts"].get("unchanged", ())
+        parts = {path: distinct_parts(ranks, path) for path in ranks[0]["tensors"] if path in names}
         blobs = await reader.fill(Blobs(reader.manifest, (part.blob for some in parts.values() for part in some)))
         return await to.aside(partial(_joined, parts, blobs))
 

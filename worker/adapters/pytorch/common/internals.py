@@ -111,6 +111,30 @@ def stop_workers(loader: Any, *iterators: Any) -> None:
     """End the worker processes of a data loader's own iterator, and those of `iterators`."""
     for iterator in {loader._iterator, *iterators} - {None}:
         iterator._shutdown_workers()
+    loader._iterator = None
+    if hasattr(loader, "_initial_iter_for_state_dict"):  # torchdata's loader.
+        loader._initial_iter_for_state_dict = False
+
+
+def starts_workers_once(loader: Any) -> bool:
+    """Return whether the next pass over a data loader starts its persistent workers."""
+    return bool(loader.persistent_workers and loader.num_workers and loader._iterator is None)
+
+
+def is_joining(wrapper: Any) -> bool:
+    """Return whether the script has used `join()` on a DDP module."""
+    return bool(wrapper._join_config.enable)
+
+
+def is_transformed(tensor: torch.Tensor) -> bool:
+    """Return whether the tensor belongs to a `torch.func` transform, which hides its values."""
+    return bool(torch._C._functorch.is_functorch_wrapped_tensor(tensor))
+
+
+def has_compiled() -> bool:
+    """Return whether `torch.compile` has compiled anything in this process."""
+    utils = sys.modules.get("torch._dynamo.utils")
+    return utils is not None and bool(utils.counters.get("stats", {}).get("unique_graphs"))
 
 
 def version(tensor: torch.Tensor) -> int:

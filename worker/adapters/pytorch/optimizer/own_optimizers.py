@@ -23,7 +23,8 @@ from paramserver.worker.adapters.pytorch.optimizer.settings import OptimizerSett
 from paramserver.worker.adapters.pytorch.optimizer.state.server_state import ServerState
 from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import needing_new_servers
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
-from paramserver.worker.adapters.pytorch.resume.snapshot import NO_LIMIT, Snapshot, difference, leaves, mapped, placed
+from paramserver.worker.adapters.pytorch.resume.nested import leaves, mapped
+from paramserver.worker.adapters.pytorch.resume.snapshot import NO_LIMIT, Snapshot, difference, placed
 from paramserver.worker.api import plain_data
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model

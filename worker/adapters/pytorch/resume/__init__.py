@@ -1,9 +1,13 @@
 """Reads and restores the state of a script, for `Run`, `track()`, the Trainer and Lightning.
 
-- `stateful`: Reads and sets the state of objects and data loaders.
-- `peeks`: Lets a script look at a batch before an epoch's loop.
-- `random_state`: Reads and sets the global random number generators.
-- `snapshot`: Serializes nested state that contains tensors.
-- `running_totals`: Warns about untracked accumulators after a restart.
+Each of those calls this package at a boundary between two steps, and has its own timing and storage.
+
+- `objects`: The interface of everything that has state, and its implementation for ordinary objects.
+- `values`: Turns containers and home-made objects into plain data, and restores them in place.
+- `loaders`, `resizing`: The position of a data loader, and its conversion for other batches.
+- `sources`, `workers`: What a loader's samplers, data set and worker processes carry from pass to pass.
+- `random_state`: The global random number generators.
+- `variables`, `frames`: Warn about state that the script has not passed.
+- `nested`, `snapshot`: Walk and serialize nested state that contains tensors.
 - `probe`: The workers' part of `paramserver rehearse`.
 """

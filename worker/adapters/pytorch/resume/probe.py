@@ -22,9 +22,11 @@ import torch
 from paramserver.common import rehearsal
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
+from paramserver.worker.adapters.pytorch.resume.nested import leaves
+from paramserver.worker.adapters.pytorch.resume.objects import ObjectState
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state
-from paramserver.worker.adapters.pytorch.resume.snapshot import digests_of, leaves
-from paramserver.worker.adapters.pytorch.resume.stateful import Tracked
+from paramserver.worker.adapters.pytorch.resume.snapshot import digests_of
+from paramserver.worker.adapters.pytorch.resume.values import NAMESPACES, accessors
 
 _POLL_S = 0.05
 
@@ -117,7 +119,8 @@ def _state(target: Any) -> Any:
         return None
     # An object may be unable to report its state at this point, such as a sharded optimizer.
     with contextlib.suppress(Exception):
-        return Tracked("", target).get()
+        if accessors(target) or isinstance(target, (dict, list, *NAMESPACES)):
+            return ObjectState("", target).get().values
     return None
 
 

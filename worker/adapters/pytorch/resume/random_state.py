@@ -50,7 +50,7 @@ def random_state() -> dict[str, Any]:
 
 
 def set_random_state(state: Mapping[str, Any], moves: Mapping[str, str] | None = None) -> None:
-    """Restore a result of `random_state`, skipping devices that this process does not have.
+    """Restore a result of `random_state` or `host_random_state`, skipping devices that this process does not have.
 
     Args:
         moves: Maps a device in the stored state to the device that has replaced it.
@@ -58,7 +58,7 @@ def set_random_state(state: Mapping[str, Any], moves: Mapping[str, str] | None =
     set_host_random_state(state)
     stored = state.get("devices", {})
     wanted = dict(stored)
-    if state["cuda"] is not None and torch.cuda.is_available():
+    if state.get("cuda") is not None and torch.cuda.is_available():
         wanted[f"cuda:{torch.cuda.current_device()}"] = state["cuda"]
     wanted |= {new: stored[old] for old, new in (moves or {}).items() if old in stored}
     for name, value in wanted.items():
@@ -78,6 +78,15 @@ def random_state_kept() -> Iterator[None]:
         yield
     finally:
         set_random_state(before)
+
+
+@contextlib.contextmanager
+def random_state_of(state: Mapping[str, Any] | None) -> Iterator[None]:
+    """Draw from `state` in this context, and then continue with the current state. None changes nothing."""
+    with contextlib.nullcontext() if state is None else random_state_kept():
+        if state is not None:
+            set_random_state(state)
+        yield
 
 
 def exists(device: str) -> bool:

@@ -15,8 +15,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_right
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -26,11 +25,11 @@ import torch
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.common.fingerprint import fingerprint, fingerprints
 from paramserver.worker.adapters.pytorch.common.staging import copy_to_host, to_host
+from paramserver.worker.adapters.pytorch.resume.nested import TENSOR, leaves, mapped
 from paramserver.worker.api import plain_data
 from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.errors import InvalidArgument
 
-TENSOR = "paramserver.tensor"
 NO_LIMIT = 1 << 62
 _LENGTH = struct.Struct("<Q")
 _HEADER_ALIGNMENT = 4096
@@ -49,23 +48,6 @@ def digests_of(tensors: Sequence[torch.Tensor]) -> list[str]:
     for at, one in to_host(scalars | {at: one for at, one in found.items() if torch.is_tensor(one)}).items():
         found[at] = fingerprint(one)
     return [found.get(at, b"").hex() for at in named]
-
-
-def mapped(value: Any, change: Callable[[Any, str], Any], path: str = "") -> Any:
-    """Copy nested dictionaries, lists and tuples, replacing each leaf with `change(leaf, path)`."""
-    if isinstance(value, Mapping) and TENSOR not in value:
-        items = ((key, mapped(item, change, f"{path}[{key!r}]" if path else str(key))) for key, item in value.items())
-        return OrderedDict(items) if isinstance(value, OrderedDict) else dict(items)
-    if type(value) in (list, tuple):
-        return type(value)(mapped(item, change, f"{path}[{at}]") for at, item in enumerate(value))
-    return change(value, path)
-
-
-def leaves(value: Any) -> dict[str, Any]:
-    """Return the leaves of nested state, keyed by their paths."""
-    found: dict[str, Any] = {}
-    mapped(value, lambda item, path: found.setdefault(path, item))
-    return found
 
 
 def placed(value: Any, current: Any, default: torch.device | str) -> Any:

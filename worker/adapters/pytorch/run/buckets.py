@@ -8,20 +8,19 @@ resumed step would be rounded differently. A backward pass of zeros in the store
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.process_group import is_distributed, wrappers_around
-from paramserver.worker.adapters.pytorch.run.objects import RunObject, State
+from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
 
 log = logging.getLogger("paramserver")
 
 
-class Buckets(RunObject):
+class Buckets(Stateful):
     """The state of the DDP wrappers around a run's modules. Restore it first, because gradient hooks will run."""
 
     def __init__(self, modules: Sequence[torch.nn.Module]) -> None:
@@ -33,8 +32,10 @@ class Buckets(RunObject):
         self._wrappers = [one for one in dict.fromkeys(found) if "reducer" in vars(one)]
         self._orders: dict[int, list[int]] = {}
 
-    def templates(self, stored: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
-        return {}
+    @property
+    def joining(self) -> bool:
+        """Whether the script uses `join()`, with which the ranks may take different numbers of steps."""
+        return any(map(internals.is_joining, self._wrappers))
 
     def get(self) -> State:
         for at, wrapper in enumerate(self._wrappers):

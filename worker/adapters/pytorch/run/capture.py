@@ -17,7 +17,8 @@ import torch
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.common.fingerprint import fingerprints
 from paramserver.worker.adapters.pytorch.common.process_group import check_supported, is_sharded, local_part
-from paramserver.worker.adapters.pytorch.run.objects import TENSOR, RunObject, replace_tensors, tensors_in
+from paramserver.worker.adapters.pytorch.resume.nested import TENSOR, replace_tensors, tensors_in
+from paramserver.worker.adapters.pytorch.resume.objects import Stateful
 from paramserver.worker.api import plain_data
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.device.arrays import bytes_of
@@ -85,7 +86,7 @@ class Captured:
 class Copier:
     """Owns the buffer for this rank's share."""
 
-    def __init__(self, group: WorkerGroup, objects: Mapping[str, RunObject]) -> None:
+    def __init__(self, group: WorkerGroup, objects: Mapping[str, Stateful]) -> None:
         self._group, self._objects = group, objects
         self._buffer = torch.empty(0, dtype=torch.uint8, device="cpu")
 
@@ -108,6 +109,15 @@ class Copier:
         events = [torch.cuda.current_stream(gpu).record_event(torch.cuda.Event(blocking=True)) for gpu in gpus]
         return Captured(share.numpy(), events, division, [one["objects"] for one in reports])
 
+    @torch.no_grad()
+    def check(self) -> None:
+        """Raise now if the state cannot be stored, without reading any tensor. A single rank may call this."""
+        for name, one in self._objects.items():
+            state = one.get()
+            for path, tensor in tensors_in(state.values).items():
+                _check_dense(name, path, tensor)
+            plain_data.dumps((replace_tensors(state.values, lambda *_: None), state.facts), name, sys.maxsize)
+
     def _memory(self, size: int, gpu: torch.device | None) -> torch.Tensor:
         if size > len(self._buffer):
             del self._buffer
@@ -123,9 +133,7 @@ class Copier:
         states = {name: one.get() for name, one in self._objects.items()}
         tensors = {(name, path): one for name in states for path, one in tensors_in(states[name].values).items()}
         for (name, path), tensor in tensors.items():
-            if tensor.layout is not torch.strided or tensor.is_quantized:
-                raise InvalidArgument(f"{path!r} of {name} is sparse or quantized", "Run stores only dense tensors")
-            check_supported(path, tensor)
+            _check_dense(name, path, tensor)
         parts: dict[str, dict[str, StoredTensor]] = {name: {} for name in states}
         for (name, path), blob in blob_keys(tensors).items():
             blobs[blob] = local_part(tensors[name, path])
@@ -138,7 +146,7 @@ class Copier:
                 part = parts[name][path]
                 replicas[f"{path!r} of {name}\0{part.start}{part.size}"] = part.blob
             description = {
-                "state": replace_tensors(state.values, lambda *_: TENSOR),
+                "state": replace_tensors(state.values, lambda *_: {TENSOR: None}),
                 "facts": state.facts,
                 "tensors": {path: tuple(part) for path, part in parts[name].items()},
             }
@@ -146,6 +154,12 @@ class Copier:
             objects[name] = digest([data]).hex()
             blobs[objects[name]] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
         return {"objects": objects, "replicas": replicas, "sizes": {key: one.nbytes for key, one in blobs.items()}}
+
+
+def _check_dense(name: str, path: str, tensor: torch.Tensor) -> None:
+    if tensor.layout is not torch.strided or tensor.is_quantized:
+        raise InvalidArgument(f"{path!r} of {name} is sparse or quantized", "Run stores only dense tensors")
+    check_supported(path, tensor)
 
 
 def _check_finite(name: str, tensors: Mapping[str, torch.Tensor], step: int) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
+from paramserver.worker.adapters.pytorch.resume.objects import State
 from paramserver.worker.adapters.pytorch.run.restore import StoredState
 from paramserver.worker.adapters.pytorch.run.state import RANDOM
 from paramserver.worker.api.client import Client
@@ -38,7 +39,7 @@ def save(client: Client, name: str, path: Path, *, step: int | None, weights_onl
         def read(rank: int, names: list[str]) -> dict[str, Any]:
             stored = StoredState(reader, call, rank)
             states = stored.read({one: stored.plan(one, {}, None) for one in names}, TorchGroup(None), relay=False)
-            return {key: state.values for key, state in states.items()}
+            return {key: _without_frozen(state) for key, state in states.items()}
 
         if not weights_only:
             contents = read(0, [one for one in manifest.objects[0] if not one.startswith(".")])
@@ -56,6 +57,11 @@ def save(client: Client, name: str, path: Path, *, step: int | None, weights_onl
     except (OSError, RuntimeError) as error:
         raise CheckpointError(f"{str(path)!r} could not be written: {error}", "nothing was changed") from None
     return Saved(step=manifest.step, path=str(path), size=path.stat().st_size)
+
+
+def _without_frozen(state: State) -> Any:
+    frozen = state.facts.get("unchanged") if isinstance(state.facts, dict) else None
+    return {name: one for name, one in state.values.items() if name not in frozen} if frozen else state.values
 
 
 def _plain(state: dict[str, Any]) -> dict[str, Any]:

@@ -9,10 +9,13 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import logging
 import math
+import os
+import threading
 import time
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeVar
 
@@ -29,8 +32,10 @@ from paramserver.worker.adapters.pytorch.run.restore import StoredState
 from paramserver.worker.adapters.pytorch.run.signals import SIGNALS, Notices
 from paramserver.worker.adapters.pytorch.run.state import RunState
 from paramserver.worker.adapters.pytorch.run.upload import Upload
+from paramserver.worker.adapters.pytorch.run.witness import Witness
 from paramserver.worker.adapters.versions import require
 from paramserver.worker.api.client import Client
+from paramserver.worker.api.run_identity import RESUME
 from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import (
     FailedPrecondition,
@@ -59,6 +64,8 @@ RELEASE_S = 10.0
 RETRY_S = 0.5
 _GROUP_TIMEOUT = timedelta(days=1)
 """A rank may evaluate for hours while the others wait. Detecting hangs is left to the script's own process group."""
+_open: dict[tuple[str, frozenset[str]], Job] = {}
+"""The jobs of this process, by their name and their servers."""
 
 
 class Vote(NamedTuple):
@@ -78,12 +85,25 @@ class Job:
     state: RunState
 
     def __init__(
-        self, name: str, servers: str | Sequence[str] | Client | None, every: int | None, timeout: float
+        self,
+        name: str,
+        servers: str | Sequence[str] | Client | None,
+        every: int | None,
+        timeout: float,
+        accept_changes: bool = False,
     ) -> None:
         """Take over the run, and open its newest version as `stored`."""
         require("Run", "torch", oldest="2.9")
         _check_arguments(name, every, timeout)
         self.name, self._every, self._timeout = name, every, timeout
+        self.accepts_changes = accept_changes or os.environ.get(RESUME) == "1"
+        self.expects_rates = True
+        """Whether the resumed step should have the learning rates that it had before."""
+        self.replaced = False
+        """Whether a later job of this process has taken over the run."""
+        self._thread, self._checks = threading.current_thread(), True
+        self._witness: Witness | None = None
+        self.before_close: Callable[[], None] = lambda: None
         self.group, self._votes = _groups({"name": name, "every": every}, timeout)
         self.stored: StoredState | None = None
         self.flush_requested = False
@@ -115,6 +135,13 @@ class Job:
         connection = OptimizerClient(servers, None if self._timeout == TIMEOUT_S else self._timeout, TIMEOUT_S)
         self._closing.callback(connection.close)
         self._client = connection.client
+        self._key = self.name, frozenset(self._client.nodes.values())
+        # A repeated notebook cell creates a run while its variable still refers to the previous one.
+        if (old := _open.get(self._key)) and (old._thread is self._thread or not old._thread.is_alive()):
+            old.replaced = True
+            old.close()
+        if _open.setdefault(self._key, self) is self:
+            self._closing.callback(_open.pop, self._key)
         self._writer = RunWriter(connection_of(self._client), self.name)
         self._pacer = Pacer(len(self._client.nodes))
 
@@ -135,27 +162,58 @@ class Job:
         for name in sorted(targets.keys() & set(extra or ())):
             raise InvalidArgument(f"the framework already stores an object named {name!r}", "choose another name")
         targets = {**targets, **(extra or {})}
-        self.state = RunState({name: one for name, one in targets.items() if one is not None})
+        self.state = state = RunState({name: one for name, one in targets.items() if one is not None}, self._closing)
         self._targets, self._probe = targets, Probe.if_rehearsing(self.name)
-        for loader in self.state.loaders.values():
-            self._closing.callback(loader.close)
+        optimizers = {name: one.optimizer for name, one in state.optimizers.items()}
+        self._witness = Witness(state.networks, optimizers, self.group.index)
+        for loader in state.loaders.values():
+            loader.after_fetch = self._witness.fetched
         self._copier = Copier(self.group, self.state.objects)
         if self.stored is not None:
             relay = self.group.decide(lambda: self.group.size > len(self._client.nodes))
-            self.state.read(self.name, self.stored, self.group, relay)
+            state.read(self.name, self.stored, self.group, relay, accept=self.accepts_changes)
             manifest, self.stored = self.stored.manifest, None
             self._pacer.resumed(time.monotonic(), len(manifest.digests) * manifest.block_bytes, self.position["costs"])
             if self.group.leads:
                 log.warning("run %r resumes at step %d", self.name, manifest.step)
+
+    def resume(self) -> None:
+        """Finish restoring, just before the first step. A later call does nothing."""
+        self.state.resume()
+        following = self.position.pop("following", None)
+        if following and self._witness is not None and not self.resized and not self.state.other_data:
+            rates = self.expects_rates and not self.state.changed
+            self._witness.expect(self.first_step, following[self.group.index], rates=rates)
+
+    def largest(self, number: int) -> int:
+        """Return the largest number that any rank passes."""
+        if self._votes is None:
+            return number
+        value = torch.tensor([number], dtype=torch.int64, device="cpu")
+        dist.all_reduce(value, dist.ReduceOp.MAX, self._votes)
+        return int(value)
 
     @property
     def durable_step(self) -> int:
         upload = self._upload
         return upload.manifest.step if upload is not None and upload.stored else self._durable
 
-    def boundary(self, step: int, position: Mapping[str, Any], *, last: bool = False) -> None:
-        """Store a version if one is due. `step` steps are complete, and the next one has not begun."""
-        if self._probe is not None:
+    def boundary(self, step: int, position: Mapping[str, Any], *, last: bool = False, ready: bool = True) -> None:
+        """Store a version if one is due. `step` steps are complete, and the next one has not begun.
+
+        If any rank is not `ready`, the version waits for a later boundary.
+        """
+        assert self._witness is not None
+        self._witness.step_ended()
+        if self._checks:  # The first version may be hours away.
+            self._checks = False
+            self._copier.check()
+
+        @functools.cache
+        def all_ready() -> bool:
+            return not self.largest(not ready)
+
+        if self._probe is not None and all_ready():
             self._probe.record(step, position.get("epoch") or 0, self._targets, {})
             if self._probe.kills_in(step):  # A restart from step 0 would reveal nothing, so store this step first.
                 self._count()
@@ -166,18 +224,18 @@ class Job:
         votes, step_is_due = self._count(), self._every and step // self._every > self._copied // self._every
         if votes.step and not votes.uploading:
             self._collect_upload()
-        if votes.urgent and not last:
+        if votes.urgent and not last and all_ready():
             self._store_and_wait(step, position, votes)
             return
-        if not last and (votes.due or step_is_due) and not (self.error and self._upload):
+        if not last and (votes.due or step_is_due) and not (self.error and self._upload) and all_ready():
             self._collect_upload()
-            self._store(step, position)
+            self._store(step, position, watch=True)
         urgent = last or self.flush_requested or bool(self.notices.received)
         uploading = self._upload is not None and self._upload.is_alive()
         due = self._every is None and self.group.leads and self._pacer.due(now)
         self._cast(Vote(step, uploading, due, urgent, *(one in self.notices.received for one in SIGNALS)))
         # If every rank is in a hurry, all of them read this vote now. Otherwise, they act at the next boundary.
-        if urgent and (votes := self._count()).urgent == self.group.size:
+        if urgent and (votes := self._count()).urgent == self.group.size and all_ready():
             self._store_and_wait(step, position, votes)
         elif last:
             raise FailedPrecondition(f"only some ranks of run {self.name!r} ended at step {step}", _SAME_STEPS)
@@ -198,7 +256,7 @@ class Job:
             raise FailedPrecondition(f"the ranks of run {self.name!r} are not all at step {step}", _SAME_STEPS)
         return votes
 
-    def _store(self, step: int, position: Mapping[str, Any]) -> None:
+    def _store(self, step: int, position: Mapping[str, Any], *, watch: bool = False) -> None:
         if step <= self._durable:
             return
         began = time.monotonic()
@@ -206,15 +264,18 @@ class Job:
         self._copied, self.pause_s, division = step, time.monotonic() - began, share.division
         self._pacer.copied(began, self.pause_s, division.blocks[-1].stop * division.block_bytes)
         position, weights = {**position, "costs": list(self._pacer.costs)}, next(iter(self.state.modules), None)
-        self._begin(share, Manifest(step, position, weights, share.objects, division.blobs, division.block_bytes, []))
+        manifest = Manifest(step, position, weights, share.objects, division.blobs, division.block_bytes, [])
+        self._begin(share, manifest, self._witness.watch() if watch and self._witness else None)
 
-    def _begin(self, share: Captured, manifest: Manifest) -> None:
-        self._upload = Upload(self._client, self._writer, self.group, share, manifest, min(STALL_S, self._timeout))
+    def _begin(self, share: Captured, manifest: Manifest, following: Callable[[], Any] | None = None) -> None:
+        stall_s = min(STALL_S, self._timeout)
+        self._upload = Upload(self._client, self._writer, self.group, share, manifest, stall_s, following)
         self._upload.start()
 
     def _store_and_wait(self, step: int, position: Mapping[str, Any], votes: Vote) -> None:
         requested, self.flush_requested, self._ballot = self.flush_requested, False, None
         deadline = time.monotonic() + self._timeout
+        self._stop_watching()
         self._collect_upload()
         self._store(step, position)
         while (upload := self._upload) is not None:
@@ -230,9 +291,14 @@ class Job:
         if requested and self.error:
             raise self.error
 
+    def _stop_watching(self) -> None:
+        if self._witness is not None:
+            self._witness.stop()
+
     def wait(self) -> None:
         """Wait for the current upload, and raise its error. A single rank may call this."""
         if self._upload is not None:
+            self._stop_watching()
             self._upload.join()
         if error := self.error if self._upload is None else self._upload.error:
             raise error
@@ -263,6 +329,8 @@ class Job:
     def close(self) -> None:
         """Release the run and disconnect. This stores nothing, but gives the current upload a moment to finish."""
         atexit.unregister(self.close)
+        self._stop_watching()
+        self.before_close()
         upload = self._upload
         if upload is not None:
             upload.join(CLOSE_S)

@@ -1,21 +1,25 @@
-"""Gets, checks and sets the state of a run's modules and optimizers."""
+"""Gets, checks and sets the state of a run's modules."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import OrderedDict
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
 
 from paramserver.worker.adapters.pytorch.common.process_group import (
     assembled,
     check_supported,
     is_sharded,
-    local_part,
     reshard,
+    wrappers_around,
 )
+from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
+from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
 from paramserver.worker.adapters.pytorch.run.capture import blob_keys
-from paramserver.worker.adapters.pytorch.run.objects import RunObject, State, tensors_in
+from paramserver.worker.adapters.pytorch.run.frozen import worth_storing
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.publish.runs.manifest import StoredTensor
@@ -36,15 +40,18 @@ def check_kind(name: str, target: Any) -> None:
             raise InvalidArgument(f"Run({name}=...) does not support {kind}", _UNSUPPORTED[kind])
 
 
-class ModuleState(RunObject):
-    """A module's state dict, without the frozen parameters that still have the values that the script gave them.
+class ModuleState(Stateful):
+    """A module's state dict, without the large frozen parameters that still have the values that the script gave them.
 
     A parameter without gradients can still change, for example in a moving average. It is then stored like any other.
     """
 
-    def __init__(self, module: torch.nn.Module) -> None:
-        """All ranks must call this together, because it gathers sharded frozen parameters one at a time."""
-        self.module = module
+    def __init__(self, module: torch.nn.Module, trained: Collection[torch.Tensor] = ()) -> None:
+        """`trained` has the trained parameters of the run.
+
+        All ranks must call this together, because it gathers sharded frozen parameters one at a time.
+        """
+        self.module = self.target = module
         state = self._state_dict()
         for name, tensor in tensors_in(state).items():
             check_supported(name, tensor)
@@ -52,11 +59,15 @@ class ModuleState(RunObject):
         frozen = {name: state[name] for name, one in self.parameters.items() if not one.requires_grad}
         self._initial = blob_keys(frozen)
         """The fingerprint of this rank's part of each frozen parameter."""
-        self._portable = {name: self._portable_key(name, tensor) for name, tensor in frozen.items()}
+        self._small = worth_storing(frozen, trained)
+        """The frozen parameters that are stored, although they have not changed."""
+        large = {name: one for name, one in frozen.items() if name not in self._small or is_sharded(one)}
+        self._portable = {name: self._portable_key(name, tensor) for name, tensor in large.items()}
         """Fingerprints that depend on neither the device nor the number of ranks."""
+        self._ignored: set[int] | None = None
 
     def _portable_key(self, name: str, tensor: torch.Tensor) -> str:
-        if tensor.is_cpu and not is_sharded(tensor):
+        if tensor.is_cpu and not is_sharded(tensor) and name in self._initial:
             return self._initial[name]
         return blob_keys({name: (assembled(tensor) if is_sharded(tensor) else tensor).cpu()})[name]
 
@@ -68,15 +79,23 @@ class ModuleState(RunObject):
 
     def _parameters(self, state: Mapping[str, Any]) -> dict[str, torch.nn.Parameter]:
         """Return the parameters under their names in `state`, which lack the prefixes of wrappers."""
-        found = {}
-        for name, parameter in self.module.named_parameters(remove_duplicate=False):
-            owner, words = self.module, []
-            for word in name.split("."):
-                if not _is_wrapper(owner):
-                    words.append(word)
-                owner = getattr(owner, word)
-            found[".".join(words)] = parameter
+        found = {self._plain(name): one for name, one in self.module.named_parameters(remove_duplicate=False)}
         return {name: one for name, one in found.items() if name in state}
+
+    def _plain(self, name: str) -> str:
+        owner, words = self.module, []
+        for word in filter(None, name.split(".")):
+            if not _is_wrapper(owner):
+                words.append(word)
+            owner = getattr(owner, word, owner)
+        return ".".join(words)
+
+    def _metadata(self) -> dict[str, Any]:
+        """Return the version of each layer, by the names that `load_state_dict` uses."""
+        return dict(getattr(self.module.state_dict(), "_metadata", {}))
+
+    def settings(self) -> dict[Any, Any]:
+        return {f"{name}.requires_grad": one.requires_grad for name, one in self.parameters.items()}
 
     def _layers(self) -> list[torch.nn.Module]:
         return [one for one in self.module.modules() if not _is_wrapper(one)]
@@ -84,27 +103,40 @@ class ModuleState(RunObject):
     def agree(self, group: WorkerGroup) -> None:
         """Store a frozen parameter on all ranks once it has changed on any. An empty shard never changes."""
 
-        def unchanged() -> set[str]:
+        def unchanged() -> tuple[set[str], set[str]]:
             state = self._state_dict()
             now = blob_keys({name: state[name] for name in self._initial if name in state})
-            return {name for name, key in now.items() if key == self._initial[name]}
+            return {name for name, key in now.items() if key == self._initial[name]}, self._small
 
         if self._initial:
-            everywhere = set.intersection(*group.collect(unchanged))
+            same, small = zip(*group.collect(unchanged), strict=True)
+            everywhere, self._small = set.intersection(*same), set.union(*small)
             self._initial = {name: key for name, key in self._initial.items() if name in everywhere}
 
     def get(self) -> State:
-        state, omitted = self._state_dict(), {name: self._portable[name] for name in self._initial}
+        state = self._state_dict()
+        omitted = {name: self._portable[name] for name in self._initial if name not in self._small}
+        versions = {self._plain(name): one for name, one in self._metadata().items() if one != {"version": 1}}
         facts = {
             "omitted": omitted,
+            "unchanged": [name for name in self._initial if name in self._small],
+            "metadata": versions,
             "frozen": [name for name, one in self.parameters.items() if not one.requires_grad],
             "training": [one.training for one in self._layers()],
         }
         return State({name: value for name, value in state.items() if name not in omitted}, facts)
 
     def replicated(self, state: State) -> Mapping[str, torch.Tensor]:
-        trained = (name for name, one in self.parameters.items() if one.requires_grad)
+        if self._ignored is None:  # DDP leaves the parameters that it ignores to each rank.
+            wrappers = [one for one in self.module.modules() if isinstance(one, DistributedDataParallel)]
+            wrappers = wrappers or (wrappers_around(self.parameters.values()) if self._names_ignored() else [])
+            named = ((one, pair) for one in wrappers for pair in one.module.named_parameters())
+            self._ignored = {id(value) for one, (name, value) in named if name in one.parameters_to_ignore}
+        trained = (name for name, one in self.parameters.items() if one.requires_grad and id(one) not in self._ignored)
         return {name: state.values[name] for name in trained if name in state.values}
+
+    def _names_ignored(self) -> bool:
+        return any(hasattr(one, "_ddp_params_and_buffers_to_ignore") for one in self.module.modules())
 
     def templates(self, stored: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
         return tensors_in(self._state_dict())
@@ -115,11 +147,6 @@ class ModuleState(RunObject):
             return f"only the {'script' if name in state else 'stored run'} has the tensor {name!r}"
         for name, parameter in self.parameters.items():
             if name in omitted:
-                if omitted[name] != self._portable.get(name):
-                    return (
-                        f"the frozen parameter {name!r} is not stored, so the script must freeze it and give it the "
-                        "same values at every start, by loading them or by setting a seed"
-                    )
                 continue
             part = StoredTensor(*stored["tensors"][name])
             before, now = f"torch.{part.dtype} {part.shape}", f"{state[name].dtype} {tuple(parameter.shape)}"
@@ -127,11 +154,26 @@ class ModuleState(RunObject):
                 return f"{name!r} is stored as {before}, but is now {now}"
         return None
 
+    def other_frozen(self, stored: Mapping[str, Any]) -> str | None:
+        """Return which frozen parameter that the version omits has other values now, or None."""
+        for name, key in stored["facts"]["omitted"].items():
+            if name in self._portable or not is_sharded(tensor := self.parameters[name]):
+                if key != (self._portable.get(name) or self._portable_key(name, tensor.detach())):
+                    return f"the frozen parameter {name!r} is too large to be stored, and has other values than before"
+        return None
+
     def set(self, state: State) -> None:
         from torch.distributed.checkpoint.state_dict import StateDictOptions, set_model_state_dict
 
         if state.values:
-            set_model_state_dict(self.module, dict(state.values), options=StateDictOptions(strict=False))
+            values: Any = OrderedDict(state.values)
+            now, before = self._metadata(), state.facts.get("metadata")
+            values._metadata = (
+                now if before is None else {key: before.get(self._plain(key), {"version": 1}) for key in now}
+            )
+            set_model_state_dict(self.module, values, options=StateDictOptions(strict=False))
+        if small := self._small.intersection(state.facts.get("unchanged", ()), self._initial):
+            self._initial |= blob_keys({name: self.parameters[name].detach() for name in small})
         # The script may have changed these flags in an iteration that it does not repeat.
         frozen = set(state.facts["frozen"])
         for name, parameter in self.parameters.items():
@@ -143,63 +185,3 @@ class ModuleState(RunObject):
 
 def _is_wrapper(module: torch.nn.Module) -> bool:
     return any(kind.__name__ in _WRAPPERS for kind in type(module).__mro__)
-
-
-class OptimizerState(RunObject):
-    """An optimizer's own state dict. PyTorch's `get_optimizer_state_dict` is not used, because it can take a step."""
-
-    def __init__(self, name: str, optimizer: torch.optim.Optimizer, known: Mapping[str, torch.Tensor]) -> None:
-        """`known` has all parameters of the run, by name."""
-        self.optimizer, self._known = optimizer, known
-        defaults = getattr(optimizer, "defaults", {}).items()
-        self._settings = {key: repr(one) for key, one in defaults if type(one) in (int, float, tuple)}
-        self._names = {id(one): key for key, one in reversed(list(known.items()))}
-        for parameter in self._parameters():
-            if id(parameter) not in self._names:
-                raise InvalidArgument(
-                    f"{name} trains a parameter of shape {tuple(parameter.shape)} that was not passed to Run",
-                    "also pass the module that contains it, or the parameter itself",
-                )
-
-    def _parameters(self) -> list[torch.Tensor]:
-        return [one for group in self.optimizer.param_groups for one in group["params"]]
-
-    def _facts(self) -> dict[str, Any]:
-        groups = [[self._names.get(id(one)) for one in group["params"]] for group in self.optimizer.param_groups]
-        return {"class": type(self.optimizer).__name__, "groups": groups, "settings": self._settings}
-
-    def changed_setting(self, stored: Mapping[str, Any]) -> str | None:
-        """Return an argument of the constructor that has changed, and that restoring would silently undo."""
-        for key, before in stored["facts"].get("settings", {}).items():
-            if self._settings.get(key, before) != before:
-                return f"it was created with {key}={before}, but now has {key}={self._settings[key]}"
-        return None
-
-    def get(self) -> State:
-        return State(self.optimizer.state_dict(), self._facts())
-
-    def difference(self, stored: Mapping[str, Any]) -> str | None:
-        before, now = stored["facts"], self._facts()
-        if before["class"] != now["class"]:
-            return f"the stored optimizer is {before['class']}, but the script's is {now['class']}"
-        known, added = set(self._known), before["groups"][len(now["groups"]) :]
-        if before["groups"][: len(now["groups"])] != now["groups"] or not all(map(known.issuperset, added)):
-            return "the parameter groups contain other parameters, or contain them in another order"
-        return None
-
-    def templates(self, stored: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
-        names = (name for group in stored["facts"]["groups"] for name in group)
-        owners = {f"state[{index}": self._known[name] for index, name in enumerate(names)}
-        return {path: owners[key] for path in stored["tensors"] if (key := path.partition("]")[0]) in owners}
-
-    def set(self, state: State) -> None:
-        # The script may have added groups in an iteration that it does not repeat.
-        for names in state.facts["groups"][len(self.optimizer.param_groups) :]:
-            self.optimizer.add_param_group({"params": [self._known[name] for name in names]})
-        self.optimizer.load_state_dict(state.values)
-        # `load_state_dict` casts the state to the parameter's type, which would round float32 master weights.
-        for index, parameter in enumerate(self._parameters()):
-            for key, value in state.values.get("state", {}).get(index, {}).items():
-                loaded = self.optimizer.state[parameter].get(key)
-                if torch.is_tensor(value) and torch.is_tensor(loaded) and loaded.dtype != value.dtype:
-                    self.optimizer.state[parameter][key] = value.to(local_part(loaded).device)

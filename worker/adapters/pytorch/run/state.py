@@ -1,38 +1,58 @@
-"""Holds all objects of a run, and restores them from a version in the right order."""
+"""Holds all objects of a run, and restores them from a version in the right order.
+
+A script runs some code between the creation of a run and its first resumed step. A change by that code holds, unless
+the code has already run before the version was stored, like the beginning of a resumed epoch. To undo only such code,
+the state is *held* in host memory before it, and restored again after it.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, local_part
+from paramserver.worker.adapters.pytorch.resume import resizing
+from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, base_loader
+from paramserver.worker.adapters.pytorch.resume.nested import leaves
+from paramserver.worker.adapters.pytorch.resume.objects import GlobalRandomState, ObjectState, State, Stateful
+from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, has_state_dict, is_home_made
+from paramserver.worker.adapters.pytorch.resume.variables import contents
+from paramserver.worker.adapters.pytorch.resume.workers import OtherWorkers
+from paramserver.worker.adapters.pytorch.run import changes
 from paramserver.worker.adapters.pytorch.run.buckets import Buckets
-from paramserver.worker.adapters.pytorch.run.loaders import LoaderState
-from paramserver.worker.adapters.pytorch.run.modules import ModuleState, OptimizerState, check_kind
-from paramserver.worker.adapters.pytorch.run.objects import GlobalRandomState, PlainObject, RunObject, State
+from paramserver.worker.adapters.pytorch.run.changes import Change, Setup
+from paramserver.worker.adapters.pytorch.run.gradients import Gradients
+from paramserver.worker.adapters.pytorch.run.modules import ModuleState, check_kind
+from paramserver.worker.adapters.pytorch.run.optimizers import OptimizerState
+from paramserver.worker.adapters.pytorch.run.repetition import EpochOrigin, held, released
 from paramserver.worker.adapters.pytorch.run.restore import StoredState, TensorPlan
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
 
 log = logging.getLogger("paramserver")
 
-BUCKETS, RANDOM = ".buckets", ".random"
+BUCKETS, RANDOM, GRADIENTS, SETUP, EPOCH, WORKERS = ".buckets", ".random", ".gradients", ".setup", ".epoch", ".workers"
 """The names of the objects that every run has. They cannot be the names of keyword arguments."""
 _RESERVED = {"step", "epoch", "random"}
 """The keys that a saved file has in addition to the objects."""
+ACCEPT = "to continue the run with this change, pass accept_changes=True; for a new trial, choose another name"
 
 
 class RunState:
-    def __init__(self, targets: Mapping[str, Any]) -> None:
-        """Wrap the script's objects. All ranks must call this together. Raises InvalidArgument."""
+    def __init__(self, targets: Mapping[str, Any], closing: contextlib.ExitStack) -> None:
+        """Wrap the script's objects until `closing` ends. All ranks must call this together. Raises InvalidArgument."""
         for name, target in targets.items():
             check_kind(name, target)
             if name in _RESERVED:
                 raise InvalidArgument(f"Run({name}=...) uses a reserved name", "Run stores this value automatically")
-        self.modules = {name: ModuleState(one) for name, one in targets.items() if isinstance(one, torch.nn.Module)}
+        self.targets = targets
+        nets = {name: one for name, one in targets.items() if isinstance(one, torch.nn.Module)}
+        trained = {one for net in nets.values() for one in net.parameters() if one.requires_grad}
+        self.modules = {name: ModuleState(one, trained) for name, one in nets.items()}
         known: dict[str, torch.Tensor]
         known = {f"{name}.{key}": one for name, own in self.modules.items() for key, one in own.parameters.items()}
         known |= {name: one for name, one in targets.items() if isinstance(one, torch.Tensor)}
@@ -45,55 +65,244 @@ class RunState:
             for name, one in targets.items()
             if isinstance(one, torch.optim.Optimizer)
         }
-        buckets = Buckets([one.module for one in self.modules.values()])
-        self.objects: dict[str, RunObject] = {BUCKETS: buckets, **self.modules, **self.optimizers}
-        loaders = {name: one for name, one in targets.items() if isinstance(one, torch.utils.data.DataLoader)}
-        for name, target in targets.items():
-            if name not in self.objects and name not in loaders:
-                self.objects[name] = PlainObject(name, target)
-        self.loaders = {name: LoaderState(name, one) for name, one in loaders.items()}
-        self.objects |= {**self.loaders, RANDOM: GlobalRandomState()}
+        self.buckets = Buckets(list(nets.values()))
+        self.objects: dict[str, Stateful] = {BUCKETS: self.buckets, **self.modules, **self.optimizers}
+        others = set(map(id, targets.values()))
+        self._plain = {
+            name: ObjectState(name, one, others - {id(one)})
+            for name, one in targets.items()
+            if name not in self.objects and _has_own_state(one)
+        }
+        self.loaders = self._track_loaders(closing)
+        self.networks = nets | {name: one for name in self._plain for one in self._inner(name, torch.nn.Module)[:1]}
+        """The modules, including those within other objects."""
+        self.gradients = self._watch_gradients(known)
+        closing.callback(self.gradients.close)
+        workers = closing.enter_context(contextlib.closing(OtherWorkers()))
+        self.epoch = EpochOrigin(self._plain, self.loaders)
+        self._setup = Setup({name: self._settings(name) for name in (*self.modules, *self.optimizers, *self._plain)})
+        self.objects |= {**self._plain, **self.loaders, GRADIENTS: self.gradients, SETUP: self._setup}
+        self.objects |= {EPOCH: self.epoch, WORKERS: workers, RANDOM: GlobalRandomState()}
+        self.changed = False
+        """Whether a change to the set-up was accepted."""
+        self.other_data = False
+        """Whether the next batch is known to differ from that of the stored job."""
+        self._changes: list[Change] = []
         self._loaded: dict[str, State] = {}
+        self._flags: dict[str, Any] = {}
+        self._held: dict[str, State] = {}
 
-    def read(self, run: str, stored: StoredState, group: TorchGroup, relay: bool) -> None:
+    def _track_loaders(self, closing: contextlib.ExitStack) -> dict[str, LoaderState]:
+        """Track the DataLoaders first, because the first loader is the training loader."""
+        found: dict[str, LoaderState] = {}
+        for name, one in sorted(self.targets.items(), key=lambda item: not _wraps_loader(item[1])):
+            used = any(one is source for loader in found.values() for source in loader.sources.all)
+            if not used and (_wraps_loader(one) or (name in self._plain and _is_iterable(one))):
+                key = f".{name}" if name in self._plain else name
+                found[key] = closing.enter_context(contextlib.closing(LoaderState(name, one)))
+        return found
+
+    def _inner(self, name: str, kind: type) -> list[Any]:
+        target = self.targets[name]
+        framework = name.startswith(".") or type(target).__module__.startswith("paramserver.")
+        return [] if framework else [one for one in contents([target], depth=2) if isinstance(one, kind)]
+
+    def _watch_gradients(self, known: Mapping[str, torch.Tensor]) -> Gradients:
+        optimizers = [one.optimizer for one in self.optimizers.values()]
+        holders = (name for name in (*self.optimizers, *self._plain) if not changes.is_scheduler(self.targets[name]))
+        optimizers += [one for name in holders for one in self._inner(name, torch.optim.Optimizer)]
+        nets = (
+            (f"{name}.{at}", net) for name in self._plain for at, net in enumerate(self._inner(name, torch.nn.Module))
+        )
+        named = {f"{name}.{key}": one for name, net in nets for key, one in net.named_parameters()} | dict(known)
+        distinct = {id(one): (name, one) for name, one in named.items() if one.is_leaf}
+        return Gradients(dict(distinct.values()), list({id(one): one for one in optimizers}.values()))
+
+    def _settings(self, name: str) -> dict[Any, Any]:
+        if name in self.modules:
+            used = any(changes.has_trained(one.optimizer) for one in self.optimizers.values())
+            return {} if used else self.modules[name].settings()
+        if name in self.optimizers:
+            return changes.group_settings(self.optimizers[name].optimizer)
+        if changes.is_scheduler(target := self.targets[name]):
+            tuned = getattr(target, "optimizer", None) in changes.trained
+            return {} if tuned else changes.scheduler_settings(self._plain[name])
+        internal = type(target).__module__.startswith(("paramserver.", "lightning.")) or isinstance(target, GENERATORS)
+        return {} if internal else changes.other_settings(self._plain[name])
+
+    # --- reading
+
+    def read(self, run: str, stored: StoredState, group: TorchGroup, relay: bool, *, accept: bool) -> None:
         """Check and download the stored state, without changing any object. Raises SpecMismatch."""
         plans: dict[str, dict[str, TensorPlan]] = {}
-        ranks = len(stored.manifest.objects)
+        ranks, notes = len(stored.manifest.objects), list[str]()
+        resized = ranks != group.size
+        self._changes = self._find_changes(stored.objects)
+
+        def changed(cause: object, *, allowed: bool = False) -> None:
+            if not (accept or allowed):
+                raise SpecMismatch(f"run {run!r} cannot resume: {cause}", ACCEPT)
+            notes.append(str(cause))
 
         def plan() -> None:
-            hint = f"give a new run another name, or delete this one with `paramserver model delete {run}`"
-            for name in sorted(stored.objects.keys() ^ self.objects.keys()):
-                owner = "script" if name in self.objects else "stored run"
-                raise SpecMismatch(f"run {run!r} cannot resume: only the {owner} has the object {name!r}", hint)
-            for name, one in self.objects.items():
-                if (name in self.loaders and ranks != group.size) or (one.per_rank and group.index >= ranks):
-                    continue
-                if cause := one.difference(stored.objects[name]):
-                    raise SpecMismatch(f"run {run!r} cannot restore {name}: {cause}", hint)
-                if isinstance(one, OptimizerState) and (cause := one.changed_setting(stored.objects[name])):
-                    if ranks == group.size:  # Otherwise, the script may scale its rate by the number of ranks.
-                        raise SpecMismatch(f"run {run!r} cannot restore {name}: {cause}", hint)
-                    log.warning("%s keeps its stored settings, although %s", name, cause)
-                plans[name] = stored.plan(name, one.templates(stored.objects[name]), self._device)
+            for name in sorted(one for one in stored.objects.keys() ^ self.objects.keys() if not one.startswith(".")):
+                changed(f"only the {'script' if name in self.objects else 'stored run'} has the object {name!r}")
+            for name in (name for name in self.objects if name in stored.objects):
+                one, description = self.objects[name], stored.objects[name]
+                if name in self.modules and (cause := one.difference(description)):
+                    raise SpecMismatch(f"run {run!r} cannot restore {name}: {cause}", "give a new model another name")
+                if name in self.modules and (cause := self.modules[name].other_frozen(description)):
+                    changed(f"in {name}, {cause}")
+                if name in self.optimizers and (cause := one.difference(description)):
+                    changed(f"in {name}, {cause}")
+                    if description["facts"]["class"] != type(one.target).__name__:
+                        continue
+                if (
+                    name in self.loaders
+                    and (cause := resizing.change(self.loaders[name], description["facts"]))
+                    and not resized
+                ):
+                    changed(cause, allowed=not description["facts"]["pass"])
+                if not (one.per_rank and group.index >= ranks) and not (name == GRADIENTS and resized):
+                    plans[name] = stored.plan(name, one.templates(description), self._device)
+            for change in self._changes:
+                if self._is_setting(change):  # A script may scale its rate by the number of ranks.
+                    changed(change, allowed=resized)
+                elif accept and _is_constant(change, stored.objects):
+                    notes.append(str(change))
+                else:
+                    self._changes = [one for one in self._changes if one is not change]
+                    self._setup.keep([change])
+                    if group.leads and _is_constant(change, stored.objects):
+                        log.warning("%s; the stored value is restored, unless you pass accept_changes=True", change)
 
         group.collect(plan)
-        if ranks != group.size and group.leads:
-            message = "run %r had %d ranks and now has %d, so its loaders begin the current epoch again"
-            log.warning(message, run, ranks, group.size)
+        self.changed = bool(notes)
+        if notes and group.leads:
+            log.warning("run %r continues with changes: %s", run, "; ".join(notes[:5]) + "; ..." * (len(notes) > 5))
+        if resized and group.leads:
+            log.warning("run %r had %d ranks, and now has %d", run, ranks, group.size)
         self._loaded = stored.read(plans, group, relay)
+        for name in self.loaders.keys() & self._loaded.keys():
+            if resized or resizing.change(self.loaders[name], self._loaded[name].facts):
+                self._loaded[name] = resizing.resized(self.loaders[name], self._loaded[name], ranks, group.index)
+                self.other_data = True
+                self._loaded.get(EPOCH, State(None, {})).facts.pop("loaders", None)
+        for name in self.optimizers.keys() & self._loaded.keys():
+            if self.optimizers[name].difference(stored.objects[name]):
+                self._loaded[name] = self.optimizers[name].regrouped(self._loaded[name])
 
-    def restore_objects(self, *, again: bool = False) -> None:
-        """Restore everything but the loaders and the random state. With `again`, a later call can repeat this."""
+    def _find_changes(self, stored: Mapping[str, Any]) -> list[Change]:
+        if SETUP in stored:
+            return self._setup.changes(stored[SETUP]["facts"])
+        return [
+            Change(name, (at, key), before, now)
+            for name, one in self.optimizers.items()
+            for key, before, now in (one.old_settings(stored[name]) if name in stored else ())
+            for at, group in enumerate(one.optimizer.param_groups)
+            if group[key] == now or "initial_lr" in group
+        ]
+
+    def _is_setting(self, change: Change) -> bool:
+        """The numbers of other objects may be meant to differ at each start, like a seed that the script draws."""
+        return change.name not in self._plain or changes.is_scheduler(self.targets[change.name])
+
+    # --- restoring
+
+    def restore_objects(self, *, again: Iterable[str] = ()) -> None:
+        """Restore everything that the script can see before its loop. Hold the stored states that `again` names."""
+        if self.changed:
+            self._apply_changes()
+        self._flags = {name: self._loaded[name].facts["training"] for name in self.modules.keys() & self._loaded.keys()}
+        self._held = {name: copy.deepcopy(self._loaded[name]) for name in {BUCKETS, *again} & self._loaded.keys()}
         for name, one in self.objects.items():
-            if name in self._loaded and name not in self.loaders and name != RANDOM:
-                state = self._loaded[name] if again else self._loaded.pop(name)
-                # Modules copy the values, whereas other objects may keep and modify them.
-                one.set(copy.deepcopy(state) if again and name not in self.modules else state)
+            if name in self._loaded and name not in self.loaders and name not in (GRADIENTS, RANDOM):
+                one.set(self._loaded.pop(name))
+        changes.trained.update(one.optimizer for one in self.optimizers.values())
+
+    def _apply_changes(self) -> None:
+        own = {name: [one for one in self._changes if one.name == name] for name in self._loaded}
+        schedulers = [name for name in self._plain if name in own and changes.is_scheduler(self.targets[name])]
+        for name, optimizer in self.optimizers.items():
+            attached = [one for one in schedulers if _drives(self.targets[one], optimizer.optimizer)]
+            rates = None
+            if name not in own or any("lr" in one.key[1] for one in own[name]) or any(own[one] for one in attached):
+                done = changes.fast_forward((self.targets[one], self._loaded[one]) for one in attached)
+                rates = [group["lr"] for group in optimizer.optimizer.param_groups] if done else None
+                for one in (one for one in attached if any(self.targets[one] is target for target in done)):
+                    del self._loaded[one]
+            if name in own:
+                changes.set_groups(self._loaded[name], own[name], rates)
+        for name in self._plain.keys() & self._loaded.keys():
+            self._loaded[name] = (
+                changes.with_changes(self._loaded[name], own[name]) if own[name] else self._loaded[name]
+            )
+        for name in self.modules.keys() & own.keys():
+            flags = {one.key.removesuffix(".requires_grad"): one.now for one in own[name]}
+            facts = self._loaded[name].facts
+            facts["frozen"] = [key for key in {*facts["frozen"], *flags} if not flags.get(key, False)]
+
+    def hold(self, *, without: str = "") -> None:
+        """Copy the current state of the objects that are not held yet. `undo` restores it."""
+        for name in (
+            name for name in (*self.modules, *self.optimizers, *self._plain) if name not in (without, *self._held)
+        ):
+            state = self.objects[name].get()
+            facts = state.facts | {"training": self._flags[name]} if name in self._flags else state.facts
+            self._held[name] = State(held(state.values), facts)
+
+    def release(self) -> None:
+        self._held = {}
+
+    def hold_rates(self) -> None:
+        """Let the current settings of the optimizers' groups survive `undo`."""
+        for name in self.optimizers.keys() & self._held.keys():
+            groups = self.optimizers[name].get().values["param_groups"]
+            self._held[name].values["param_groups"] = held(groups)
+
+    def undo(self, *, again: bool = False) -> None:
+        """Restore what `hold` has copied. With `again`, a later call can repeat this."""
+        if self._held.keys() - {BUCKETS}:
+            for name in (name for name in self.objects if name in self._held):
+                state = self._held[name]
+                self.objects[name].set(State(released(state.values), state.facts))
+            self._held = self._held if again else {}
 
     def restore_loaders(self) -> None:
         for name in self.loaders.keys() & self._loaded.keys():
-            self.loaders[name].set(self._loaded.pop(name))
+            self.loaders[name].set(self._loaded[name])
 
-    def restore_random_state(self) -> None:
-        if RANDOM in self._loaded:
-            self.objects[RANDOM].set(self._loaded.pop(RANDOM))
+    def resume(self) -> None:
+        """Restore the rest, just before the first step."""
+        self.undo()
+        for name in self.loaders.keys() & self._loaded.keys():  # The start of the epoch may have used their sources.
+            if self.loaders[name].pending is not None or self.loaders[name].open_pass is None:
+                self.loaders[name].set(self._loaded[name])
+        for name in (GRADIENTS, RANDOM):
+            if name in self._loaded:
+                self.objects[name].set(self._loaded[name])
+        self._loaded = {}
+
+
+def _is_iterable(target: Any) -> bool:
+    container = isinstance(target, Mapping | list | torch.Tensor | torch.utils.data.Sampler)
+    return hasattr(target, "__iter__") and not hasattr(target, "__next__") and not container and is_home_made(target)
+
+
+def _wraps_loader(target: Any) -> bool:
+    return (isinstance(target, torch.utils.data.DataLoader) or _is_iterable(target)) and base_loader(target) is not None
+
+
+def _has_own_state(target: Any) -> bool:
+    """The position is the only state of a DataLoader, and of a wrapper without a state dict."""
+    return not isinstance(target, torch.utils.data.DataLoader) and (has_state_dict(target) or not _wraps_loader(target))
+
+
+def _drives(scheduler: Any, optimizer: Any) -> bool:
+    own = getattr(getattr(scheduler, "scheduler", scheduler), "optimizer", None)
+    return own is optimizer or getattr(own, "optimizer", None) is optimizer
+
+
+def _is_constant(change: Change, stored: Mapping[str, Any]) -> bool:
+    """Return whether the stored run has never changed this value, so that it is a setting and not a counter."""
+    return change.name in stored and leaves(stored[change.name]["state"]).get(change.key) == change.before

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -35,11 +35,20 @@ class Upload(threading.Thread):
     """
 
     def __init__(
-        self, client: Client, writer: RunWriter, group: WorkerGroup, share: Captured, manifest: Manifest, stall_s: float
+        self,
+        client: Client,
+        writer: RunWriter,
+        group: WorkerGroup,
+        share: Captured,
+        manifest: Manifest,
+        stall_s: float,
+        following: Callable[[], Any] | None = None,
     ) -> None:
+        """`following` waits for what the next step has seen, which is stored with the version."""
         super().__init__(name="paramserver-run", daemon=True)
         self._client, self._writer, self._group, self._stall_s = client, writer, group, stall_s
         self.share, self.manifest = share, manifest
+        self._following = following
         self.stored = False
         self.error: Exception | None = None
         self.seconds = 0.0
@@ -52,6 +61,8 @@ class Upload(threading.Thread):
         began, group = time.monotonic(), self._group
         try:
             digests = [one for own in group.collect(self._digests) for one in own]
+            if self._following is not None:
+                self.manifest.position["following"] = group.collect(self._following)
             if target := group.decide(lambda: self._stage(digests)):
                 group.collect(lambda: self._call(self._send(*target, len(digests)), TIMEOUT_S_MAX))
                 group.decide(self._commit)

@@ -4,6 +4,7 @@ The stored state of one rank at one step is called a record. The modules are, in
 
 - `tracking`: Decides when to store a record, and which record to restore.
 - `optimizer_state`: Captures and loads one optimizer's part of a record.
+- `tracked_loader`: Reports the fetches of a loader, and lets a script look at a batch before its loop.
 - `followers`: Resumes a loop that has several optimizers.
 - `large_objects`: Moves objects that are too large for a record into the shared state.
 - `shared_state`: Stores state that is equal on all ranks, with each rank uploading a part of it.

@@ -14,15 +14,16 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
 from paramserver.model.spec import Mode
 from paramserver.wire.records import STATE_BYTES_MAX, Record
+from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import is_loader
 from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import SharedState
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
-from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, array_bytes, leaves, placed
-from paramserver.worker.adapters.pytorch.resume.stateful import Tracked
+from paramserver.worker.adapters.pytorch.resume.nested import leaves
+from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State
+from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, array_bytes, placed
 from paramserver.worker.api import plain_data
 from paramserver.worker.api.model import Model
 from paramserver.worker.errors import InvalidArgument
@@ -56,20 +57,20 @@ class SharingTracker(Tracker):
         self._handled = sys.exception()
         self._fixed = model.spec.mode is Mode.FIXED
         # Data loaders and other sources of batches differ between ranks, so they cannot be shared.
-        self._plain = {name: one for name in sorted(objects) if not (one := Tracked(name, objects[name])).is_source}
+        plain = (name for name in sorted(objects) if not is_loader(objects[name]))
+        self._plain = {name: one for name in plain if not (one := ObjectState(name, objects[name])).is_source}
         for name in self._plain:
             plain_data.dumps(self._get_state(name), f"the state of {name}", STATE_BYTES_MAX)
         Snapshot({OBJECTS: self._large})  # This raises now if the state cannot be stored.
         self._large = {}
         super().__init__(model, weights, groups, {k: v for k, v in objects.items() if k not in self._plain}, *more)
         for name in self._plain:
-            self.state.objects[name] = tracked = Tracked(name, objects[name])
-            tracked.get, tracked.set = partial(self._get_state, name), partial(self._set_state, name)
+            self.state.objects[name] = _Shared(self, name, objects[name])
         self.state.objects = dict(sorted(self.state.objects.items()))
 
     def _get_state(self, name: str) -> Any:
         """Return the object's state. If it does not fit into the record, replace its large part with `MARK`."""
-        state = self._plain[name].get()
+        state = self._plain[name].get().values
         size = array_bytes(state)
         if size <= self._room:
             self._room -= size
@@ -89,17 +90,17 @@ class SharingTracker(Tracker):
         # No large parts are stored for step 0, although the record of that step may contain `MARK`. Do not restore an
         # object with such a `MARK`, because the script has just created the object's initial state.
         elif not _has_mark(state):
-            self._plain[name].set(state)
+            self._plain[name].set(State(state))
 
     def _set_large(self, name: str, state: Any, large: Any) -> None:
         """Load `state` and `large` into the object. `large` is copied, because the object may modify its tensors."""
         tracked = self._plain[name]
-        tracked.set(_merged(state, placed(large, tracked.get(), self.state.devices()[0])))
+        tracked.set(State(_merged(state, placed(large, tracked.get().values, self.state.devices()[0]))))
 
     def set_objects(self, objects: Mapping[str, Any]) -> None:
         """Restore the large parts of these objects, and leave the rest of their state unchanged."""
         for name, large in objects.items():
-            self._set_large(name, _split(self._plain[name].get())[0], large)
+            self._set_large(name, _split(self._plain[name].get().values)[0], large)
 
     def close(self) -> None:
         super().close()
@@ -165,6 +166,20 @@ class SharingTracker(Tracker):
     def _reset(self) -> None:
         super()._reset()
         self._stored_objects = {}
+
+
+class _Shared(ObjectState):
+    """An object whose large part is in the shared state."""
+
+    def __init__(self, tracker: SharingTracker, name: str, target: Any) -> None:
+        super().__init__(name, target)
+        self._tracker = tracker
+
+    def get(self) -> State:
+        return State(self._tracker._get_state(self.name))
+
+    def set(self, state: State) -> None:
+        self._tracker._set_state(self.name, state.values)
 
 
 def _has_mark(state: Any) -> bool:

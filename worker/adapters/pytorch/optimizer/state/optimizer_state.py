@@ -5,19 +5,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 
 from paramserver.wire.records import STATE_BYTES_MAX
+from paramserver.worker.adapters.pytorch.optimizer.state.tracked_loader import TrackedLoader
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
-from paramserver.worker.adapters.pytorch.resume.peeks import PeekableLoader
-from paramserver.worker.adapters.pytorch.resume.stateful import Tracked, TrackedLoader
+from paramserver.worker.adapters.pytorch.resume.loaders import Pass
+from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State, Stateful
 from paramserver.worker.api import plain_data
 from paramserver.worker.errors import FailedPrecondition
 
 _FIXED_KEYS = ("params", "param_names")
+
+
+def is_loader(target: Any) -> bool:
+    return issubclass(type(target), torch.utils.data.DataLoader)
 
 
 class OptimizerState:
@@ -26,22 +31,21 @@ class OptimizerState:
     def __init__(self, weights: ModuleWeights, groups: list[dict[str, Any]]) -> None:
         self._weights = weights
         self._groups = groups
-        self.objects: dict[str, Tracked] = {}
-        self.loaders: list[PeekableLoader] = []
+        self.objects: dict[str, Stateful] = {}
+        self.loaders: list[TrackedLoader] = []
 
-    def track(self, objects: Mapping[str, Any], fetch: Callable[[TrackedLoader, Iterator[Any]], Any]) -> None:
+    def track(self, objects: Mapping[str, Any], fetch: Callable[[TrackedLoader, Pass], Any]) -> None:
         """Start tracking these objects. `fetch` is called to get each batch from a data loader (see `TrackedLoader`).
 
         Raises:
             InvalidArgument: The state of an object cannot be stored.
         """
-        tracked = {name: Tracked(name, target) for name, target in sorted(objects.items())}
-        loaders = [name for name, one in objects.items() if issubclass(type(one), torch.utils.data.DataLoader)]
+        loaders = [name for name, one in objects.items() if is_loader(one)]
+        tracked = {name: ObjectState(name, one) for name, one in sorted(objects.items()) if name not in loaders}
         for name, one in tracked.items():
-            if name not in loaders:
-                plain_data.dumps(one.get(), f"the state of {name}", STATE_BYTES_MAX)
-        self.loaders = [PeekableLoader(name, objects[name], fetch) for name in loaders]
-        self.objects = tracked | {loader.name: loader for loader in self.loaders}
+            plain_data.dumps(one.get().values, f"the state of {name}", STATE_BYTES_MAX)
+        self.loaders = [TrackedLoader(name, objects[name], fetch) for name in loaders]
+        self.objects = dict(sorted({**tracked, **{one.name: one for one in self.loaders}}.items()))
 
     def close(self) -> None:
         for loader in self.loaders:
@@ -65,12 +69,14 @@ class OptimizerState:
             )
 
     def sources(self) -> dict[str, Any]:
-        return {name: one.get() for name, one in self.objects.items() if one.is_source}
+        return {name: one.get().values for name, one in self.objects.items() if one.is_source}
 
     def capture(self, *, buffers: bool) -> dict[str, Any]:
         changed = self._weights.changed_buffers() if buffers else []
+        states = {name: one.get() for name, one in self.objects.items()}
         return {
-            "objects": {name: one.get() for name, one in self.objects.items()},
+            "objects": {name: one.values for name, one in states.items()},
+            "kept": {name: one.facts for name, one in states.items() if one.facts},
             "groups": [{key: group[key] for key in group if key not in _FIXED_KEYS} for group in self._groups],
             "buffers": {name: self._weights.tensor(name) for name in changed},
         }
@@ -86,7 +92,7 @@ class OptimizerState:
         for name, value in objects.items():
             one = self.objects.get(name)
             if one is not None and (sources or one.is_counters or not one.is_source):
-                one.set(value)
+                one.set(State(value, state.get("kept", {}).get(name)))
         for group, values in zip(self._groups, groups, strict=False):
             group.update(values)
         for name, value in state.get("buffers", {}).items() if buffers else ():

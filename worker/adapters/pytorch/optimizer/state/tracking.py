@@ -32,16 +32,16 @@ from paramserver.worker.adapters.pytorch.optimizer import collectives
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState
 from paramserver.worker.adapters.pytorch.optimizer.state.step_state import LoopStyle, Phase, StepState
+from paramserver.worker.adapters.pytorch.optimizer.state.tracked_loader import TrackedLoader
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
-from paramserver.worker.adapters.pytorch.resume.peeks import PeekableLoader
+from paramserver.worker.adapters.pytorch.resume.loaders import Pass
 from paramserver.worker.adapters.pytorch.resume.random_state import (
     exists,
     moves_between,
     random_state,
     set_random_state,
 )
-from paramserver.worker.adapters.pytorch.resume.running_totals import BestScores
-from paramserver.worker.adapters.pytorch.resume.stateful import TrackedLoader
+from paramserver.worker.adapters.pytorch.resume.variables import LostVariables
 from paramserver.worker.api import plain_data
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.model_steps import ModelSteps
@@ -99,7 +99,7 @@ class Tracker:
         self._counts_epochs = False
         self._epoch_begins = False
         """Whether `epochs` has yielded since the last step."""
-        self._scores = BestScores()
+        self._variables = LostVariables("track()")
         self._current = StepState()
         self._storing: Future[None] | None = None
         self._previous: bytes | None = None
@@ -129,7 +129,7 @@ class Tracker:
         return [self.state, *(one.state for one in self.followers)]
 
     @property
-    def _loaders(self) -> list[PeekableLoader]:
+    def _loaders(self) -> list[TrackedLoader]:
         return [loader for state in self._states for loader in state.loaders]
 
     @property
@@ -268,7 +268,7 @@ class Tracker:
         if not any(one.is_source and not one.is_counters for one in objects):
             raise FailedPrecondition(
                 "epochs() needs a tracked data loader, or a restart would repeat a part of an epoch",
-                "use a StatefulDataLoader of torchdata, and pass it to track()",
+                "pass the loader to track()",
             )
         self._counts_epochs = True
         if self._resumed is not None and self._resumed.get("ended") and self._epoch < count:
@@ -280,6 +280,7 @@ class Tracker:
         while self._epoch < count:
             collectives.report(self.model, "epoch", self._epoch)
             self._epoch_begins = True
+            self._check_variables()
             with self._iteration():
                 yield self._epoch
             for loader in self._loaders:
@@ -288,6 +289,9 @@ class Tracker:
         self._begin(ended=True)
         self.wait()
         collectives.report(self.model, "end", count)
+
+    def _check_variables(self) -> None:
+        self._variables.check(one.target for state in self._states for one in state.objects.values())
 
     def _iteration(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
@@ -328,7 +332,7 @@ class Tracker:
             self._check_names(self.followers)
         self.begun, self._followed = True, {}
         self.beginning()
-        self._scores.check()
+        self._check_variables()
         for follower in self.followers:
             follower.beginning()
         if resumed is not None:
@@ -336,7 +340,7 @@ class Tracker:
         self._current.record_sent = False
         return self._capture(explicit=True, **more)
 
-    def _fetch(self, loader: TrackedLoader, iterator: Iterator[Any]) -> Any:
+    def _fetch(self, loader: TrackedLoader, batches: Pass) -> Any:
         if self._current.record is None and not self._current.computing:
             resumed = self._resumed
             if resumed is not None and resumed["explicit"] and resumed["previous"] is not None:
@@ -345,7 +349,7 @@ class Tracker:
                 self._warn_about_epochs()
             self._current.record = self._capture_beginning(resumed)
         try:
-            batch = loader.next(iterator)
+            batch = loader.next(batches)
         except StopIteration:
             if self._current.phase is Phase.OPEN:
                 self._current.record = None  # The step will begin in the next epoch, after the code between the epochs.
@@ -378,7 +382,7 @@ class Tracker:
     def _warn_about_epochs(self) -> None:
         if self._resumed is not None and not self._counts_epochs:
             for loader in self._loaders:
-                if loader.passes > 1 and not loader.epoch:
+                if loader.passes > 1 and not loader.sources.epoch:
                     message = "%s resumes in pass %d over its data; to count epochs, use optimizer.epochs(n)"
                     log.warning(message, loader.name, loader.passes)
 

@@ -1,0 +1,88 @@
+"""Generated jobs resume exactly and without a warning, or a message names the cause (J5, J8 and J9)."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+import torch
+
+import paramserver
+from paramserver.lab.cluster import Cluster
+from paramserver.torch import Run
+from tests.adapters.frameworks.grammar import data, loops
+from tests.adapters.frameworks.grammar.cases import Case, generate, outcome
+from tests.adapters.torch.runs import Crash
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning", "ignore::DeprecationWarning")
+
+
+@pytest.fixture(scope="module")
+def client():
+    with Cluster(1) as cluster, paramserver.connect(cluster.endpoints) as client:
+        yield client
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_a_generated_job_is_exact_or_names_the_cause(client, seed):
+    assert outcome(generate(seed), client) in ("exact", "rejected", "warned")
+
+
+ORDINARY = [
+    *(Case(loop=loop, failures=(5, 8), every=1) for loop in loops.LOOPS if loop != "builtin_enumerate"),
+    *(Case(sampler=sampler, every=6, failures=(7,)) for sampler in ("numpy", "counting", *data.STREAMS)),
+    *(Case(extra=extra) for extra in ("draws data", "peeks", "validates with workers")),
+    *(Case(optimizer=optimizer, every=1) for optimizer in ("within an object", "by hand", "two optimizers")),
+    *(Case(change=change) for change in ("rate after Run", "weight decay", "frozen layer")),
+    Case(optimizer="accumulating", loop="islice", change="more steps"),
+    Case(loader="prefetcher", workers="persistent", augments=True),
+    Case(loader="stateful Accelerate", augments=True),
+    Case(loader="home-made"),
+    *(Case(framework, "steps", failure="stop") for framework in ("Lightning", "Trainer")),
+    *(Case(framework, "steps", change="more steps") for framework in ("Lightning", "Trainer")),
+]
+
+
+def differences(case):
+    return "-".join(str(value) for value, default in zip(case, Case(), strict=True) if value != default)
+
+
+@pytest.mark.parametrize("case", ORDINARY, ids=differences)
+def test_an_ordinary_job_is_exact(client, case):
+    assert outcome(case, client) == "exact"
+
+
+@pytest.mark.parametrize(
+    "case", [Case(loop="steps", forgets_loader=True), Case(loop="builtin_enumerate")], ids=differences
+)
+def test_a_job_that_cannot_be_exact_gets_a_warning(client, case):
+    assert outcome(case, client) == "warned"
+
+
+def test_litdata_continues_its_second_epoch_through_its_state_dict(client, tmp_path):
+    import litdata
+
+    cache = litdata.streaming.Cache(str(tmp_path), chunk_size=4)
+    for at in range(12):
+        cache[at] = at
+    cache.done()
+    cache.merge()
+
+    def samples(name, crash=None):
+        loader, seen = (
+            litdata.StreamingDataLoader(litdata.StreamingDataset(str(tmp_path), shuffle=True), batch_size=1),
+            [],
+        )
+        with Run(name, servers=client, every=6, loader=loader) as run, contextlib.suppress(Crash):
+            for _ in run.epochs(3):
+                for batch in loader:
+                    if run.step == crash:
+                        run.flush()
+                        raise Crash
+                    seen.append((int(batch), torch.rand(()).item()))
+        return seen
+
+    torch.manual_seed(0)
+    expected = samples("litdata-expected")
+    torch.manual_seed(0)
+    assert samples("litdata", 18) + samples("litdata", 24) + samples("litdata") == expected

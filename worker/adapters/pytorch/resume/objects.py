@@ -1,0 +1,131 @@
+"""Defines the interface of everything that has state, and implements it for the ordinary objects of a script."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from paramserver.worker.adapters.pytorch.common.process_group import local_part
+from paramserver.worker.adapters.pytorch.resume.nested import leaves, tensors_in
+from paramserver.worker.adapters.pytorch.resume.random_state import random_state, set_random_state
+from paramserver.worker.adapters.pytorch.resume.values import (
+    NAMESPACES,
+    Encoder,
+    accessors,
+    has_state_dict,
+    is_home_made,
+    restore,
+)
+from paramserver.worker.api.group import WorkerGroup
+from paramserver.worker.errors import InvalidArgument
+
+
+@dataclass(frozen=True, slots=True)
+class State:
+    """An object's state dict, and further facts that are needed to check it or to resume exactly."""
+
+    values: Any
+    facts: Any = None
+
+
+class Stateful(ABC):
+    """An object whose state is read with `get` and restored with `set`. Only `Run` uses the other methods."""
+
+    per_rank = False
+    """Whether a rank that is new to the job keeps its own state, instead of receiving that of rank 0."""
+    is_source = True
+    """Whether the object is a *source* of batches, such as a data loader or a random number generator.
+
+    The state of a source changes before the forward pass. Other objects, such as a scheduler, change after the step.
+    """
+    is_counters = False
+    """Whether the object is a container, such as a dict of counters, which may change before or after the step."""
+    target: Any = None
+
+    @abstractmethod
+    def get(self) -> State: ...
+
+    @abstractmethod
+    def set(self, state: State) -> None: ...
+
+    def agree(self, group: WorkerGroup) -> None:  # noqa: B027
+        """Make the decisions that `get` needs all ranks to share. All ranks call this together."""
+
+    def difference(self, stored: Mapping[str, Any]) -> str | None:
+        """Return why the stored description cannot belong to this object, or None."""
+        return None
+
+    def templates(self, stored: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
+        """Return tensors whose device and sharding the restored tensors of the same paths get."""
+        return {}
+
+    def replicated(self, state: State) -> Mapping[str, torch.Tensor]:
+        """Return the tensors of `state` that must be finite, and equal on all ranks that hold the same part."""
+        return {}
+
+
+class ObjectState(Stateful):
+    """An object with a state dict, a random number generator, a tensor, a container, or a home-made object."""
+
+    def __init__(self, name: str, target: Any, others: Collection[int] = ()) -> None:
+        """Wrap `target`. `others` has the IDs of the objects that are stored separately. Raises InvalidArgument."""
+        self.name, self.target, self._others = name, target, others
+        self._own = accessors(target)
+        self._values = vars(target) if isinstance(target, NAMESPACES) else target
+        container = self._own is None and isinstance(self._values, dict | list | deque | set)
+        if not (self._own or container or torch.is_tensor(target) or hasattr(target, "shape") or is_home_made(target)):
+            raise InvalidArgument(
+                f"{name} has the type {type(target).__name__}, which cannot be restored in place",
+                "pass an object with state_dict() and load_state_dict(), or put plain values into a dict",
+            )
+        self.is_counters = container or (isinstance(target, Mapping) and "loader" not in name)
+        if has_state_dict(target):
+            # A module such as Sequential is iterable, but it is not a source of batches.
+            iterable = hasattr(target, "__iter__") and not isinstance(target, torch.nn.Module)
+            self.is_source = "loader" in name or hasattr(target, "__next__") or iterable
+        self.per_rank = not (self.is_counters or has_state_dict(target) or torch.is_tensor(target))
+        self._initial: dict[str, Any] = {} if self._own else self._items()
+
+    def _items(self) -> dict[str, Any]:
+        (encoder := Encoder(self.name, self._others)).encode(self._values)
+        return encoder.items
+
+    def get(self) -> State:
+        if self._own is not None:
+            return State(self._own[0]())
+        if torch.is_tensor(self.target):
+            return State(self.target.detach())
+        values = (encoder := Encoder(self.name, self._others, self._initial)).encode(self._values)
+        return State(values, [path for path, one in encoder.items.items() if path and self._initial.get(path) is one])
+
+    def set(self, state: State) -> None:
+        if self._own is not None:
+            self._own[1](state.values)
+        elif torch.is_tensor(self.target):
+            local_part(self.target.detach()).copy_(local_part(state.values))
+        else:
+            restore(self._values, state.values, kept := set(state.facts or ()))
+            self._initial = {path: one for path, one in self._items().items() if path in kept}
+
+    def templates(self, stored: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
+        return tensors_in(self.get().values)
+
+    def numbers(self) -> dict[str, Any]:
+        """Return the numbers in the state by path, without the items of sequences."""
+        found = leaves(self.get().values).items()
+        return {path: one for path, one in found if type(one) in (bool, int, float) and not path[-2:-1].isdigit()}
+
+
+class GlobalRandomState(Stateful):
+    per_rank = True
+
+    def get(self) -> State:
+        return State(random_state())
+
+    def set(self, state: State) -> None:
+        set_random_state(state.values)

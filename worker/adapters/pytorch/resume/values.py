@@ -1,0 +1,249 @@
+"""Turns containers and home-made objects into plain data, and restores them in place.
+
+A tensor or container may be shared with the script's own variables, which then need it to be restored in place. It may
+also be a batch that is a view of the data set, which restoring in place would corrupt. The first job shows which
+applies: an item is *kept* if it is still the object that was there at the start, and only kept items are overwritten.
+"""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import copy
+import enum
+import io
+import random
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+
+from paramserver.worker.adapters.pytorch.common.process_group import local_part
+from paramserver.worker.adapters.pytorch.resume.nested import extended
+from paramserver.worker.api import plain_data
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+
+OBJECT = "paramserver.object"
+"""The key that marks the stored form of a value that is not plain data."""
+NAMESPACES = (SimpleNamespace, argparse.Namespace)
+GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+_SCALARS = (type(None), bool, int, float, str, bytes, np.generic)
+_SEQUENCES = (list, tuple, collections.deque)
+_WITHOUT_STATE = ("logging", "threading", "multiprocessing", "concurrent", "queue", "pathlib", "paramserver.")
+"""The modules whose objects are tools of a script, and not a part of its state."""
+_PACKED_FROM = 64
+"""Longer sequences of records are stored as one value, because each separate tensor has a fixed cost."""
+
+
+def has_state_dict(target: Any) -> bool:
+    return callable(getattr(target, "state_dict", None)) and callable(getattr(target, "load_state_dict", None))
+
+
+def accessors(target: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
+    """Return the functions that get and set the state of an object that provides them."""
+    if isinstance(target, torch.Generator):
+        return target.get_state, target.set_state
+    if isinstance(target, np.random.Generator):
+        return lambda: target.bit_generator.state, lambda state: setattr(target.bit_generator, "state", state)
+    if isinstance(target, np.random.RandomState):
+        return lambda: target.get_state(legacy=False), target.set_state
+    if isinstance(target, random.Random):
+        return target.getstate, target.setstate
+    if has_state_dict(target) and not isinstance(target, type):
+        return target.state_dict, lambda state: target.load_state_dict(_with_metadata(state, target))
+    if isinstance(target, io.IOBase) and not target.closed and target.seekable() and not target.writable():
+        return target.tell, target.seek
+    return None
+
+
+def _with_metadata(state: Any, target: Any) -> Any:
+    """Give the state dicts of modules their `_metadata` again, which has the version of each layer."""
+
+    def ordered(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+        if isinstance(value, collections.OrderedDict):
+            yield path, value
+        items = value.items() if isinstance(value, Mapping) else enumerate(value) if type(value) is list else ()
+        for key, item in items:
+            yield from ordered(item, extended(path, key)) if isinstance(item, Mapping | list) else ()
+
+    if stored := dict(ordered(state, "")):
+        for path, current in ordered(target.state_dict(), ""):
+            if path in stored and hasattr(current, "_metadata"):
+                stored[path]._metadata = current._metadata
+    return state
+
+
+def is_home_made(target: Any) -> bool:
+    """Return whether the state of an object is in its attributes."""
+    special = isinstance(target, type | ModuleType | enum.Enum | io.IOBase | torch.utils.data.DataLoader)
+    own = hasattr(target, "__dict__") and not special and not hasattr(target, "__code__") and not _is_bound(target)
+    return own and not type(target).__module__.startswith(_WITHOUT_STATE)
+
+
+def _is_bound(target: Any) -> bool:
+    return hasattr(target, "__func__") or type(target).__name__ == "partial"
+
+
+class Encoder:
+    """Converts one value to plain data. Tensors and arrays are not copied."""
+
+    def __init__(self, name: str, others: Collection[int] = (), known: Mapping[str, Any] | None = None) -> None:
+        """`others` has the IDs of objects that are stored separately, and `known` the `items` at the start."""
+        self._name, self._others, self._known, self._open = name, others, known, set[int]()
+        self.items: dict[str, Any] = {}
+        """Everything but the scalars, by path."""
+
+    def encode(self, value: Any, path: str = "", *, owned: bool = False) -> Any:
+        """`owned` is True within a home-made object, whose constant attributes need not be storable."""
+        if isinstance(value, _SCALARS) and not isinstance(value, enum.Enum):
+            return value
+        self.items[path] = value
+        if id(value) in self._open or (owned and (id(value) in self._others or isinstance(value, np.memmap))):
+            return {OBJECT: "unchanged"}
+        self._open.add(id(value))
+        try:
+            return self._encode(value, path, owned)
+        finally:
+            self._open.remove(id(value))
+
+    def _encode(self, value: Any, path: str, owned: bool) -> Any:
+        if isinstance(value, torch.Tensor):
+            return value
+        if own := accessors(value):
+            return {OBJECT: "state", "state": own[0]()}
+        if isinstance(value, Mapping):
+            items = {key: self.encode(value[key], extended(path, key), owned=owned) for key in value}
+            return type(value)(items) if type(value) in (collections.Counter, collections.OrderedDict) else items
+        if isinstance(value, _SEQUENCES):
+            return self._sequence(value, path, owned)
+        if isinstance(value, set | frozenset) or (isinstance(value, np.ndarray) and value.dtype.kind in "biufc"):
+            return value
+        if is_home_made(value):
+            fields = {key: self.encode(one, extended(path, key), owned=True) for key, one in vars(value).items()}
+            return {OBJECT: "attributes", "class": _class_name(value), "fields": fields}
+        unchanged = self._known is None or path not in self._known or self._known[path] is value
+        if owned and unchanged and (isinstance(value, io.IOBase) or not isinstance(value, Iterator)):
+            return {OBJECT: "unchanged"}
+        if hasattr(value, "__array__") or isinstance(value, _SCALARS):
+            return value
+        raise InvalidArgument(
+            f"{path!r} of {self._name} is a {type(value).__name__}, which cannot be stored",
+            "keep it elsewhere, or give the object state_dict() and load_state_dict()",
+        )
+
+    def _sequence(self, value: Any, path: str, owned: bool) -> Any:
+        if hasattr(value, "_fields"):
+            fields = self.encode(value._asdict(), path, owned=owned)
+            return {OBJECT: "tuple", "class": _class_name(value), "fields": fields}
+        if all(type(one) in (int, float, str) for one in value):
+            return copy.copy(value)
+        packs = len(value) > _PACKED_FROM or isinstance(value, collections.deque)
+        encoder = Encoder(self._name, self._others) if packs else self
+        items = [encoder.encode(one, extended(path, at), owned=owned) for at, one in enumerate(value)]
+        if isinstance(value, collections.deque):
+            items = collections.deque(items, value.maxlen)  # type: ignore[assignment]
+        if packs and (owned or (isinstance(items[0], dict) and OBJECT in items[0])):
+            return {OBJECT: "packed", "data": plain_data.dumps(items, self._name, sys.maxsize, devices=True)}
+        return tuple(items) if isinstance(value, tuple) else items
+
+
+def _class_name(value: Any) -> str:
+    return f"{type(value).__module__}:{type(value).__qualname__}"
+
+
+def _class(name: str) -> type | None:
+    """Find a class among the modules that the script has imported. Nothing is imported or called."""
+    module, _, path = name.partition(":")
+    found: Any = sys.modules.get(module)
+    for word in path.split("."):
+        found = getattr(found, "__dict__", {}).get(word)
+    return found if isinstance(found, type) else None
+
+
+def restore(current: Any, stored: Any, kept: Collection[str], path: str = "") -> Any:
+    """Return the value that `Encoder` turned into `stored`. It is `current` itself if that is kept or is an object."""
+    if isinstance(stored, _SCALARS):
+        return stored
+    if isinstance(stored, Mapping) and OBJECT in stored:
+        return _restore_object(current, stored, kept, path)
+    in_place = not path or path in kept
+    if isinstance(stored, Mapping):
+        return _restore_mapping(current, stored, kept, path) if isinstance(current, dict) else _new(stored, path)
+    if isinstance(stored, _SEQUENCES):
+        before = list(current) if isinstance(current, _SEQUENCES) else []
+        pairs = enumerate(zip(stored, before + [None] * len(stored), strict=False))
+        items = [restore(old, one, kept, extended(path, at)) for at, (one, old) in pairs]
+        if in_place and isinstance(current, list | collections.deque):
+            current.clear()
+            current.extend(items)
+            return current
+        return collections.deque(items, stored.maxlen) if isinstance(stored, collections.deque) else type(stored)(items)
+    if in_place and isinstance(current, set):
+        current.clear()
+        current.update(stored)
+        return current
+    return _overwritten(current, stored) if in_place else stored
+
+
+def _new(stored: Mapping[Any, Any], path: str) -> Any:
+    return _restore_mapping(type(stored)(), stored, (), path)
+
+
+def _restore_mapping(current: Any, stored: Mapping[Any, Any], kept: Collection[str], path: str) -> Any:
+    target: MutableMapping[Any, Any] = current if not path or path in kept else copy.copy(current)
+    # A defaultdict creates the missing containers, which may be defaultdicts too.
+    old = target.__getitem__ if getattr(target, "default_factory", None) else target.get
+    items = {key: restore(old(key), one, kept, extended(path, key)) for key, one in stored.items()}
+    target.clear()
+    for key, one in items.items():
+        target[key] = one
+    return target
+
+
+def _overwritten(current: Any, stored: Any) -> Any:
+    if not isinstance(current, torch.Tensor | np.ndarray) or (current.shape, current.dtype) != (
+        stored.shape,
+        stored.dtype,
+    ):
+        return stored
+    if isinstance(current, np.ndarray):
+        if current.flags.writeable:
+            current[...] = stored
+    elif not (part := local_part(current.detach())).equal(values := local_part(stored).to(part.device)):
+        part.copy_(values)
+    return current
+
+
+def _restore_object(current: Any, stored: Mapping[str, Any], kept: Collection[str], path: str) -> Any:
+    kind = stored[OBJECT]
+    if kind == "unchanged":
+        return current
+    if kind == "packed":
+        return restore(current, plain_data.loads(stored["data"], _existing), {path} & set(kept), path)
+    if kind == "state":
+        if (own := accessors(current)) is None:
+            raise FailedPrecondition(f"{path!r} does not exist yet, so it cannot be restored", "create it at the start")
+        own[1](stored["state"])
+        return current
+    found, same = _class(stored["class"]), _class_name(current) == stored["class"]
+    if kind == "tuple":
+        fields = restore(current._asdict() if same else None, stored["fields"], kept, path or "()")
+        usable = found is not None and getattr(found, "_fields", None) == tuple(fields)
+        found = type(current) if same else found if usable else collections.namedtuple("Record", fields, rename=True)
+        return tuple.__new__(found, fields.values())  # type: ignore[arg-type, type-var]
+    if not same and path:
+        current = SimpleNamespace() if found is None else object.__new__(found)
+    elif path and path not in kept:
+        current = copy.copy(current)  # Another variable may refer to the object that the script has replaced.
+    for key, one in stored["fields"].items():
+        if key in vars(current) or not (isinstance(one, Mapping) and one.get(OBJECT) == "unchanged"):
+            vars(current)[key] = restore(vars(current).get(key), one, kept, extended(path, key))
+    return current
+
+
+def _existing(device: str) -> str:
+    """A restarted rank may have another GPU."""
+    return device.partition(":")[0] if torch.cuda.is_available() else "cpu"

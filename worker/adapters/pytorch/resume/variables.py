@@ -1,0 +1,129 @@
+"""Warns about the state of a loop that the script has not passed, because a restart would reset it.
+
+A *carried* variable is read before the loop's body assigns it, like a total, a best score or a batch that is fetched
+early. The bytecode reveals those. An object that the body modifies, like a home-made loader, a scheduler or a meter, is
+found by comparing its attributes between the first iterations.
+"""
+
+from __future__ import annotations
+
+import collections
+import dis
+import itertools
+import logging
+import re
+import sys
+import time
+from collections.abc import Iterable
+from types import CodeType, FrameType
+from typing import Any
+
+import numpy as np
+import torch
+
+from paramserver.worker.adapters.pytorch.resume.frames import Loop, instructions, loop_frame, loops_around
+from paramserver.worker.adapters.pytorch.resume.loaders import Pass
+from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, accessors, has_state_dict, is_home_made
+
+log = logging.getLogger("paramserver")
+
+_ACCESS = re.compile(r"(LOAD|STORE)_(?:FAST(?!_AND_CLEAR)|NAME|GLOBAL|DEREF)")
+_WRITES = ("append", "extend", "add", "STORE_SUBSCR")
+_VISITS = 4
+"""The number of iterations of each loop that are examined."""
+_ITEMS_MAX = 256
+
+
+def contents(objects: Iterable[Any], depth: int = 3) -> list[Any]:
+    """Return the objects, and the items and attributes within them."""
+    level = list(objects)
+    found = {id(one): one for one in level}
+    for _ in range(depth):
+        inner = (_inner(one) for one in level if not torch.is_tensor(one) and type(one) not in (int, float, str))
+        level = [found.setdefault(id(one), one) for one in itertools.chain(*inner) if id(one) not in found]
+    return list(found.values())
+
+
+def _inner(target: Any) -> list[Any]:
+    if isinstance(target, torch.nn.Module):
+        return [*target.children(), *(one for key, one in vars(target).items() if key[0] != "_")]
+    if isinstance(target, dict | list | tuple):
+        return list(itertools.islice(target.values() if isinstance(target, dict) else target, _ITEMS_MAX))
+    return (
+        list(vars(target).values()) if is_home_made(target) or isinstance(target, torch.utils.data.DataLoader) else []
+    )
+
+
+class LostVariables:
+    def __init__(self, owner: str) -> None:
+        """`owner` names the call to which the script should pass the variables."""
+        self._owner, self._began_s = owner, time.monotonic()
+        self._visits: collections.Counter[tuple[CodeType, int]] = collections.Counter()
+        self._marks: dict[tuple[CodeType, int], dict[str, tuple[int, Any]]] = {}
+        self._reported: set[str] = set()
+
+    def check(self, passed: Iterable[Any]) -> None:
+        """Examine the loop that is beginning an iteration. `passed` has the objects that a restart restores."""
+        if (frame := loop_frame()) is None or self._visits[key := (frame.f_code, frame.f_lasti)] > _VISITS:
+            return
+        self._visits[key] += 1
+        if not (loops := loops_around(*key)):
+            return
+        variables, stored = {**frame.f_globals, **frame.f_locals}, set(map(id, contents(passed)))
+        accesses = _accesses(frame, loops[-1])
+        read = {name for name, access, use in _accesses(frame, loops[0]) if access == "LOAD" and use not in _WRITES}
+        first = {name: access for name, access, _ in reversed(accesses) if name in variables}
+        used = {name: variables[name] for name, access in first.items() if access == "LOAD"}
+        assigned = {name for name, access, _ in accesses if access == "STORE"}
+        lost = {name for name, one in used.items() if name in assigned and self._is_lost(one, stored)}
+        lost = lost if self._visits[key] > 1 else set()
+        others = ((name, one) for name, one in used.items() if id(one) not in stored and name in read)
+        before, self._marks[key] = self._marks.get(key, {}), {name: (id(one), _mark(one)) for name, one in others}
+        for name, (identity, mark) in self._marks[key].items():
+            lost |= {name} if name in before and before[name][0] == identity and before[name][1] != mark else set()
+        if lost := lost - self._reported:
+            self._reported |= lost
+            message = "a restart would reset %s, which the loop in line %d carries over; pass such objects to %s, and "
+            log.warning(message + "keep numbers in a dict", ", ".join(sorted(lost)), frame.f_lineno, self._owner)
+
+    def _is_lost(self, value: Any, stored: set[int]) -> bool:
+        clocks, age_s = (time.time(), time.monotonic(), time.perf_counter()), time.monotonic() - self._began_s
+        if isinstance(value, Pass) or (type(value) is float and any(0 <= now - value <= age_s + 60 for now in clocks)):
+            return False
+        return type(value) is int or id(value) not in stored
+
+
+def _accesses(frame: FrameType, loop: Loop) -> list[tuple[str, str, str]]:
+    """Return each variable's name, "LOAD" or "STORE", and how the value is used, in the order of the loop's body."""
+    code = [one for one in instructions(frame.f_code) if loop.start <= one.offset < loop.end]
+    code.sort(key=lambda one: one.offset < frame.f_lasti)  # An iteration begins where the script stands now.
+    found = []
+    for at, one in enumerate(code):
+        names = one.argval if isinstance(one.argval, tuple) else (one.argval,)
+        for access, name in zip(_ACCESS.findall(one.opname), names, strict=False):
+            found.append((name, access, _use(code[at + 1 : at + 4])))
+    return found
+
+
+def _use(following: list[dis.Instruction]) -> str:
+    if following and following[0].argval in _WRITES:
+        return str(following[0].argval)
+    return next((one.opname for one in following if one.opname in _WRITES), "")
+
+
+def _mark(value: Any) -> Any:
+    """Return a small value that changes with the state of an object, or None if a restart need not restore it."""
+    if isinstance(value, GENERATORS):
+        state = accessors(value)[0]()  # type: ignore[index]
+        return state.numpy().tobytes() if torch.is_tensor(state) else repr(state)
+    if isinstance(value, list | dict | set | collections.deque):
+        return len(value)
+    if not is_home_made(value) or isinstance(value, torch.nn.Module | torch.Tensor | np.ndarray):
+        return None
+    installed = "-packages" in (getattr(sys.modules.get(type(value).__module__), "__file__", None) or "")
+    if installed and not (has_state_dict(value) or "DataLoaderIter" in type(value).__name__):
+        return None  # Progress bars and loggers change too.
+    fields = vars(value).items()
+    return {
+        key: one if type(one) is int else len(one) for key, one in fields if type(one) in (int, list, collections.deque)
+    }

@@ -1,0 +1,241 @@
+"""Lets the worker processes of a DataLoader (`num_workers`) continue their random numbers after a restart.
+
+Each worker has its own global random number generators, and attaches their state to every batch. The loader remembers
+the state that came with the last batch from each worker. After a restart, each worker begins with that state. No seed
+is changed, so a job has the same data augmentation with and without this module.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import weakref
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, ClassVar, NamedTuple
+
+import torch
+from torch.utils.data import DataLoader
+
+from paramserver.worker.adapters.pytorch.common import internals
+from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
+from paramserver.worker.adapters.pytorch.resume.random_state import (
+    host_random_state,
+    random_state_of,
+    set_host_random_state,
+)
+from paramserver.worker.api import plain_data
+
+_set_class = vars(object)["__class__"].__set__  # Accelerate's loaders replace `__class__` with a property.
+_INTERCEPTED = "_paramserver_intercepted"
+
+
+def intercept(loader: Any, iterate: Callable[[], Iterator[Any]]) -> Callable[[], None]:
+    """Make `iter(loader)` call `iterate`, and return the function that undoes this. Raises TypeError for a built-in."""
+    kind = type(loader)
+
+    def __iter__(self: Any) -> Iterator[Any]:  # A copy of the loader has the same class.
+        return iterate() if self is loader else kind.__iter__(self)
+
+    # Python looks up `__iter__` on the class, so the loader needs a subclass of its own.
+    names = {"__iter__": __iter__, "__module__": kind.__module__, "__slots__": (), _INTERCEPTED: True}
+    _set_class(loader, type(kind)(kind.__name__, (kind,), names))
+    return lambda: _set_class(loader, kind)
+
+
+def is_torchdata(loader: Any) -> bool:
+    return any(kind.__name__ == "StatefulDataLoader" for kind in type(loader).__mro__)
+
+
+@contextlib.contextmanager
+def _seeding_from(loader: Any, state: torch.Tensor | None) -> Iterator[None]:
+    """Make the workers that start in this context take their seed from `state`, instead of drawing a new one."""
+    before = loader.generator
+    if state is not None:
+        loader.generator = torch.Generator().set_state(state)
+    try:
+        yield
+    finally:
+        loader.generator = before
+
+
+class Workers:
+    """Follows the workers of one DataLoader, which the script may read through a wrapper."""
+
+    def __init__(self, loader: Any, *, looks_ahead: bool) -> None:
+        """`looks_ahead` is True if the wrapper seeks, although it has read one batch more than the script."""
+        self._loader, self._kind, self._looks_ahead = loader, type(loader), looks_ahead
+        plain = next(kind for kind in self._kind.__mro__ if "__iter__" in vars(kind)).__name__.removeprefix("Stateful")
+        needed = loader.num_workers and (loader.persistent_workers or is_torchdata(loader))
+        self._reports = bool(needed and plain == "DataLoader")
+        self.states: dict[int, dict[str, bytes]] = {}
+        """The compressed state of each generator, by worker index and generator name. Unused ones are omitted."""
+        self._seed: torch.Tensor | None = None
+        """The state of the generator from which the running persistent workers drew their seed."""
+        self.abandoned = False
+        """Whether persistent workers have used random numbers for batches that the script never received."""
+        self.before_last: dict[str, Any] = {}
+        """With `looks_ahead`, the workers' states and the main process's random state before the last batch."""
+        self.next_random: Mapping[str, Any] | None = None
+        """The random state with which the next batch is loaded, or None."""
+        self._exhausted, self._restored = True, False
+        self._iterators: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._undo = intercept(loader, self._iterate) if self._reports or looks_ahead else lambda: None
+
+    def close(self) -> None:
+        self._undo()
+        if self._reports:  # They would keep attaching their states, and each would block the garbage collector.
+            internals.stop_workers(self._loader, *self._iterators)
+
+    def get(self) -> dict[str, Any]:
+        return {"workers": dict(self.states), "seed": self._seed, "abandoned": self.abandoned}
+
+    def at_start(self) -> dict[str, Any]:
+        """Return the state with which a new pass begins."""
+        return self.get() if self._loader.persistent_workers else {}
+
+    def set(self, state: Mapping[str, Any], *, within_pass: bool) -> None:
+        """Replace the running workers with ones that begin with this state."""
+        if self._reports:
+            internals.stop_workers(self._loader)
+        self.states, self._seed = dict(state.get("workers", {})), state.get("seed")
+        self.abandoned, self._exhausted, self._restored = state.get("abandoned", False), True, within_pass
+
+    @contextlib.contextmanager
+    def starting(self) -> Iterator[None]:
+        """Make the workers that start in this context restore their states, and report them with each batch."""
+        loader = self._loader
+        if not self._reports or isinstance(getattr(loader.collate_fn, "__self__", None), _Worker):
+            yield
+            return
+        if not (loader.persistent_workers or self._restored):
+            self.states = {}
+        seed = self._seed if loader.persistent_workers else None
+        if loader.persistent_workers and seed is None:
+            self._seed = (loader.generator or torch.default_generator).get_state()
+        worker = _Worker(loader.worker_init_fn, loader.collate_fn, self.states)
+        loader.worker_init_fn, loader.collate_fn = worker.start, worker.report
+        try:
+            with _seeding_from(loader, seed):
+                yield
+        finally:
+            loader.worker_init_fn, loader.collate_fn = worker.init, worker.collate
+
+    def _iterate(self) -> Iterator[Any]:
+        self.abandoned |= self._loader.persistent_workers and not self._exhausted
+        with self.starting():
+            iterator = self._kind.__iter__(self._loader)
+        self._exhausted = self._restored = False
+        if self._reports:
+            self._iterators.add(iterator)
+        return _Batches(self, iterator)
+
+    def fetch(self, iterator: Iterator[Any]) -> Any:
+        state, self.next_random = self.next_random, None
+        with random_state_of(state):
+            if self._looks_ahead:
+                self.before_last = {"workers": dict(self.states), "next": host_random_state()}
+            try:
+                batch = next(iterator)
+            except StopIteration:
+                self._exhausted = True
+                raise
+        if isinstance(batch, _Report):
+            batch, worker, self.states[worker] = batch
+        return batch
+
+
+class _Batches:
+    def __init__(self, workers: Workers, iterator: Any) -> None:
+        self._workers, self._iterator = workers, iterator
+
+    def __iter__(self) -> _Batches:
+        return self
+
+    def __next__(self) -> Any:
+        return self._workers.fetch(self._iterator)
+
+    def __len__(self) -> int:
+        return len(self._iterator)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._iterator, name)
+
+
+class _Report(NamedTuple):
+    batch: Any
+    worker: int
+    states: dict[str, bytes]
+
+
+class _Worker:
+    """Wraps a loader's `worker_init_fn` and `collate_fn`. Each worker process gets its own copy of this object."""
+
+    def __init__(self, init: Callable[[int], None] | None, collate: Callable[[Any], Any], states: Any) -> None:
+        self.init, self.collate, self._states = init, collate, dict(states)
+        self._seeded: dict[str, bytes] = {}
+
+    def start(self, index: int) -> None:
+        if self.init is not None:
+            self.init(index)
+        self._seeded = _generators()
+        stored = self._states.get(index, {})
+        set_host_random_state({name: plain_data.loads(zlib.decompress(one)) for name, one in stored.items()})
+
+    def report(self, samples: Any) -> _Report:
+        batch = self.collate(samples)
+        used = {name: zlib.compress(one, 1) for name, one in _generators().items() if one != self._seeded[name]}
+        worker = torch.utils.data.get_worker_info()
+        assert worker is not None
+        return _Report(batch, worker.id, used)
+
+
+def _generators() -> dict[str, bytes]:
+    return {name: plain_data.dumps(state, name, sys.maxsize) for name, state in host_random_state().items()}
+
+
+class OtherWorkers(Stateful):
+    """The persistent workers of the loaders that the script has not passed, such as a validation loader.
+
+    Only the pass that starts them draws a seed from the global generator. After a restart, they start again, and must
+    not draw a second one. This class wraps `DataLoader.__iter__` until it is closed.
+    """
+
+    per_rank = True
+    _open: ClassVar[list[OtherWorkers]] = []
+    _original = DataLoader.__iter__
+
+    def __init__(self) -> None:
+        self._seeds: dict[str, list[torch.Tensor]] = {}
+        """For each kind of loader, the generator's state at its first two starts."""
+        self._waiting: dict[str, torch.Tensor] = {}
+        if not self._open:
+            OtherWorkers._original, DataLoader.__iter__ = DataLoader.__iter__, _iterate_other  # type: ignore[assignment]
+        self._open.append(self)
+
+    def close(self) -> None:
+        self._open.remove(self)
+        if not self._open and DataLoader.__iter__ is _iterate_other:
+            DataLoader.__iter__ = OtherWorkers._original  # type: ignore[method-assign]
+
+    def get(self) -> State:
+        return State(None, self._seeds)
+
+    def set(self, state: State) -> None:
+        # A loader that has started twice is created again for each use, and draws a seed each time.
+        self._seeds, self._waiting = state.facts, {key: one[0] for key, one in state.facts.items() if len(one) == 1}
+
+    def start(self, loader: Any) -> Any:
+        size = len(loader.dataset) if hasattr(loader.dataset, "__len__") else None
+        key = f"{type(loader.dataset).__name__} {size} {loader.batch_size} {loader.num_workers}"
+        if (seed := self._waiting.pop(key, None)) is None:
+            state = (loader.generator or torch.default_generator).get_state()
+            self._seeds = self._seeds | {key: [*self._seeds.get(key, ()), state][:2]}
+        with _seeding_from(loader, seed):
+            return OtherWorkers._original(loader)
+
+
+def _iterate_other(loader: Any) -> Any:
+    if OtherWorkers._open and internals.starts_workers_once(loader) and not hasattr(type(loader), _INTERCEPTED):
+        return OtherWorkers._open[-1].start(loader)
+    return OtherWorkers._original(loader)

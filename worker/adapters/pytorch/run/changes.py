@@ -1,0 +1,159 @@
+"""Finds changes to the *set-up*, which is the state of the objects before `Run` restores them (J9 lasting-changes).
+
+Restoring would undo such a change. It is therefore rejected, or applied on top of the restored state.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+import warnings
+import weakref
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from paramserver.worker.adapters.pytorch.resume.nested import leaves, mapped
+from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State, Stateful
+
+log = logging.getLogger("paramserver")
+
+trained: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The optimizers whose rates are no longer those of a set-up, for example in a notebook that creates a second run."""
+_SCHEDULED = ("lr", "momentum", "betas")
+_DAY_S = 86_400
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    name: str
+    key: Any
+    before: Any
+    now: Any
+
+    def __str__(self) -> str:
+        if isinstance(self.key, tuple):
+            key = self.key[1]
+            return (
+                f"group {self.key[0]} of {self.name} was created with {key}={self.before}, but now has {key}={self.now}"
+            )
+        return f"{self.name} was created with {self.key}={self.before}, but now has {self.key}={self.now}"
+
+
+def is_scheduler(target: Any) -> bool:
+    special = isinstance(target, torch.optim.Optimizer | torch.nn.Module)
+    optimizes = hasattr(target, "optimizer") or hasattr(target, "optimizers")
+    return not special and optimizes and (isinstance(target, LRScheduler) or "sched" in type(target).__name__.lower())
+
+
+def has_trained(optimizer: Any) -> bool:
+    """Some optimizers, such as Adagrad, begin with a state at step 0."""
+    states = (one for one in optimizer.state.values() if isinstance(one, Mapping) and one)
+    return optimizer in trained or any(bool(one.get("step", True)) for one in states)
+
+
+def group_settings(optimizer: Any) -> dict[Any, Any]:
+    found, used = {}, has_trained(optimizer)
+    for at, group in enumerate(optimizer.param_groups):
+        for key, value in group.items():
+            value = float(value) if torch.is_tensor(value) and value.numel() == 1 else value
+            plain = type(value) in (bool, int, float) or (
+                type(value) is tuple and all(type(one) is float for one in value)
+            )
+            if plain and not (used and (key in _SCHEDULED or "lr" in key)):
+                found[at, key] = value
+    return found
+
+
+def scheduler_settings(scheduler: ObjectState) -> dict[Any, Any]:
+    state = scheduler.get().values
+    if _steps(state) > 0:
+        return {}
+    found = {path: one for path, one in leaves(state).items() if type(one) in (bool, int, float, str)}
+    found = {path: one for path, one in found.items() if "milestones" not in path and "_last_lr" not in path}
+    return found | {path: repr(sorted(one)) for path, one in _milestones(state, "").items()}
+
+
+def _milestones(state: Any, path: str) -> dict[str, Any]:
+    if not isinstance(state, Mapping):
+        return {}
+    found = {path + key: state[key] for key in ("milestones", "_milestones") if key in state}
+    for at, inner in enumerate(state.get("_schedulers", ())):
+        found |= _milestones(inner, f"{path}_schedulers[{at}].")
+    return found
+
+
+def _steps(state: Any) -> int:
+    """Return the number of calls of `step` that the state of a PyTorch scheduler shows."""
+    counts = (one for path, one in leaves(state).items() if "last_epoch" in path and type(one) in (int, float))
+    return int(state.get("last_epoch", max(counts, default=0))) if isinstance(state, Mapping) else 0
+
+
+def other_settings(one: ObjectState) -> dict[Any, Any]:
+    clocks = time.time(), time.monotonic()
+    numbers = one.numbers().items()
+    return {
+        path: one
+        for path, one in numbers
+        if type(one) is not float or all(abs(one - now) > _DAY_S or one < 99 for now in clocks)
+    }
+
+
+class Setup(Stateful):
+    """The settings of each object by its name."""
+
+    per_rank = True
+
+    def __init__(self, settings: Mapping[str, Mapping[Any, Any]]) -> None:
+        self._settings = {name: dict(one) for name, one in settings.items()}
+
+    def get(self) -> State:
+        return State(None, self._settings)
+
+    def set(self, state: State) -> None:
+        """Keep the stored settings that this job cannot see."""
+        for name in self._settings.keys() & state.facts.keys():
+            self._settings[name] = state.facts[name] | self._settings[name]
+
+    def changes(self, stored: Mapping[str, Mapping[Any, Any]]) -> list[Change]:
+        pairs = ((name, key, one) for name, own in self._settings.items() for key, one in own.items())
+        found = (Change(name, key, stored[name][key], one) for name, key, one in pairs if key in stored.get(name, ()))
+        return [one for one in found if one.before != one.now and one.now == one.now]
+
+    def keep(self, changes: Iterable[Change]) -> None:
+        for one in changes:
+            self._settings[one.name][one.key] = one.before
+
+
+def with_changes(state: State, changes: Iterable[Change]) -> State:
+    """Return an object's state with the new values."""
+    values = {one.key: one.now for one in changes}
+    return State(mapped(state.values, lambda item, path: values.get(path, item)), state.facts)
+
+
+def fast_forward(schedulers: Iterable[tuple[Any, State]]) -> list[Any]:
+    """Step the script's new schedulers as often as their stored states show. Return those that support this."""
+    inner = ((one, getattr(one, "scheduler", one), _steps(state.values)) for one, state in schedulers)
+    usable = [one for one in inner if isinstance(one[1], LRScheduler) and not isinstance(one[1], ReduceLROnPlateau)]
+    with warnings.catch_warnings(action="ignore"):  # The optimizer has not stepped yet.
+        for step in range(max((count for *_, count in usable), default=0)):
+            for _, scheduler, count in usable:
+                if step < count:
+                    scheduler.step()
+    return [one for one, *_ in usable]
+
+
+def set_groups(state: State, changes: Iterable[Change], rates: list[Any] | None) -> None:
+    """Apply changes to the stored groups of an optimizer. `rates` has the new schedule's rates, if there is one."""
+    groups = state.values.get("param_groups", ())
+    for one in (one for one in changes if one.key[0] < len(groups)):
+        group, key = groups[one.key[0]], one.key[1]
+        # Keep the decay that the script or a plateau scheduler has applied since the start.
+        decayed = key == "lr" and one.before and group.get(key) != one.before
+        value = group[key] * one.now / one.before if decayed else one.now
+        group[key] = group[key].fill_(value) if torch.is_tensor(group.get(key)) else value
+    for group, rate in zip(groups, rates or (), strict=False):
+        group["lr"] = rate

@@ -1,0 +1,340 @@
+"""Follows the script's loops, and finds the boundaries between their iterations (J3 boundary-capture).
+
+Every rank reports every boundary. A rank that cannot resume from one is not *ready*, and the version then waits.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import operator
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from types import FrameType
+
+from paramserver.worker.adapters.pytorch.resume import frames
+from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, Pass
+from paramserver.worker.adapters.pytorch.resume.variables import LostVariables, contents
+from paramserver.worker.adapters.pytorch.run.job import Job
+from paramserver.worker.errors import Closed, FailedPrecondition, RankTaken
+
+log = logging.getLogger("paramserver")
+
+QUIET_S = 300.0
+"""A run warns once if it finds no point at which it can store for this long."""
+_OPTIMIZERS = ("optimizer", "optimizers")
+_ACCUMULATION_MAX = 256
+"""After this many iterations without an optimizer step, a version is stored with its gradients."""
+
+
+@dataclass(slots=True)
+class _Epoch:
+    """What the script has done in the current epoch."""
+
+    frame: FrameType
+    offset: int
+    """The frame and the instruction that run the loop over the epochs."""
+    passes: int
+    """The number of passes over the training loader that began before this epoch."""
+    fetched: bool = False
+    trained_in: int | None = None
+    """The number of the pass in which the epoch's first step was taken."""
+    counting: set[str] | None = None
+    resumed: Pass | None = None
+
+
+class Progress:
+    def __init__(self, job: Job) -> None:
+        self._job, self._state, position = job, job.state, job.position
+        self.step: int = job.first_step
+        self.epoch: int | None = position.get("epoch")
+        """The current epoch, or None if the script does not use `epochs`."""
+        self.phase = "idle"
+        """One of "idle", "looping", "left" (by `break` or an exception) and "closed"."""
+        self.enumerates = False
+        self.stepped = False
+        """Whether a step has been taken since the last boundary."""
+        self._resuming, self._mid_epoch = bool(job.first_step), position.get("mid_epoch", False)
+        self._marks: bool = position.get("marks", False)
+        """Whether the script calls `Run.boundary`."""
+        self._continues: bool | None = position.get("continues")
+        """Whether an epoch continues a pass that the previous epoch left open, or None if that is not known yet."""
+        self._left_open: Pass | None = None
+        self._others: set[LoaderState] = set()
+        """The other loaders that the script has read since the last step."""
+        self._current: _Epoch | None = None
+        self._thread = threading.current_thread()
+        self._marking: contextlib.ExitStack | None = None
+        self._variables = LostVariables("Run")
+        self._fetch_counts: list[int] = []
+        self._skipped_loop = self._sets_rates = False
+        self._rates: list[float] | None = self._current_rates()
+        self._obstacle = "the script uses none of steps(), epochs() and boundary()"
+        self._ready_at, self._waited, self._warned = time.monotonic(), 0, False
+        self._state.gradients.on_step = self._after_step
+        self._loader = next(iter(self._state.loaders.values()), None)
+        for loader in self._state.loaders.values():
+            loader.before_fetch = self._before_fetch
+
+    def close(self) -> None:
+        if self._marking is not None:
+            self._marking.__exit__(GeneratorExit, GeneratorExit(), None)
+        if self._skipped_loop and self._job.group.leads:
+            log.warning("run %r has already finished this loop; give a new run another name", self._job.name)
+        elif self.phase == "idle" and self._waited and not self.step and self._job.group.leads:
+            log.warning("run %r has stored nothing, because %s", self._job.name, self._obstacle)
+        self.phase, self._skipped_loop, self._marking = "closed", False, None
+
+    # --- loops
+
+    def steps(self, count: int) -> Iterator[int]:
+        with self._loop(count, epochs=False):
+            self._check_counts(count)
+            self._obstacle = "gradients are accumulating"
+            while self.step < operator.index(count):
+                self._resume()
+                self._variables.check(self._state.targets.values())
+                yield self.step
+                self.step += 1
+                last, overdue = self.step == count, self._waited >= _ACCUMULATION_MAX
+                self._boundary(
+                    last=last, ready=last or self.stepped or overdue or not self._state.gradients.accumulating()
+                )
+
+    def epochs(self, count: int) -> Iterator[int]:
+        with self._loop(count, epochs=True):
+            self.epoch = self.epoch or 0
+            while self.epoch < operator.index(count):
+                self._begin_epoch()
+                self._variables.check(self._state.targets.values())
+                first, resumed = self.step, self._mid_epoch
+                yield self.epoch
+                self._end_epoch(took_steps=resumed or self.step > first, last=self.epoch + 1 == count)
+
+    def _begin_epoch(self) -> None:
+        frame = sys._getframe()
+        while frame.f_back is not None and (frames.is_ours(frame) or frames.is_generator(frame)):
+            frame = frame.f_back
+        self._current = _Epoch(frame, frame.f_lasti, self._loader.passes if self._loader else 0)
+        self._obstacle = "it sees no loader within an epoch; pass the loader, or call run.boundary() before each step"
+        if not self._mid_epoch:
+            self._resume()
+            self._state.epoch.begin()
+            return
+        self._state.hold()
+        self._state.epoch.repeat()
+        if self._loader is not None and self._loader.pending:
+            self._loader.peeks = self._job.position.get("peeks", 0)
+            self._current.passes -= 1 + self._loader.peeks
+
+    def _end_epoch(self, *, took_steps: bool, last: bool) -> None:
+        assert self._current is not None
+        assert self.epoch is not None
+        if self._mid_epoch:
+            cause = f"run {self._job.name!r} resumes within epoch {self.epoch}, but the script did not continue it"
+            raise FailedPrecondition(cause, "use the same loader and the same calls of boundary() as before")
+        self.epoch += 1
+        self.step += self.stepped or not (took_steps or self._current.fetched)
+        if self._state.buckets.joining:
+            self.step = self._job.largest(self.step)
+        if (
+            (resumed := self._current.resumed)
+            and not resumed.finished
+            and self._loader
+            and resumed.position != self._loader.length
+        ):
+            if not (self.enumerates or self._marks) and self._job.group.leads:
+                message = "the loop left %s early in a resumed epoch; if it counts its batches, it has taken too many"
+                log.warning(message + ", so use run.enumerate()", self._loader.name)
+        self._left_open = batches = self._loader.open_pass if self._loader else None
+        if self._loader and batches is not None and self._continues is False:
+            self._loader.between_passes()
+        self._obstacle = "it is unknown whether the next epoch continues the loader's pass"
+        self._current = None
+        self._boundary(last=last, ready=last or batches is None or self._continues is not None)
+
+    def mark(self, *, last: bool) -> None:
+        """End the current step, if one has begun, and begin the next one."""
+        if self.phase == "looping" and self._marking is None and self._current is None:
+            raise FailedPrecondition("run.boundary() was called within run.steps()", "use only one of the two")
+        self._marks = True
+        if self.phase != "looping":
+            self._marking = contextlib.ExitStack()
+            self._marking.enter_context(self._loop(sys.maxsize, epochs=False))
+            self.stepped = False
+        self._resume()
+        self._variables.check(self._state.targets.values())
+        if self.stepped:
+            self.step += 1
+            self._boundary(mid_epoch=self._current is not None, last=last and self._marking is not None)
+        self.stepped = not last
+        if last and self._marking is not None:
+            self._marking.close()
+            self._marking = None
+
+    @contextlib.contextmanager
+    def _loop(self, count: int, *, epochs: bool) -> Iterator[None]:
+        job = self._job
+        if job.replaced:
+            raise RankTaken(f"another job in this process has taken over run {job.name!r}", "use the newer Run")
+        if self.phase == "closed":
+            raise Closed(f"run {job.name!r} is closed", "create a new Run")
+        if self.phase == "looping" or (self.step and epochs != (self.epoch is not None)):
+            raise FailedPrecondition(f"run {job.name!r} mixes or nests its loops", "use either steps() or epochs()")
+        self._check_scheduler()
+        if self._rates is not None:
+            # New rates between `Run()` and the loop are deliberate, unless the stored job has also set them there.
+            self._sets_rates, self._rates = self._rates != self._current_rates(), None
+            job.expects_rates = not self._sets_rates or job.position.get("sets_rates", False)
+        self._enter_stage(((self.epoch or 0) + self._mid_epoch / 2 if epochs else self.step) - count)
+        job.notices.install()
+        self.phase, self._thread, ended = "looping", threading.current_thread(), "left"
+        self._ready_at, self._waited, self.stepped = time.monotonic(), 0, False
+        try:
+            yield
+            ended = "idle"
+        finally:
+            self.phase, self._current = ended if self.phase == "looping" else self.phase, None
+            self._obstacle = ""
+            job.notices.remove()
+            if self.phase == "left" and job.durable_step < self.step + self.stepped and job.group.leads:
+                message = "run %r left its loop early, which stores nothing; step %d is stored"
+                log.warning(message, job.name, job.durable_step)
+
+    def _current_rates(self) -> list[float]:
+        return [float(group.get("lr") or 0) for one in self._state.gradients.optimizers for group in one.param_groups]
+
+    def _enter_stage(self, beyond: float) -> None:
+        """Begin a loop whose end the run has passed by `beyond`, which is negative if iterations remain."""
+        self._skipped_loop = self._resuming and beyond >= 0
+        if not self._resuming:
+            if self.step and beyond >= 0 and self._job.group.leads:
+                log.warning("run %r has already finished this loop; give a new run another name", self._job.name)
+        elif beyond > 0:
+            self._state.hold()  # The code after this loop has run before the version was stored.
+        else:
+            self._state.undo(again=self._mid_epoch)
+            # Restore these only now, because the script may have looked at a batch since it created the run.
+            self._state.restore_loaders()
+            if beyond == 0:
+                self._resume()
+
+    def _resume(self) -> None:
+        if self._resuming:
+            self._resuming = self._mid_epoch = self.stepped = False
+            self._job.resume()
+
+    # --- steps
+
+    def _after_step(self) -> None:
+        if self.phase == "looping" and not self._marks:
+            self.stepped = True
+            self._others.clear()
+            if self._current is not None and self._current.trained_in is None and self._loader:
+                self._current.trained_in = self._loader.passes
+        self._note_waiting()
+
+    def _before_fetch(self, loader: LoaderState, batches: Pass) -> None:
+        if self.phase != "looping":
+            return
+        if threading.current_thread() is not self._thread:
+            raise FailedPrecondition(
+                f"another thread reads {loader.name}, so a restart would skip batches", "prefetch with num_workers="
+            )
+        if (epoch := self._current) is None or self._marks:
+            return
+        if loader is not self._loader:
+            self._others.add(loader)
+            return
+        if self._left_open is not None:
+            self._continues, self._left_open = batches is self._left_open, None
+        if self._mid_epoch:
+            self._resume()  # This undoes the code at the start of this epoch, which has now run a second time.
+            epoch.resumed, epoch.trained_in = batches, loader.passes
+            if loader.pending and "index" in frames.counting(epoch.frame, epoch.offset) and not self.enumerates:
+                if self._job.group.leads:
+                    message = "%s resumes at batch %d; if the loop needs the batch's index, use run.enumerate(%s)"
+                    log.warning(message, loader.name, loader.pending["position"], loader.name)
+        elif self.stepped:
+            self.step += 1
+            self._variables.check(self._state.targets.values())
+            if self._state.buckets.joining:  # The other ranks may already be waiting within `join()`.
+                self.stepped, self._obstacle = False, "the ranks use join(), so only the end of an epoch can be stored"
+            else:
+                self._obstacle = self._find_obstacle(loader, batches, epoch)
+                self._boundary(mid_epoch=True, ready=not self._obstacle)
+        epoch.fetched = True
+        if not self._state.gradients.optimizers and batches.position != loader.length:
+            self.stepped, epoch.trained_in = True, epoch.trained_in or loader.passes  # Each batch counts as a step.
+
+    def _find_obstacle(self, loader: LoaderState, batches: Pass, epoch: _Epoch) -> str:
+        """Return why a restart could not continue the epoch with this fetch, or an empty string."""
+        if epoch.counting is None:
+            epoch.counting = frames.counting(epoch.frame, epoch.offset)
+        if "count" in epoch.counting:
+            return f"the loop counts the batches of {loader.name}; use run.enumerate() and break, or run.steps()"
+        if loader.passes != epoch.trained_in or not batches.position or epoch.trained_in == epoch.passes:
+            return f"the epoch is not one pass over {loader.name}; use run.steps(), or call run.boundary()"
+        if batches.position == loader.length:  # The version at the end of the epoch is better.
+            return "the epoch has ended"
+        if waiting := [one.name for one in self._others if one.open_pass is not None]:
+            return f"the script reads {waiting[0]} between a step and the next batch of {loader.name}"
+        return ""
+
+    def _boundary(self, *, last: bool = False, mid_epoch: bool = False, ready: bool = True) -> None:
+        if self.stepped and len(self._fetch_counts) < 2:
+            self._check_loader()
+        self.stepped = False
+        position = {"epoch": self.epoch, "mid_epoch": mid_epoch, "marks": self._marks, "continues": self._continues}
+        position["sets_rates"] = self._sets_rates
+        if mid_epoch and self._loader and self._current:
+            position["peeks"] = max(0, self._loader.passes - self._current.passes - 1)
+        self._job.boundary(self.step, position, last=last, ready=ready)
+        if ready:
+            self._ready_at, self._waited = time.monotonic(), 0
+        else:
+            self._note_waiting()
+
+    def _note_waiting(self) -> None:
+        self._waited += 1
+        signalled = bool(self._job.notices.received) and self._waited > 4
+        if self._obstacle and not self._warned and (signalled or time.monotonic() - self._ready_at > QUIET_S):
+            if self._waited > 4 and self._job.group.leads:
+                self._warned, message = True, "run %r cannot store its progress since step %d, because %s"
+                log.warning(message, self._job.name, self._job.durable_step, self._obstacle)
+
+    # --- checks of the first steps
+
+    def _check_counts(self, count: int) -> None:
+        if self._state.buckets.joining and self._job.largest(count) != -self._job.largest(-count):
+            raise FailedPrecondition(
+                f"the ranks of run {self._job.name!r} pass different numbers of steps to steps()",
+                "with DDP's join(), use run.epochs(), and enter join() within each epoch",
+            )
+
+    def _check_scheduler(self) -> None:
+        passed = contents(self._state.targets.values(), depth=1)
+        scheduled = any(hasattr(one, key) for one in passed if not hasattr(one, "zero_grad") for key in _OPTIMIZERS)
+        for name, one in self._state.optimizers.items():
+            if "initial_lr" in one.optimizer.param_groups[0] and not scheduled:
+                log.warning("%s has a scheduler that was not passed to Run, so a restart resets the schedule", name)
+
+    def _check_loader(self) -> None:
+        """Compare the batches of the first two steps, to find loops whose position cannot be restored."""
+        if (loader := self._loader) is None or loader.base is None:
+            return
+        self._fetch_counts.append(loader.fetches)
+        if not loader.passes:
+            raise FailedPrecondition(
+                f"the first step read no batch from {loader.name}, so a restart could not restore its position",
+                f"call iter({loader.name}) only after Run, and pass the training loader before other loaders",
+            )
+        first, total = self._fetch_counts[0], self._fetch_counts[-1]
+        if first > total - first > 0 and loader.passes == 1 and total != loader.length:
+            message = (
+                "the script reads ahead in %s, so a restart would skip a batch; pass the prefetcher to Run instead"
+            )
+            log.warning(message, loader.name)
