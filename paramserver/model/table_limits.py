@@ -7,26 +7,31 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.spec import ROWS_MAX
 
 
 def limits_of(spec: ModelSpec) -> tuple[int, ...]:
-    """Return the `max_rows` of each table."""
-    return tuple(table.max_rows for table in spec.tables)
+    """Return the `max_rows` of each table. A shared table is followed by its members."""
+    return tuple(one.max_rows for table in spec.tables for one in (table, *(table.separate if table.shared else ())))
 
 
 def grown(spec: ModelSpec, max_rows: Sequence[int]) -> ModelSpec:
-    """Return a copy of the spec with each table's limit raised to its entry in `max_rows`. No limit is lowered.
+    """Return a copy of the spec with each entry of `limits_of` raised to its entry in `max_rows`.
 
     Raises ValueError if the number of entries is wrong or an entry is too large.
     """
-    if len(max_rows) != len(spec.tables) or max(max_rows, default=0) > ROWS_MAX:
-        raise ValueError(f"expected {len(spec.tables)} row limits of at most {ROWS_MAX:,}")
-    pairs = zip(spec.tables, max_rows, strict=True)
-    return replace(spec, tables=tuple(replace(table, max_rows=max(table.max_rows, rows)) for table, rows in pairs))
+    if len(max_rows) != len(limits_of(spec)) or max(max_rows, default=0) > ROWS_MAX:
+        raise ValueError(f"expected {len(limits_of(spec))} row limits of at most {ROWS_MAX:,}")
+    limits, tables = map(max, limits_of(spec), max_rows), []
+    for table in spec.tables:
+        total, members = next(limits), table.members
+        if table.shared:
+            members = tuple(one._replace(max_rows=next(limits)) for one in members)
+            total = min(ROWS_MAX, max(total, sum(one.max_rows for one in members)))
+        tables.append(replace(table, max_rows=total, members=members))
+    return replace(spec, tables=tuple(tables))
 
 
 def with_limits_of(existing: ModelSpec, asked: ModelSpec) -> ModelSpec:
@@ -35,7 +40,10 @@ def with_limits_of(existing: ModelSpec, asked: ModelSpec) -> ModelSpec:
 
     `buckets` is copied too because its default depends on `max_rows`.
     """
-    there: dict[str, dict[str, Any]] = {
-        table.name: {"max_rows": table.max_rows, "buckets": table.buckets} for table in existing.tables
-    }
-    return replace(asked, tables=tuple(replace(table, **there.get(table.name, {})) for table in asked.tables))
+    there, tables = {table.name: table for table in existing.tables}, []
+    for table in asked.tables:
+        old = there.get(table.name, table)
+        limits = {one.name: one.max_rows for one in old.members}
+        members = tuple(one._replace(max_rows=limits.get(one.name, one.max_rows)) for one in table.members)
+        tables.append(replace(table, max_rows=old.max_rows, buckets=old.buckets, members=members))
+    return replace(asked, tables=tuple(tables))

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
+from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
 from paramserver.consensus.core.interface import NodeId
 from paramserver.model.spec import RANKS_DEFAULT, ModelSpec
@@ -60,11 +61,14 @@ SHIFTED_TABLES = "shifted tables"
 """Shifted embedding tables. A table's keys are split into ranges, which are spread over the model's shards. In a
 shifted table, the first range is not stored in the first shard.
 """
+NAMED_TABLES = "named tables"
+"""Tables with members, the command `EditRows`, and loads that change a model's spec."""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 
 COMMAND_FEATURES = (
     *(PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, MANY_RANKS, SHIFTED_TABLES),
+    NAMED_TABLES,
     *ASYNCHRONOUS,
 )
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
@@ -79,6 +83,7 @@ def needed(spec: ModelSpec) -> list[str]:
         + [GROUPS] * bool(spec.param_groups)
         + [TABLES] * bool(spec.tables)
         + [MANY_RANKS] * (spec.ranks > RANKS_DEFAULT)
+        + [NAMED_TABLES] * any(table.members for table in spec.tables)
         + [SHIFTED_TABLES] * any(table.shift for table in spec.tables)
     )
 
@@ -89,6 +94,13 @@ def nodes_without(feature: str, lacking: Callable[[str], Sequence[NodeId]]) -> s
     `lacking` looks a feature up in the peers' stored reports (`Introductions.lacking`).
     """
     return listed((f"node {node}" for node in lacking(feature)), ", ")
+
+
+def require(feature: str, lacking: Callable[[str], Sequence[NodeId]], what: str) -> None:
+    """Raise `Refusal` if some node may lack the feature that `what` needs."""
+    if nodes := nodes_without(feature, lacking):
+        cause = f"{what} needs {feature}, which {nodes} may lack: it runs an older version, or has not been reachable"
+        raise Refusal(Reason.CONFLICT, cause, hint=f"upgrade or start {nodes} with this server's version")
 
 
 def announcement(digests: Mapping[str, bytes]) -> dict[str, bytes]:

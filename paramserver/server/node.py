@@ -44,7 +44,7 @@ from paramserver.server.config import REPLICATED, NodeConfig
 from paramserver.server.directory import save as save_directory
 from paramserver.server.disk import Disk
 from paramserver.server.fault_injection.control import Injection
-from paramserver.server.features import GROUPS, LOCKS, REVISED_TABLES, STRIPES, announcement, needed
+from paramserver.server.features import GROUPS, LOCKS, NAMED_TABLES, REVISED_TABLES, STRIPES, announcement, needed
 from paramserver.server.graceful_stop import hand_over
 from paramserver.server.growth import met_existing_cluster
 from paramserver.server.idle_connections import IdleConnections
@@ -540,6 +540,7 @@ class Node:
         if self._parts.catalogue.locks.last_token:
             names.add(LOCKS)
         names |= {REVISED_TABLES for shard in shards if shard.info.create.revised}
+        names |= {NAMED_TABLES for shard in shards if shard.info.create.edits}
         if any(shard.info.create.stride for shard in shards):
             names.add(STRIPES)
         return names | {GROUPS for shard in shards if shard.extended}

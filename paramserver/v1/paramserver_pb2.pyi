@@ -705,6 +705,7 @@ class ModelDescription(google.protobuf.message.Message):
     PUBLISHED_FIELD_NUMBER: builtins.int
     NEWEST_FIELD_NUMBER: builtins.int
     ROLLBACKS_FIELD_NUMBER: builtins.int
+    REPLACING_FIELD_NUMBER: builtins.int
     model: builtins.int
     """The model's ID, which is never reused."""
     generation: builtins.int
@@ -713,6 +714,8 @@ class ModelDescription(google.protobuf.message.Message):
     initialization_epoch: builtins.int
     rollbacks: builtins.int
     """In PUBLISHED mode, how often this model or another part of the same publication was rolled back."""
+    replacing: builtins.bool
+    """In a response to DescribeModel, whether the next generation is being loaded."""
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -751,9 +754,10 @@ class ModelDescription(google.protobuf.message.Message):
         published: collections.abc.Iterable[global___PublishedVersion] | None = ...,
         newest: collections.abc.Iterable[global___ModelDescription] | None = ...,
         rollbacks: builtins.int = ...,
+        replacing: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["spec", b"spec", "view", b"view"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "initialization_epoch", b"initialization_epoch", "model", b"model", "newest", b"newest", "open", b"open", "placement_epoch", b"placement_epoch", "published", b"published", "ranks", b"ranks", "rates", b"rates", "rollbacks", b"rollbacks", "shards", b"shards", "spec", b"spec", "view", b"view"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["generation", b"generation", "initialization_epoch", b"initialization_epoch", "model", b"model", "newest", b"newest", "open", b"open", "placement_epoch", b"placement_epoch", "published", b"published", "ranks", b"ranks", "rates", b"rates", "replacing", b"replacing", "rollbacks", b"rollbacks", "shards", b"shards", "spec", b"spec", "view", b"view"]) -> None: ...
 
 global___ModelDescription = ModelDescription
 
@@ -1094,6 +1098,8 @@ global___ClaimInitializationResponse = ClaimInitializationResponse
 
 @typing.final
 class OpenModelRequest(google.protobuf.message.Message):
+    """With `replaces`, the model opens only if it replaces that model, and that model still has the view `view`."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     SESSION_FIELD_NUMBER: builtins.int
@@ -1102,12 +1108,16 @@ class OpenModelRequest(google.protobuf.message.Message):
     MODEL_FIELD_NUMBER: builtins.int
     GENERATION_FIELD_NUMBER: builtins.int
     EPOCH_FIELD_NUMBER: builtins.int
+    REPLACES_FIELD_NUMBER: builtins.int
+    VIEW_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     secret: builtins.bytes
     model: builtins.int
     generation: builtins.int
     epoch: builtins.int
+    replaces: builtins.int
+    view: builtins.int
     def __init__(
         self,
         *,
@@ -1117,8 +1127,10 @@ class OpenModelRequest(google.protobuf.message.Message):
         model: builtins.int = ...,
         generation: builtins.int = ...,
         epoch: builtins.int = ...,
+        replaces: builtins.int = ...,
+        view: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "replaces", b"replaces", "secret", b"secret", "sequence", b"sequence", "session", b"session", "view", b"view"]) -> None: ...
 
 global___OpenModelRequest = OpenModelRequest
 
@@ -1842,6 +1854,7 @@ class LoadModelRequest(google.protobuf.message.Message):
     """Creates the next generation of the named model, or its first. The new model has its own ID and no name until it is
     opened. The caller receives the initialization lease. If the lease ends before the model is opened, the model is
     deleted.
+    With `changes`, the spec may differ from the spec of the existing model.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -1854,12 +1867,14 @@ class LoadModelRequest(google.protobuf.message.Message):
     RATES_FIELD_NUMBER: builtins.int
     STRIPES_FIELD_NUMBER: builtins.int
     SHIFTS_FIELD_NUMBER: builtins.int
+    CHANGES_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     secret: builtins.bytes
     step: builtins.int
     stripes: builtins.bool
     shifts: builtins.bool
+    changes: builtins.bool
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -1875,9 +1890,10 @@ class LoadModelRequest(google.protobuf.message.Message):
         rates: collections.abc.Iterable[global___RateFrom] | None = ...,
         stripes: builtins.bool = ...,
         shifts: builtins.bool = ...,
+        changes: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["rates", b"rates", "secret", b"secret", "sequence", b"sequence", "session", b"session", "shifts", b"shifts", "spec", b"spec", "step", b"step", "stripes", b"stripes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["changes", b"changes", "rates", b"rates", "secret", b"secret", "sequence", b"sequence", "session", b"session", "shifts", b"shifts", "spec", b"spec", "step", b"step", "stripes", b"stripes"]) -> None: ...
 
 global___LoadModelRequest = LoadModelRequest
 
@@ -2392,6 +2408,7 @@ class LookupRequest(google.protobuf.message.Message):
     PIN_FIELD_NUMBER: builtins.int
     KEEP_LANE_FIELD_NUMBER: builtins.int
     SMALL_LOOKUPS_FIELD_NUMBER: builtins.int
+    MIN_EDITS_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     model: builtins.int
@@ -2414,6 +2431,8 @@ class LookupRequest(google.protobuf.message.Message):
     """
     small_lookups: builtins.bool
     """With `keep_lane`, a hint that the responses will be small. It affects only speed."""
+    min_edits: builtins.int
+    """A replica that has applied fewer EditRows commands rejects the lookup."""
     @property
     def page(self) -> global___PageRequest:
         """Requests one page of stored rows instead of `keys`. This needs a pinned version."""
@@ -2443,9 +2462,10 @@ class LookupRequest(google.protobuf.message.Message):
         pin: builtins.int = ...,
         keep_lane: builtins.bool = ...,
         small_lookups: builtins.bool = ...,
+        min_edits: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["min_version", b"min_version", "page", b"page", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keep_lane", b"keep_lane", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "small_lookups", b"small_lookups", "version", b"version", "want", b"want"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keep_lane", b"keep_lane", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_edits", b"min_edits", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "small_lookups", b"small_lookups", "version", b"version", "want", b"want"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["want", b"want"]) -> typing.Literal["version", "min_version"] | None: ...
 
 global___LookupRequest = LookupRequest
@@ -2530,6 +2550,46 @@ class LoadRowsResponse(google.protobuf.message.Message):
     ) -> None: ...
 
 global___LoadRowsResponse = LoadRowsResponse
+
+@typing.final
+class EditRowsRequest(google.protobuf.message.Message):
+    """An edit without a page changes nothing. `edits` is the number of edits that the group has applied to the model."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: builtins.int
+    GROUP_FIELD_NUMBER: builtins.int
+    EDIT_FIELD_NUMBER: builtins.int
+    cluster: builtins.bytes
+    group: builtins.int
+    @property
+    def edit(self) -> global___EditRows: ...
+    def __init__(
+        self,
+        *,
+        cluster: builtins.bytes = ...,
+        group: builtins.int = ...,
+        edit: global___EditRows | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["edit", b"edit"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "edit", b"edit", "group", b"group"]) -> None: ...
+
+global___EditRowsRequest = EditRowsRequest
+
+@typing.final
+class EditRowsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    EDITS_FIELD_NUMBER: builtins.int
+    edits: builtins.int
+    def __init__(
+        self,
+        *,
+        edits: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["edits", b"edits"]) -> None: ...
+
+global___EditRowsResponse = EditRowsResponse
 
 @typing.final
 class PullRequest(google.protobuf.message.Message):
@@ -3956,6 +4016,7 @@ class TableState(google.protobuf.message.Message):
     FILTERED_FIELD_NUMBER: builtins.int
     FULL_FIELD_NUMBER: builtins.int
     OTHER_PARTS_FIELD_NUMBER: builtins.int
+    MEMBERS_FIELD_NUMBER: builtins.int
     model: builtins.int
     model_name: builtins.str
     table: builtins.str
@@ -3972,6 +4033,10 @@ class TableState(google.protobuf.message.Message):
     full: builtins.bool
     other_parts: builtins.int
     """The number of groups that hold the rest of the table."""
+    @property
+    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___MemberState]:
+        """The tables that share this table's storage."""
+
     def __init__(
         self,
         *,
@@ -3987,10 +4052,32 @@ class TableState(google.protobuf.message.Message):
         filtered: builtins.int = ...,
         full: builtins.bool = ...,
         other_parts: builtins.int = ...,
+        members: collections.abc.Iterable[global___MemberState] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["admitted", b"admitted", "evicted", b"evicted", "filtered", b"filtered", "full", b"full", "max_rows", b"max_rows", "memory_bytes", b"memory_bytes", "model", b"model", "model_name", b"model_name", "other_parts", b"other_parts", "rejected", b"rejected", "rows", b"rows", "table", b"table"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["admitted", b"admitted", "evicted", b"evicted", "filtered", b"filtered", "full", b"full", "max_rows", b"max_rows", "members", b"members", "memory_bytes", b"memory_bytes", "model", b"model", "model_name", b"model_name", "other_parts", b"other_parts", "rejected", b"rejected", "rows", b"rows", "table", b"table"]) -> None: ...
 
 global___TableState = TableState
+
+@typing.final
+class MemberState(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TABLE_FIELD_NUMBER: builtins.int
+    MAX_ROWS_FIELD_NUMBER: builtins.int
+    ROWS_FIELD_NUMBER: builtins.int
+    table: builtins.str
+    max_rows: builtins.int
+    rows: builtins.int
+    def __init__(
+        self,
+        *,
+        table: builtins.str = ...,
+        max_rows: builtins.int = ...,
+        rows: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["max_rows", b"max_rows", "rows", b"rows", "table", b"table"]) -> None: ...
+
+global___MemberState = MemberState
 
 @typing.final
 class ModelState(google.protobuf.message.Message):
@@ -5019,6 +5106,7 @@ class CreateShard(google.protobuf.message.Message):
     PART_FIELD_NUMBER: builtins.int
     PARTS_FIELD_NUMBER: builtins.int
     REVISED_FIELD_NUMBER: builtins.int
+    EDITS_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     first_block: builtins.int
@@ -5030,6 +5118,8 @@ class CreateShard(google.protobuf.message.Message):
     revised: builtins.bool
     @property
     def spec(self) -> global___ModelSpec: ...
+    @property
+    def edits(self) -> global___Edits: ...
     def __init__(
         self,
         *,
@@ -5043,11 +5133,68 @@ class CreateShard(google.protobuf.message.Message):
         part: builtins.int = ...,
         parts: builtins.int = ...,
         revised: builtins.bool = ...,
+        edits: global___Edits | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "first_block", b"first_block", "generation", b"generation", "model", b"model", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["edits", b"edits", "spec", b"spec"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "edits", b"edits", "first_block", b"first_block", "generation", b"generation", "model", b"model", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]) -> None: ...
 
 global___CreateShard = CreateShard
+
+@typing.final
+class Edits(google.protobuf.message.Message):
+    """Only in snapshots: the number of applied EditRows, the version at the last one, and the IDs of the latest ones."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: builtins.int
+    VERSION_FIELD_NUMBER: builtins.int
+    RECENT_FIELD_NUMBER: builtins.int
+    count: builtins.int
+    version: builtins.int
+    @property
+    def recent(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        count: builtins.int = ...,
+        version: builtins.int = ...,
+        recent: collections.abc.Iterable[builtins.bytes] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["count", b"count", "recent", b"recent", "version", b"version"]) -> None: ...
+
+global___Edits = Edits
+
+@typing.final
+class EditRows(google.protobuf.message.Message):
+    """Writes the page's rows and deletes its evicted keys. `after` is a count of edits from before the first attempt."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    GENERATION_FIELD_NUMBER: builtins.int
+    TABLE_FIELD_NUMBER: builtins.int
+    PAGE_FIELD_NUMBER: builtins.int
+    EDIT_ID_FIELD_NUMBER: builtins.int
+    AFTER_FIELD_NUMBER: builtins.int
+    model: builtins.int
+    generation: builtins.int
+    table: builtins.int
+    page: builtins.bytes
+    edit_id: builtins.bytes
+    after: builtins.int
+    def __init__(
+        self,
+        *,
+        model: builtins.int = ...,
+        generation: builtins.int = ...,
+        table: builtins.int = ...,
+        page: builtins.bytes = ...,
+        edit_id: builtins.bytes = ...,
+        after: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["after", b"after", "edit_id", b"edit_id", "generation", b"generation", "model", b"model", "page", b"page", "table", b"table"]) -> None: ...
+
+global___EditRows = EditRows
 
 @typing.final
 class ReviseTables(google.protobuf.message.Message):
@@ -5239,6 +5386,7 @@ class ShardCommand(google.protobuf.message.Message):
     APPLY_STAGED_FIELD_NUMBER: builtins.int
     LOAD_ROWS_FIELD_NUMBER: builtins.int
     REVISE_TABLES_FIELD_NUMBER: builtins.int
+    EDIT_ROWS_FIELD_NUMBER: builtins.int
     @property
     def create(self) -> global___CreateShard: ...
     @property
@@ -5267,6 +5415,8 @@ class ShardCommand(google.protobuf.message.Message):
     def load_rows(self) -> global___LoadRows: ...
     @property
     def revise_tables(self) -> global___ReviseTables: ...
+    @property
+    def edit_rows(self) -> global___EditRows: ...
     def __init__(
         self,
         *,
@@ -5284,10 +5434,11 @@ class ShardCommand(google.protobuf.message.Message):
         apply_staged: global___ApplyStaged | None = ...,
         load_rows: global___LoadRows | None = ...,
         revise_tables: global___ReviseTables | None = ...,
+        edit_rows: global___EditRows | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state", "apply_staged", "load_rows", "revise_tables"] | None: ...
+    def HasField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "edit_rows", b"edit_rows", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "edit_rows", b"edit_rows", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state", "apply_staged", "load_rows", "revise_tables", "edit_rows"] | None: ...
 
 global___ShardCommand = ShardCommand
 
@@ -5757,17 +5908,23 @@ class ModelOpened(google.protobuf.message.Message):
     MODEL_FIELD_NUMBER: builtins.int
     GENERATION_FIELD_NUMBER: builtins.int
     EPOCH_FIELD_NUMBER: builtins.int
+    REPLACES_FIELD_NUMBER: builtins.int
+    VIEW_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     epoch: builtins.int
+    replaces: builtins.int
+    view: builtins.int
     def __init__(
         self,
         *,
         model: builtins.int = ...,
         generation: builtins.int = ...,
         epoch: builtins.int = ...,
+        replaces: builtins.int = ...,
+        view: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "replaces", b"replaces", "view", b"view"]) -> None: ...
 
 global___ModelOpened = ModelOpened
 
@@ -5959,7 +6116,9 @@ class LoadModelWish(google.protobuf.message.Message):
     SPEC_FIELD_NUMBER: builtins.int
     STEP_FIELD_NUMBER: builtins.int
     RATES_FIELD_NUMBER: builtins.int
+    CHANGES_FIELD_NUMBER: builtins.int
     step: builtins.int
+    changes: builtins.bool
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -5970,9 +6129,10 @@ class LoadModelWish(google.protobuf.message.Message):
         spec: global___ModelSpec | None = ...,
         step: builtins.int = ...,
         rates: collections.abc.Iterable[global___RateFrom] | None = ...,
+        changes: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["rates", b"rates", "spec", b"spec", "step", b"step"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["changes", b"changes", "rates", b"rates", "spec", b"spec", "step", b"step"]) -> None: ...
 
 global___LoadModelWish = LoadModelWish
 

@@ -725,6 +725,11 @@ class DataStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadRowsRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LoadRowsResponse.FromString,
                 )
+        self.EditRows = channel.unary_unary(
+                '/paramserver.v1.Data/EditRows',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.EditRowsRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.EditRowsResponse.FromString,
+                )
 
 
 class DataServicer(object):
@@ -788,6 +793,13 @@ class DataServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def EditRows(self, request, context):
+        """Writes or deletes rows of an open model exactly once. Served by the group's leader.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DataServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -830,6 +842,11 @@ def add_DataServicer_to_server(servicer, server):
                     servicer.LoadRows,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LoadRowsRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadRowsResponse.SerializeToString,
+            ),
+            'EditRows': grpc.unary_unary_rpc_method_handler(
+                    servicer.EditRows,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.EditRowsRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.EditRowsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -975,6 +992,23 @@ class Data(object):
         return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Data/LoadRows',
             paramserver_dot_v1_dot_paramserver__pb2.LoadRowsRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.LoadRowsResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def EditRows(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Data/EditRows',
+            paramserver_dot_v1_dot_paramserver__pb2.EditRowsRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.EditRowsResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -445,6 +445,12 @@ class DataStub:
     ]
     """Loads table rows before the model is opened. Served by the group's leader."""
 
+    EditRows: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.EditRowsRequest,
+        paramserver.v1.paramserver_pb2.EditRowsResponse,
+    ]
+    """Writes or deletes rows of an open model exactly once. Served by the group's leader."""
+
 class DataAsyncStub:
     """Reads and updates the blocks of models. Each data group stores some of the blocks."""
 
@@ -497,6 +503,12 @@ class DataAsyncStub:
         paramserver.v1.paramserver_pb2.LoadRowsResponse,
     ]
     """Loads table rows before the model is opened. Served by the group's leader."""
+
+    EditRows: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.EditRowsRequest,
+        paramserver.v1.paramserver_pb2.EditRowsResponse,
+    ]
+    """Writes or deletes rows of an open model exactly once. Served by the group's leader."""
 
 class DataServicer(metaclass=abc.ABCMeta):
     """Reads and updates the blocks of models. Each data group stores some of the blocks."""
@@ -566,6 +578,14 @@ class DataServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.LoadRowsResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.LoadRowsResponse]]:
         """Loads table rows before the model is opened. Served by the group's leader."""
+
+    @abc.abstractmethod
+    def EditRows(
+        self,
+        request: paramserver.v1.paramserver_pb2.EditRowsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.EditRowsResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.EditRowsResponse]]:
+        """Writes or deletes rows of an open model exactly once. Served by the group's leader."""
 
 def add_DataServicer_to_server(servicer: DataServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
 

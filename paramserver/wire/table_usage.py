@@ -6,8 +6,10 @@ A table is split into parts, and each part is stored by one Raft group.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from typing import Any
+
+from paramserver.wire.messages import read
 
 _ADDED = ("rows", "memory_bytes", "admitted", "evicted", "rejected", "filtered")
 
@@ -33,10 +35,12 @@ class TableUsage:
     full: bool
     other_parts: int
     """The number of parts that these figures omit. In a sum, these are the parts whose groups did not respond."""
+    members: tuple[tuple[str, int, int], ...] = ()
+    """The name, row limit and number of rows of each table that shares this table's storage."""
 
     @classmethod
     def of(cls, message: Any) -> TableUsage:
-        return cls(**{field.name: getattr(message, field.name) for field in fields(cls)})
+        return message if isinstance(message, cls) else read(cls, message)
 
 
 def totals(replicas: Iterable[Any]) -> list[TableUsage]:
@@ -53,5 +57,7 @@ def totals(replicas: Iterable[Any]) -> list[TableUsage]:
 
 def _sum(parts: Sequence[TableUsage]) -> TableUsage:
     added: dict[str, Any] = {name: sum(getattr(one, name) for one in parts) for name in _ADDED}
+    by_member = zip(*(one.members for one in parts), strict=True)
+    added["members"] = tuple((*own[0][:2], sum(rows for _, _, rows in own)) for own in by_member)
     missing = max(0, parts[0].other_parts + 1 - len(parts))
     return replace(parts[0], full=any(one.full for one in parts), other_parts=missing, **added)

@@ -18,6 +18,12 @@ INLINE uint64_t mixed(uint64_t x) {
     return x ^ (x >> 31);
 }
 
+INLINE uint64_t unmixed(uint64_t x) {
+    x = (x ^ (x >> 31) ^ (x >> 62)) * 0x319642B2D24D8EC3ull;
+    x = (x ^ (x >> 27) ^ (x >> 54)) * 0x96DE1B173F119089ull;
+    return x ^ (x >> 30) ^ (x >> 60);
+}
+
 INLINE void prefetch(const f32 *row, Py_ssize_t floats) {
     for (Py_ssize_t j = 0; j < floats && j < 128; j += 16) __builtin_prefetch(row + j);
 }
@@ -130,24 +136,30 @@ static PyObject *rows_add(PyObject *module, PyObject *args) {
 
 /* --- stored rows --- */
 
+/* The parameters of one member's initial rows: `initial_parameters` in numerics/tables/keys.py. */
+typedef struct {
+    u64 salt, offset;
+    f32 unit, padding;
+} Start;
+
 typedef struct {
     f32 *values;
     i64 *steps;
     u64 *hashes;
     const u32 *multipliers;
-    Py_ssize_t capacity, width, dim;
-    unsigned long long salt;
-    float unit;
+    Py_ssize_t capacity, width, dim, members;
+    const Start *starts;
 } Table;
 
 /* Unpack `arrays`, which is the tuple `RowArrays._native` of server/shard/tables/store/arrays.py. */
 static Table borrow_table(Buffers *held, PyObject *arrays) {
-    Table table = {.capacity = ANY, .width = ANY};
-    PyObject *a, *b, *c, *d;
-    held->failed = !PyArg_ParseTuple(arrays, "OOOOnKf", &a, &b, &c, &d, &table.dim, &table.salt, &table.unit);
+    Table table = {.capacity = ANY, .width = ANY, .members = ANY};
+    PyObject *a, *b, *c, *d, *e;
+    held->failed = !PyArg_ParseTuple(arrays, "OOOOnO", &a, &b, &c, &d, &table.dim, &e);
     if (held->failed) return table;
     table.multipliers = borrow(held, d, READ, 4, &table.width);
-    if (!held->failed && (table.dim < 1 || table.dim > table.width || table.width > WIDTH_MAX))
+    table.starts = borrow(held, e, READ, sizeof(Start), &table.members);
+    if (!held->failed && (table.members < 1 || table.dim < 1 || table.dim > table.width || table.width > WIDTH_MAX))
         held->failed = !invalid("the rows have an invalid width");
     table.values = borrow(held, a, WRITE, 4 * table.width, &table.capacity);
     table.steps = borrow(held, b, WRITE, 8, &table.capacity);
@@ -156,8 +168,10 @@ static Table borrow_table(Buffers *held, PyObject *arrays) {
 }
 
 INLINE void initial(const Table *table, uint64_t hash, f32 *row) {
-    const float unit = table->unit;
-    const uint64_t start = hash ^ table->salt;
+    const uint64_t key = unmixed(hash), last = table->members - 1;
+    const Start *member = table->starts + (key >> 32 < last ? key >> 32 : last);
+    const float unit = member->unit;
+    const uint64_t start = mixed(key + member->offset) ^ member->salt;
     const Py_ssize_t dim = table->dim;
     if (unit == 0) {
         memset(row, 0, 4 * dim);

@@ -8,13 +8,14 @@ therefore reveals repeated keys, and also orders the keys by bucket and by Raft 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.numerics import kernels
-from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.tables.spec import MEMBER_BITS, TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 
 HASH = np.dtype("<u8")
@@ -99,13 +100,22 @@ def taken(source: Flat, rows: Positions, out: Flat | None = None) -> Flat:
     return out
 
 
-def initial_parameters(spec: TableSpec) -> tuple[int, float]:
-    """Return the two numbers from which initial rows are computed.
+def member_numbers(hashes: Hashes) -> Keys:
+    """Return the member of a shared table to which each key belongs."""
+    return unhashed(hashes) >> MEMBER_BITS
 
-    The first is a salt that is mixed into each hash. The second scales a signed 24-bit random integer to a weight.
+
+@lru_cache(maxsize=1024)
+def initial_parameters(spec: TableSpec) -> npt.NDArray[np.void]:
+    """Return the numbers from which each member's initial rows are computed, like `Start` in `kernels/rows.c`.
+
+    `offset` is added to a stored key, and `salt` is mixed into its hash. `unit` scales a signed 24-bit integer.
     """
-    salt = ((spec.seed or 0) * _FIRST + _SECOND) % HASHES_END
-    return salt, float(np.float32(spec.init_scale * 2.0**-23))
+    found = [
+        ((one.seed * _FIRST + _SECOND) % HASHES_END, one.origin - (at << MEMBER_BITS), one.init_scale * 2.0**-23)
+        for at, one in enumerate(spec.members or (spec.member,))
+    ]
+    return np.array(found, np.dtype([("salt", HASH), ("offset", "<i8"), ("unit", FLOAT)], align=True))
 
 
 def initial_rows(spec: TableSpec, hashes: Hashes) -> Flat:
@@ -113,14 +123,19 @@ def initial_rows(spec: TableSpec, hashes: Hashes) -> Flat:
 
     The weights are uniform in [-init_scale, init_scale), and depend only on the table's seed and the key.
     """
-    salt, unit = initial_parameters(spec)
-    rows = np.zeros((len(hashes), spec.dim), FLOAT)
-    if unit:
-        pairs = np.arange(1, (spec.dim + 1) // 2 + 1, dtype=HASH) * GOLDEN
-        size = max(1, CHUNK_VALUES // spec.dim)
-        for start in range(0, len(hashes), size):
-            words = mixed((hashes[start : start + size, None] ^ np.uint64(salt)) + pairs).view(np.int32)
-            np.multiply((words[:, : spec.dim] >> 8).astype(FLOAT), np.float32(unit), out=rows[start : start + size])
+    starts = initial_parameters(spec)
+    if spec.members:
+        starts = starts[np.minimum(member_numbers(hashes).view(HASH), len(starts) - 1)]
+        hashes = hashed(unhashed(hashes) + starts["offset"])
+    rows, salted = np.empty((len(hashes), spec.dim), FLOAT), hashes ^ starts["salt"]
+    pairs = np.arange(1, (spec.dim + 1) // 2 + 1, dtype=HASH) * GOLDEN
+    size = max(1, CHUNK_VALUES // spec.dim)
+    for start in range(0, len(hashes), size):
+        rows[start : start + size] = (
+            mixed(salted[start : start + size, None] + pairs).view(np.int32)[:, : spec.dim] >> 8
+        )
+    rows *= starts["unit"][:, None]
+    np.copyto(rows, 0, where=starts["unit"][:, None] == 0)  # The product may be -0.0.
     return rows
 
 

@@ -17,7 +17,7 @@ import numbers
 from collections.abc import Iterator
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import xxhash
 
@@ -45,6 +45,20 @@ COUNTERS_PER_BLOCK = 64
 """The admission filter is divided into blocks of this many bytes. Each key is counted within a single block."""
 
 
+MEMBER_BITS = 32
+"""In a shared table, key k of member i is stored as `(i << MEMBER_BITS) + k`."""
+
+
+class Member(NamedTuple):
+    """One of the user's tables in a stored table. Its key k starts as key `origin + k` of a table with this seed."""
+
+    name: str
+    max_rows: int
+    init_scale: float
+    seed: int
+    origin: int = 0
+
+
 @dataclass(frozen=True)
 class TableSpec:
     """An immutable description of an embedding table. `paramserver.table` creates one and explains the fields."""
@@ -62,6 +76,26 @@ class TableSpec:
     name: str = "unnamed"
     shift: int = field(default=0, compare=False, repr=False)
     """The index of the part that stores bucket 0. The servers choose it, and it does not affect any result."""
+    members: tuple[Member, ...] = field(default=(), repr=False)
+    """The tables that share this table's storage (T6 shared-tables). A single member only defines initial values."""
+
+    @property
+    def shared(self) -> bool:
+        """Whether several tables share this table's storage."""
+        return len(self.members) > 1
+
+    @cached_property
+    def separate(self) -> tuple[TableSpec, ...]:
+        """Each member as a table of its own, or only this table if it is not shared."""
+        if not self.shared:
+            return (self,)
+        return tuple(replace(self, name=one.name, max_rows=one.max_rows, members=(one,)) for one in self.members)
+
+    @property
+    def member(self) -> Member:
+        """The name, limit and initial values of a table that is not shared."""
+        own = self.members[0] if self.members else Member("", 0, self.init_scale, self.seed or 0)
+        return own._replace(name=self.name, max_rows=self.max_rows)
 
     def named(self, name: str) -> TableSpec:
         """Return a copy of this spec with the given name. If the spec has no seed, derive one from the name."""
@@ -88,6 +122,11 @@ class TableSpec:
             yield Problem("buckets", f"a power of two from 1 to {BUCKETS_MAX}", repr(self.buckets))
         if type(self.init_scale) is not float or not 0.0 <= float32(self.init_scale) < math.inf:
             yield Problem("init_scale", "a finite number >= 0", repr(self.init_scale))
+        for one in self.members:
+            own = TableSpec(1, self.optimizer, one.max_rows, init_scale=one.init_scale, seed=one.seed, name=one.name)
+            yield from own.validate("members")
+            if one.seed is None or type(one.origin) is not int or not 0 <= one.origin < 1 << 62:
+                yield Problem("members", "a seed and an origin", repr(one))
         if type(self.optimizer) in ROW_OPTIMIZERS.values():
             yield from self.optimizer.validate()
         else:
@@ -97,6 +136,8 @@ class TableSpec:
     def to_json(self) -> str:
         """Return the text that `from_json` reads. Equal specs give equal text."""
         found = {one.name: getattr(self, one.name) for one in fields(self) if one.compare or self.shift}
+        if not self.members:
+            del found["members"]
         found["optimizer"] = {"kind": self.optimizer.kind, **self.optimizer.numbers()}
         return json.dumps(found, sort_keys=True, separators=(",", ":"))
 
@@ -110,6 +151,7 @@ class TableSpec:
         try:
             found = json.loads(text)
             optimizer = dict(found.pop("optimizer"))
+            found["members"] = tuple(Member(*one) for one in found.get("members", ()))
             spec = cls(optimizer=row_optimizer(optimizer.pop("kind"), optimizer), **found)
             problems = spec.validate()
         except (AttributeError, KeyError, OverflowError, RecursionError, TypeError) as error:

@@ -82,6 +82,8 @@ class LoadModel:
     spec: ModelSpec
     loaded: CheckpointOrigin
     rule: ShardingRule = ShardingRule.BY_BYTES
+    changes: bool = False
+    """Whether the spec may differ from the spec of the existing model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +133,9 @@ class ModelOpened:
     model: int
     generation: int
     epoch: int
+    replaces: int = 0
+    """If set, the model opens only if it replaces this model, whose view must still be `view` (T9 whole-changes)."""
+    view: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -403,8 +408,8 @@ def encode(envelope: CommandEnvelope) -> bytes:
         case CreateModel(spec, rule):
             message.create_model.CopyFrom(spec_to_proto(spec))
             message.placement_rule = int(rule)
-        case LoadModel(spec, loaded, rule):
-            message.load_model.CopyFrom(build(pb.LoadModelWish, loaded, spec=spec_to_proto(spec)))
+        case LoadModel(spec, loaded, rule, changes):
+            message.load_model.CopyFrom(build(pb.LoadModelWish, loaded, spec=spec_to_proto(spec), changes=changes))
             message.placement_rule = int(rule)
         case MoveEnded(move, group, members, done):
             message.move_ended.CopyFrom(pb.MoveEnded(move=move, members=protos.from_members(group, members), done=done))
@@ -436,7 +441,7 @@ def _command(message: pb.CatalogueCommand) -> Command:
         case "load_model":
             load = message.load_model
             loaded = read(CheckpointOrigin, load)
-            return LoadModel(spec_from_proto(load.spec), loaded, ShardingRule(message.placement_rule))
+            return LoadModel(spec_from_proto(load.spec), loaded, ShardingRule(message.placement_rule), load.changes)
         case "reshape":
             return read(Reshape, message.reshape, nodes=tuple(map(protos.to_node, message.reshape.nodes)))
         case "move_ended":

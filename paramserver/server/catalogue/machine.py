@@ -434,6 +434,8 @@ class CatalogueMachine:
         before = table.replaced(self.models, model)
         if isinstance(before, CommandResult):
             return before
+        if command.replaces and (not before or (before.model, before.view.number) != (command.replaces, command.view)):
+            return refusal(Reason.CONFLICT, "a worker joined the model during the change; stop it and try again")
         if before is not None:
             self._remove(before)
         # The initialization lease ends here, and cannot be claimed again once the model is open. Its epoch is therefore

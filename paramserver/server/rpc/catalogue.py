@@ -211,7 +211,12 @@ class CatalogueService:
         caller = _caller(request.session, request.sequence, request.secret)
         loaded = read(CheckpointOrigin, request)
         model = await self._leader.lifecycle.load_model(
-            caller, await _spec(request.spec), loaded, stripes=request.stripes, shifts=request.shifts
+            caller,
+            await _spec(request.spec),
+            loaded,
+            stripes=request.stripes,
+            shifts=request.shifts,
+            changes=request.changes,
         )
         return pb.LoadModelResponse(
             model=protos.from_model(model), epoch=model.initialization.epoch, lease_ms=self._leader.lease_ms
@@ -240,6 +245,7 @@ class CatalogueService:
         await self._leader.confirmed()
         found = self._leader.describe(name=request.name, model=request.model)
         described = protos.from_model(found)
+        described.replacing = self._machine is not None and self._machine.being_loaded(found.spec.name) is not None
         if request.hold and found.published:
             held = [self._leader.describe(model=model) for model in found.published[-1].models]
             described.newest.extend(map(protos.from_model, held))
@@ -271,7 +277,9 @@ class CatalogueService:
 
     async def _open_model(self, request: pb.OpenModelRequest, context: Context) -> pb.ModelDescription:
         caller = _caller(request.session, request.sequence, request.secret)
-        model = await self._leader.lifecycle.open_model(caller, request.model, request.generation, request.epoch)
+        model = await self._leader.lifecycle.open_model(
+            caller, request.model, request.generation, request.epoch, request.replaces, request.view
+        )
         return protos.from_model(model)
 
     async def _claim_rank(self, request: pb.ClaimRankRequest, context: Context) -> pb.ClaimRankResponse:

@@ -43,7 +43,7 @@ from paramserver.server.rpc.pull import PullRequirement, PullService, checked
 from paramserver.server.rpc.pull_lanes import PullResponses, ServedPullLane, ServedPullLanes
 from paramserver.server.rpc.rank_values import RankValuesService
 from paramserver.server.rpc.read_budget import NoRoom, RetainedBuffers, WritingRoom
-from paramserver.server.rpc.tables import Lookup, check_lookup_bytes, load_rows
+from paramserver.server.rpc.tables import Lookup, check_lookup_bytes, edit_rows, load_rows
 from paramserver.server.rpc.turns import Turns
 from paramserver.server.security.tokens import check_model, limited
 from paramserver.server.shard.leader import ShardLeader
@@ -90,6 +90,7 @@ class DataService:
         lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
     ) -> None:
         self._values = RankValuesService(self._leader_for, lacking)
+        self._edit_rows = partial(edit_rows, self._leader_for, lacking)
         self._leaders = leaders
         self._groups = groups
         self._puller = puller
@@ -124,6 +125,7 @@ class DataService:
             "PutState": calls.unary(pb.PutStateRequest, self._values.put_state),
             "GetState": calls.unary(pb.GetStateRequest, self._values.get_state),
             "Lookup": calls.server_stream(pb.LookupRequest, self._lookup, bounded=check_lookup_bytes),
+            "EditRows": calls.unary(pb.EditRowsRequest, self._edit_rows),
             "LoadRows": calls.unary(pb.LoadRowsRequest, partial(load_rows, self._leader_for)),
         }
         return grpc.method_handlers_generic_handler(SERVICE, methods)

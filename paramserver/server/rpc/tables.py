@@ -1,4 +1,4 @@
-"""The `Lookup` and `LoadRows` calls, which read and initialize the rows of embedding tables.
+"""The `Lookup`, `LoadRows` and `EditRows` calls, which read and write the rows of embedding tables.
 
 Any replica serves `Lookup`, and a group's leader serves `LoadRows`. Each Raft group stores one part of a model's
 tables, together with an empty placeholder block. The block's version serves as the version of the rows. A lookup first
@@ -12,7 +12,7 @@ which the replica keeps until it has been saved (R4 pinned-step).
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import compress
@@ -22,12 +22,13 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId
 from paramserver.model.spec import TABLES_MAX
 from paramserver.numerics.tables.keys import Hashes, check_hashes
+from paramserver.server.features import NAMED_TABLES, require
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.pull import PullRequirement, PullService, checked
 from paramserver.server.rpc.rank_values import commit
 from paramserver.server.rpc.read_budget import WritingRoom
-from paramserver.server.shard.commands import LoadRows
+from paramserver.server.shard.commands import EditRows, LoadRows
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.server.shard.tables.shard import TableShard
 from paramserver.server.shard.tables.store.row_store import StepGone, ViewLost
@@ -102,6 +103,7 @@ class Lookup:
         )
         self._wanted = checked(wanted)
         self._keys = request.keys
+        self._min_edits = request.min_edits
         self._page = request.page if request.HasField("page") else None
         self._puller = puller
         self._replicas = replicas
@@ -153,6 +155,8 @@ class Lookup:
             raise Refusal(Reason.NOT_READY, f"this replica is at version {version}, far behind {wanted.version}")
 
     def _checked_keys(self, shard: TableShard) -> tuple[list[Hashes], int]:
+        if self._min_edits and shard.edits.count < self._min_edits:
+            raise Refusal(Reason.NOT_READY, "this replica has not applied the latest writes and deletions of rows")
         tables = shard.info.create.spec.tables
         try:
             hashes = unpack_keys(len(tables), self._keys)
@@ -210,3 +214,24 @@ async def load_rows(
         raise invalid("model", "a model with tables", "one without")
     await commit(leader, command)
     return pb.LoadRowsResponse()
+
+
+async def edit_rows(
+    leader_for: Callable[[bytes, GroupId, int], ShardLeader],
+    lacking: Callable[[str], Sequence[int]],
+    request: pb.EditRowsRequest,
+    _: Context,
+) -> pb.EditRowsResponse:
+    """Commit an edit if it has a page, and return the number of edits so far. The call is safe to repeat."""
+    command = read(EditRows, request.edit)
+    leader = leader_for(request.cluster, request.group, command.model)
+    leader.serving(command.model, command.generation)
+    if len(command.page) > PAGE_BYTES_MAX or len(command.edit_id) > 16:
+        raise invalid("page", f"at most {PAGE_BYTES_MAX} bytes", len(command.page), reason=Reason.TOO_LARGE)
+    if command.page:
+        require(NAMED_TABLES, lacking, "writing or deleting rows")
+        await commit(leader, command)
+    elif not await result_of(leader.confirm):
+        raise leader.not_leader()
+    shard = leader.serving(command.model, command.generation).shard
+    return pb.EditRowsResponse(edits=shard.edits.count if isinstance(shard, TableShard) else 0)

@@ -61,6 +61,7 @@ ALLOWED = {
         "Data/PushPull",
         "Data/Initialize",
         "Data/LoadRows",
+        "Data/EditRows",
         "Data/Gather",
         "Data/PutState",
         "Data/GetState",

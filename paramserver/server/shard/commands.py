@@ -159,6 +159,30 @@ class CheckpointOrigin:
     rates: tuple[tuple[int, float], ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class Edits:
+    """The number of `EditRows` that a shard has applied, its version at the last one, and the latest IDs."""
+
+    count: int = 0
+    version: int = 0
+    recent: tuple[bytes, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EditRows:
+    """Writes the rows of an encoded page, and deletes its evicted keys (T8 edits-once).
+
+    `after` is the shard's number of edits at some time before the client first sent the command.
+    """
+
+    model: int
+    generation: int
+    table: int
+    page: bytes
+    edit_id: bytes
+    after: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreateShard:
     """Assigns `blocks` blocks of a model to the group, starting at `first_block`.
@@ -180,6 +204,8 @@ class CreateShard:
     revised: bool = False
     """True after a `ReviseTables` has changed the shard. This is set only in the state, never in a log entry."""
     stride: int = 0
+    edits: Edits | None = None
+    """Like `revised`, this is set only in the state."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -299,6 +325,7 @@ Small: TypeAlias = (
     | AddGathered
     | PutState
     | LoadRows
+    | EditRows
     | ReviseTables
 )
 Command: TypeAlias = UpdateBlock | ApplyStaged | InitialBlock | Small
@@ -414,6 +441,7 @@ _PLAIN: dict[str, type[Any]] = {
     "unpin": UnpinShard,
     "add_gathered": AddGathered,
     "put_state": PutState,
+    "edit_rows": EditRows,
     "load_rows": LoadRows,
     "revise_tables": ReviseTables,
 }

@@ -34,6 +34,7 @@ from paramserver.server.shard.commands import (
     ApplyStaged,
     CreateShard,
     DeleteShard,
+    EditRows,
     HoldShard,
     InitialBlock,
     LoadRows,
@@ -65,6 +66,7 @@ from paramserver.server.shard.results import (
 )
 from paramserver.server.shard.state import Shard, Staged, first_info
 from paramserver.server.shard.step_state import RATE_CHANGES_MAX, Pin, RateFrom, StepBarrier
+from paramserver.server.shard.tables.shard import TableShard
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, PushKind
 
 
@@ -127,6 +129,8 @@ class ShardMachine:
                     return self._store(command)
                 case LoadRows():
                     return self._load_rows(command)
+                case EditRows():
+                    return self._edit_rows(command)
                 case ReviseTables():
                     return self._revise_tables(command)
 
@@ -374,6 +378,18 @@ class ShardMachine:
             return self._answer(found, ok=False, reason=RejectReason.EPOCH, message="another client initializes it")
         try:
             found.load_rows(command)
+        except MalformedCommand as error:
+            return self._answer(found, ok=False, reason=RejectReason.MALFORMED, message=str(error))
+        return self._answer(found, ok=True)
+
+    def _edit_rows(self, command: EditRows) -> StatusResult:
+        found = self._find(command.model, command.generation)
+        if isinstance(found, RejectReason):
+            return StatusResult(model=command.model, ok=False, reason=found, message="the model no longer exists")
+        try:
+            if not isinstance(found, TableShard) or not found.info.is_open:
+                raise MalformedCommand("the model has no tables, or is not open")
+            found.edit_rows(command)
         except MalformedCommand as error:
             return self._answer(found, ok=False, reason=RejectReason.MALFORMED, message=str(error))
         return self._answer(found, ok=True)

@@ -61,6 +61,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.protos import view_from_proto, view_to_proto
 from paramserver.wire.records import Record
 
+MAGIC_9 = b"PSSHARD\x09"
+"""Format 9 has the same layout as format 8. It is written once rows were edited, which older servers would forget."""
 MAGIC_8 = b"PSSHARD\x08"
 """Format 8 has the same layout as format 7. It is written if a table follows the revised rules for FTRL, `admit_after`
 or expiry. Older servers must reject such a snapshot, because they would update the table differently.
@@ -106,6 +108,7 @@ def dump(
     magic = MAGIC_6 if any(shard.info.create.parts for shard in shards) else magic
     magic = MAGIC_7 if any(shard.info.create.stride for shard in shards) else magic
     magic = MAGIC_8 if any(shard.info.create.revised for shard in shards) else magic
+    magic = MAGIC_9 if any(shard.info.create.edits for shard in shards) else magic
 
     def chunks() -> Iterator[Chunk]:
         gone = pb.ShardsDeleted(settled=deleted.settled, models=sorted(deleted.models)).SerializeToString()
@@ -189,7 +192,7 @@ def load(chunks: Iterator[memoryview], spill: Path | None = None) -> tuple[list[
     reader = _Reader(chunks)
     try:
         magic = reader.take(len(MAGIC))
-        if magic not in (MAGIC_8, MAGIC_7, MAGIC_6, MAGIC_4, MAGIC, MAGIC_1, MAGIC_2):
+        if magic not in (MAGIC_9, MAGIC_8, MAGIC_7, MAGIC_6, MAGIC_4, MAGIC, MAGIC_1, MAGIC_2):
             raise ShardSnapshotCorrupt("not a snapshot of a data group, or of a newer format")
         count, gone = reader.count(SHARDS_MAX), pb.ShardsDeleted()
         if magic >= MAGIC:

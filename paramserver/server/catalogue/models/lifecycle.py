@@ -42,7 +42,17 @@ from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import CommandResult, NotApplied, SessionProof
 from paramserver.server.catalogue.state import ModelId, ModelRecord, SessionId, ShardRecord
-from paramserver.server.features import DISCARD, PARTS, REVISED_TABLES, SHIFTED_TABLES, STRIPES, needed, nodes_without
+from paramserver.server.features import (
+    DISCARD,
+    NAMED_TABLES,
+    PARTS,
+    REVISED_TABLES,
+    SHIFTED_TABLES,
+    STRIPES,
+    needed,
+    nodes_without,
+    require,
+)
 from paramserver.server.shard.commands import CheckpointOrigin, OpenShard, ReviseTables
 
 LOADING_RETRY_MS = 200
@@ -200,6 +210,7 @@ class Lifecycle:
         *,
         stripes: bool = False,
         shifts: bool = False,
+        changes: bool = False,
     ) -> ModelRecord:
         """Create the first or next generation of the named model, and return it once all its groups have it.
 
@@ -212,7 +223,10 @@ class Lifecycle:
         spec = replace(spec, name=self._machine.known_as(spec.name))
         self._check_all_nodes_know(spec)
         saved_shifts = [table.shift for table in spec.tables]
-        spec = await self._grow_existing(caller, spec)
+        if changes:
+            require(NAMED_TABLES, self._leader.lacking, "changing a model")
+        else:
+            spec = await self._grow_existing(caller, spec)
         # Each data group stores one part of the tables, and the tables' shifts determine which rows belong to which
         # part. The checkpoint of an asynchronous model stores push counters for each part. The rows must therefore be
         # loaded into the same parts as before, so the saved shifts are kept.
@@ -220,7 +234,9 @@ class Lifecycle:
         spec = with_shifts(spec, saved_shifts) if keeps_shifts else self._spread(spec, shifts=shifts)
         await self._check_memory(spec, stripes=stripes)
         try:
-            answer = await self._commit_spec(caller, LoadModel(spec, loaded, self._rule(spec, stripes=stripes)))
+            answer = await self._commit_spec(
+                caller, LoadModel(spec, loaded, self._rule(spec, stripes=stripes), changes)
+            )
         except NotApplied as refused:
             if refused.answer.reason != Reason.CONFLICT or not refused.answer.value:
                 raise
@@ -381,14 +397,18 @@ class Lifecycle:
         self._leader.renewed(LeaseKey(model, 0, answer.value, initialization=True))
         return InitializationClaim(granted=True, epoch=answer.value)
 
-    async def open_model(self, caller: SessionProof, model: ModelId, generation: int, epoch: int) -> ModelRecord:
+    async def open_model(
+        self, caller: SessionProof, model: ModelId, generation: int, epoch: int, replaces: ModelId = 0, view: int = 0
+    ) -> ModelRecord:
         """Open a model that was initialized under lease `epoch`, and return once every data group has opened it."""
         reconciler = self._leader.require_leadership().reconciler
         found = self._leader.describe(model=model)
         if not found.open:
+            if replaces:
+                require(NAMED_TABLES, self._leader.lacking, "changing a model")
             self._check_initialization_lease(found, caller, epoch)
             await self._refuse_incomplete(reconciler, found, epoch)
-        await self._leader.commit_for(caller, ModelOpened(model, generation, epoch))
+        await self._leader.commit_for(caller, ModelOpened(model, generation, epoch, replaces, view))
         await reconciler.everywhere(model, lambda group: group.opened)
         return self._leader.describe(model=model)
 

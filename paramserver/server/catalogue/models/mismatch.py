@@ -50,8 +50,8 @@ def mismatch(existing: ModelSpec, asked: ModelSpec, hint: str = "") -> Refusal:
 
 
 def _tables(existing: tuple[TableSpec, ...], asked: tuple[TableSpec, ...]) -> list[tuple[str, str, str]]:
-    names = [tuple(repr(table.name) for table in tables) for tables in (existing, asked)]
-    if names[0] != names[1]:
+    names = [tuple(repr(one.name) for table in tables for one in table.separate) for tables in (existing, asked)]
+    if names[0] != names[1] or len(existing) != len(asked):
         return [("tables", _shown(names[0]), _shown(names[1]))]
     return [
         (f"tables[{old.name!r}].{field.name}", str(here), str(there))

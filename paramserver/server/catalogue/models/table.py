@@ -107,7 +107,7 @@ def load(
         message = f"model {spec.name!r} is being loaded by another"
         return refusal(Reason.CONFLICT, message, holder=other.initialization.session, value=other.model)
     before = named(models.values(), spec.name)
-    if before is not None and before.spec != spec:
+    if before is not None and before.spec != spec and not command.changes:
         return refusal(Reason.SPEC_MISMATCH, f"model {spec.name!r} exists with another spec", value=before.model)
     generation = FIRST_GENERATION if before is None else before.generation + 1
     made = new(model, command, held, generation=generation)

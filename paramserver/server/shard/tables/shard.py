@@ -32,7 +32,7 @@ from paramserver.numerics.norms import clip_divisor
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.shard.commands import LoadRows, UpdateBlock
+from paramserver.server.shard.commands import EditRows, Edits, LoadRows, UpdateBlock
 from paramserver.server.shard.errors import MalformedCommand
 from paramserver.server.shard.state import BlockVersion, Shard, ShardInfo
 from paramserver.server.shard.step_state import StepState
@@ -44,6 +44,8 @@ from paramserver.wire.protos import RankView
 from paramserver.wire.table_frames import Bytes, joined, unpack_pieces
 
 _COUNT = struct.Struct("<I")
+EDITS_KEPT = 1024
+"""A shard recognizes a repeated edit until this many other edits have followed it."""
 _WARNINGS_MAX = 3
 """The maximum number of warnings per response, whose header has a size limit."""
 
@@ -107,6 +109,27 @@ class TableShard(Shard):
         if epoch != self.private[self._part].initial_epoch:
             self._start_over(epoch)  # Any rows here came from a client that lost its lease (M3 initial-values-once).
         super().open(epoch)
+
+    # --- edits
+
+    @property
+    def edits(self) -> Edits:
+        return self.info.create.edits or Edits()
+
+    def edit_rows(self, command: EditRows) -> None:
+        """Apply an edit unless it is a repetition (T8 edits-once). Raises `MalformedCommand` before any change."""
+        edits = self.edits
+        if command.edit_id in edits.recent:
+            return
+        if edits.count - command.after > EDITS_KEPT:
+            raise MalformedCommand(f"over {EDITS_KEPT} edits overtook this one, which may have been applied already")
+        try:
+            store = self.stores[command.table]
+            store.edit(Page.decode(store.spec, joined([command.page])))
+        except (IndexError, ValueError) as error:
+            raise MalformedCommand(str(error)) from None
+        edits = Edits(edits.count + 1, store.step, (*edits.recent[1 - EDITS_KEPT :], command.edit_id))
+        self.info = replace(self.info, create=replace(self.info.create, edits=edits))
 
     # --- rules and limits
 
@@ -199,6 +222,9 @@ class TableShard(Shard):
     def state_digest(self, index: int, version: int, weights: Flat | None) -> bytes:
         if index != self._part:
             return super().state_digest(index, version, weights)
+        if self.edits.count and self.edits.version == version:
+            # Replicas compare digests by version, so only the next version's digest covers an edit.
+            return self.published[index].digests[-1][1]
         return block_digest(version, (memoryview(store.digest()) for store in self.stores), self.private[index].scalars)
 
     def check_rest(self, index: int) -> Callable[[], str] | None:

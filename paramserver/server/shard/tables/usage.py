@@ -36,4 +36,9 @@ def _states(shard: TableShard) -> Iterator[pb.TableState]:
             filtered=counters.filtered,
             full=store.turns_keys_away,
             other_parts=create.parts - 1,
+            members=[
+                pb.MemberState(table=one.name, max_rows=one.max_rows, rows=rows)
+                for one, rows in zip(table.members, store.member_rows.tolist(), strict=True)
+                if table.shared
+            ],
         )

@@ -77,7 +77,14 @@ class RowArrays:
         """The time of each row's last update, in steps or in updates (see `RowStore.counts_updates`)."""
         self.values: Flat = values
         self._free: Positions = free
-        self._native = (values, steps, index.hashes, _multipliers(spec.width), spec.dim, *initial_parameters(spec))
+        self._native = (
+            values,
+            steps,
+            index.hashes,
+            _multipliers(spec.width),
+            spec.dim,
+            initial_parameters(spec).tobytes(),
+        )
 
     def __len__(self) -> int:
         return self.used - self._free_count

@@ -29,6 +29,7 @@ from paramserver.numerics.tables.keys import (
     buckets_of,
     check_hashes,
     initial_rows,
+    member_numbers,
 )
 from paramserver.numerics.tables.optimizers import rule_of
 from paramserver.numerics.tables.pages import PAGE_BYTES, STEP, Page
@@ -47,6 +48,7 @@ from paramserver.server.shard.tables.store.state import (
     ViewLost,
     counted,
     digest_of,
+    without,
 )
 
 __all__ = ["PartCounters", "PartView", "RowStore", "StepGone", "ViewLost"]
@@ -291,6 +293,7 @@ class RowStore:
         self._undo: Undo | None = None
         self._previous_view: PartView | None = None
         self._expiry = Expiry(self.arrays)
+        self.member_rows = np.zeros(len(spec.members), np.int64)
         self._bucket_rows = np.zeros(spec.buckets, np.int64)
 
     @property
@@ -455,6 +458,28 @@ class RowStore:
             self.counters = replace(self.counters, updates=page.updates)
             self._expiry.forget()
 
+    def edit(self, page: Page) -> None:
+        """Write the page's rows and delete its evicted keys, also in the previous step. Raises like `load`."""
+        check_hashes(self.spec, page.evicted, self.buckets)
+        with self.lock:
+            now = self.counters.updates if self.counts_updates else self.step
+            self.load(replace(page, steps=np.full(len(page.hashes), now, STEP), updates=self.counters.updates))
+            rows = self.arrays.index.find(page.evicted)
+            if len(deleted := page.evicted[rows >= 0]):
+                self._remove(rows[rows >= 0])
+                self._count(evicted=len(deleted))
+                self.evictions.add(self.step, deleted)
+            edited = np.concatenate([page.hashes, page.evicted])
+            if self.previous is not None:
+                self.previous = tuple(filter(lambda old: len(old.hashes), without(self.previous, edited)))
+            if self._previous_view is not None:
+                self._previous_view.lose("was edited")
+            self._previous_view = None
+            if self._undo is not None and self._undo.evicted and len(page.hashes):
+                self._undo = None  # The written rows may have taken the places of the evicted rows.
+            if self._undo is not None:
+                self._undo.rows = without(self._undo.rows, edited)
+
     def _admitted(
         self, new: npt.NDArray[np.intp], hashes: Hashes, pieces: Sequence[RowGradients], undo: Undo
     ) -> npt.NDArray[np.intp]:
@@ -503,17 +528,24 @@ class RowStore:
     def _insert(self, rows: Positions, hashes: Hashes, steps: npt.NDArray[np.int64], values: Flat | None) -> None:
         self.arrays.insert(rows, hashes, steps, values)
         self._bucket_rows += self._by_bucket(hashes)
+        self._count_members(hashes, 1)
         self._count(rows=len(rows), admitted=len(rows))
 
     def _remove(self, rows: Positions) -> None:
         self._keep(rows, removed=True)
         self._bucket_rows -= self._by_bucket(self.arrays.hashes[rows])
+        self._count_members(self.arrays.hashes[rows], -1)
         self.arrays.remove(rows)
         self._count(rows=-len(rows))
 
     def _keep(self, rows: Positions, *, removed: bool = False) -> None:
         for view in self.views:
             view.keep(rows, removed=removed)
+
+    def _count_members(self, hashes: Hashes, sign: int) -> None:
+        if self.spec.shared:
+            count = len(self.member_rows)
+            self.member_rows += sign * np.bincount(member_numbers(hashes).clip(0, count - 1), minlength=count)
 
     def _by_bucket(self, hashes: Hashes) -> npt.NDArray[np.intp]:
         return np.bincount(buckets_of(self.spec, hashes), minlength=self.spec.buckets)

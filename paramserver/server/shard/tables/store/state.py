@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
 from dataclasses import field, fields
 from operator import attrgetter
-from typing import NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -83,6 +84,18 @@ class OldWeights(NamedTuple):
 
     hashes: Hashes
     weights: Flat
+
+
+Old = TypeVar("Old", OldRows, OldWeights)
+
+
+def without(records: Iterable[Old], hashes: Hashes) -> list[Old]:
+    """Return the records without the rows of these keys."""
+    return [
+        type(old)(*(cast(Any, column)[kept] for column in old))
+        for old in records
+        for kept in [~np.isin(old.hashes, hashes)]
+    ]
 
 
 class StepGone(Exception):
