@@ -57,6 +57,7 @@ if TYPE_CHECKING:
         ssp,
     )
     from paramserver.worker.bundled.data.columns import read_columns
+    from paramserver.worker.checkpoint.change import Change
     from paramserver.worker.types.table_spec import table
 
 _HOMES = {
@@ -80,6 +81,7 @@ _HOMES = {
     "Spec": "paramserver.worker",
     "Subscriber": "paramserver.worker",
     "TensorSpec": "paramserver.model.spec",
+    "Change": "paramserver.worker.checkpoint.change",
     "Table": "paramserver.worker",
     "TableCopy": "paramserver.worker",
     "TableReader": "paramserver.worker",
@@ -119,6 +121,7 @@ _HOMES = {
 
 __all__ = [
     "LINEARIZABLE",
+    "Change",
     "Client",
     "Codec",
     "Contributed",

@@ -252,7 +252,8 @@ def _described(model: Description) -> str:
                 str(one.expire_after_steps or "-"),
                 str(one.optimizer),
             )
-            for one in spec.tables
+            for table in spec.tables
+            for one in table.separate
         ]
         lines += ["", *listing(head, rows)]
     return "\n".join(lines)
@@ -342,6 +343,7 @@ def _load(values: flags.Values) -> int:
 def _grow(values: flags.Values) -> int:
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
         tables = client.grow(values["MODEL"], values["max_rows"], timeout=values["timeout"]).spec.tables
+    tables = tuple(one for table in tables for one in (table, *(table.separate if table.shared else ())))
     if values["json"]:
         print(json.dumps({"model": values["MODEL"], "max_rows": {one.name: one.max_rows for one in tables}}))
     else:

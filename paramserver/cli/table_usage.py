@@ -32,13 +32,15 @@ def row_limits(text: str) -> dict[str, int]:
 
 
 def lines(tables: Sequence[TableUsage], width: int | None = None) -> list[str]:
-    return ["", *table(HEAD, list(map(_row, tables)), width, keys=2)] if tables else []
+    return ["", *table(HEAD, [row for one in tables for row in _rows(one)], width, keys=2)] if tables else []
 
 
-def _row(one: TableUsage) -> tuple[str, ...]:
+def _rows(one: TableUsage) -> list[tuple[str, ...]]:
     notes = ["FULL"] * one.full
     if one.other_parts:
         notes.append(f"excludes {one.other_parts} unreachable group{'s' * (one.other_parts > 1)}")
     counts = map(str, (one.admitted, one.evicted, one.filtered, one.rejected))
-    names = escape(one.model_name), escape(one.table)
-    return (*names, str(one.rows), str(one.max_rows), size(one.memory_bytes), *counts, ", ".join(notes))
+    model = escape(one.model_name)
+    names = model, f"total of the {len(one.members)} above" if one.members else escape(one.table)
+    members = [(model, escape(name), str(rows), str(most), *"-----", "") for name, most, rows in one.members]
+    return [*members, (*names, str(one.rows), str(one.max_rows), size(one.memory_bytes), *counts, ", ".join(notes))]

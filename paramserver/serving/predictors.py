@@ -30,7 +30,7 @@ import numpy.typing as npt
 
 from paramserver.common.listing import listed
 from paramserver.worker.publish.subscriber import Weights
-from paramserver.worker.publish.table_readers import TableReaders
+from paramserver.worker.publish.table_readers import TableReader, TableReaders
 
 Predict: TypeAlias = Callable[[Any], Any]
 """A function from the posted JSON value to the predictions, which may contain JSON types and arrays. It raises
@@ -55,8 +55,12 @@ class _Arrays(dict[str, npt.NDArray[Any]]):
 
 
 class _Tables(TableReaders):
-    def __missing__(self, name: str) -> NoReturn:
-        raise MissingTensor(f"the model has no table {name!r}; it has {listed(map(repr, self), ', ') or 'none'}")
+    def __missing__(self, name: str) -> TableReader:
+        try:
+            return super().__missing__(name)
+        except KeyError:
+            known = listed(map(repr, self), ", ") or "none"
+            raise MissingTensor(f"the model has no table {name!r}; it has {known}") from None
 
 
 class NoPredictor(Exception):

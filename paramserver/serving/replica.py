@@ -91,7 +91,9 @@ class LoadedVersions:
         self._taken = (weights.epoch, weights.version, weights.digest)
         with self._lock:
             self._loading, self._candidate, self.pulled = True, None, weights.version
-            self._caches = caches = tuple(one for one in weights.tables.values() if isinstance(one, CachedTable))
+            self._caches = caches = tuple(
+                one for one in weights.tables._stored.values() if isinstance(one, CachedTable)
+            )
         try:
             replica = LoadedVersion(weights.version, weights.epoch, self._make(weights), _tensors(weights), caches)
         except (Exception, SystemExit) as error:  # The receiving thread must survive any error in the user's code.

@@ -36,6 +36,7 @@ from paramserver.worker.api.model import Model as BlockingModel
 from paramserver.worker.api.model import components
 from paramserver.worker.api.model_gather import Gathered
 from paramserver.worker.api.model_steps import Handover as BlockingHandover
+from paramserver.worker.checkpoint.change import Change
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
 from paramserver.worker.cluster.catalogue import Description, ModelSummary, Round
@@ -203,6 +204,7 @@ class Client:
         tables: Mapping[str, TableSpec] | None = None,
         initial_rows: InitialRows | None = None,
         local_update: bool = False,
+        change: Change | None = None,
     ) -> Model:
         """Open or create a model with tensors of the given shapes, and claim a rank.
 
@@ -235,6 +237,7 @@ class Client:
             max_grad_norm,
             initial_rows,
             local_update,
+            change,
         )
         return Model(await settled(opening))
 

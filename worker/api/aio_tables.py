@@ -38,6 +38,14 @@ class Table:
             later(keys, version=version, min_version=min_version, consistency=consistency, timeout=timeout)
         )
 
+    async def write(self, keys: Any, rows: Any, *, timeout: float | None = None) -> None:
+        """Replace rows. It takes the same arguments and raises the same errors as [`paramserver.Table.write`][]."""
+        await settled(self._table._edit(keys, rows, timeout))
+
+    async def delete(self, keys: Any, *, timeout: float | None = None) -> None:
+        """Delete rows. It takes the same arguments and raises the same errors as [`paramserver.Table.delete`][]."""
+        await settled(self._table._edit(keys, None, timeout, deletes=True))
+
 
 class Tables(Mapping[str, Table]):
     """The asyncio version of [`paramserver.Tables`][]."""

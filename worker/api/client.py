@@ -28,7 +28,7 @@ from paramserver.common.names import composed
 from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode as StoredMode
-from paramserver.model.spec import NonFinite, Reduction
+from paramserver.model.spec import ModelSpec, NonFinite, Reduction
 from paramserver.net.tls import Tls
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
@@ -40,6 +40,7 @@ from paramserver.worker.api.model import Model, components
 from paramserver.worker.api.model_admin import ModelAdmin
 from paramserver.worker.api.model_creation import ModelCreator
 from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.checkpoint.change import Change, Plan, apply_change, differs, is_regrouping
 from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.cluster import session as sessions
 from paramserver.worker.cluster.catalogue import Catalogue, Description
@@ -57,13 +58,16 @@ from paramserver.worker.environment import certificates_to_show, from_environmen
 from paramserver.worker.errors import (
     DeadlineExceeded,
     FailedPrecondition,
+    NotFound,
     ParameterServerError,
+    SpecMismatch,
     Unavailable,
 )
 from paramserver.worker.pull.replicas import PullPolicy, ReplicaChooser, checked_policy
 from paramserver.worker.push.gradients import GradientPreparer, Norms
 from paramserver.worker.push.initial_values import Initial, Initializer
 from paramserver.worker.push.local_update import check_local_update
+from paramserver.worker.tables.edits import POLL_S, RowEditor
 from paramserver.worker.tables.loading import InitialRows, check_initial_rows
 from paramserver.worker.transport.channels import GrpcNetwork
 from paramserver.worker.transport.network import Network
@@ -339,6 +343,7 @@ class Client(ClientLocks, ModelAdmin):
         tables: Mapping[str, TableSpec] | None = None,
         initial_rows: InitialRows | None = None,
         local_update: bool = False,
+        change: Change | None = None,
     ) -> Model:
         """Open a model and claim a rank. The model is created if it does not exist.
 
@@ -367,10 +372,12 @@ class Client(ClientLocks, ModelAdmin):
             initial_rows: Pretrained rows for a new model, by table: a pair of integer keys and their rows of shape
                 `keys.shape + (dim,)`, a function that returns an iterator of such pairs, or the path of a safetensors
                 file. They are used only if this client's `initial` is used. All other keys start from the table's
-                random values.
+                random values. The path of an export, in place of the mapping, supplies all tables that it has.
             local_update: Receive each block's sum as soon as it is complete, and repeat the servers' update on this
                 worker instead of downloading the weights. The results are bit-identical, and the worker keeps a copy of
                 the optimizer state. It needs synchronous training.
+            change: Allows an existing model to take these tables and tensors, once its old workers have stopped. The
+                client with `initial` copies the model within `timeout`, and the others wait.
 
         Returns:
             A handle, once the model has its initial weights and the rank is claimed.
@@ -412,6 +419,7 @@ class Client(ClientLocks, ModelAdmin):
                 max_grad_norm,
                 initial_rows,
                 local_update,
+                change,
             )
         )
 
@@ -430,6 +438,7 @@ class Client(ClientLocks, ModelAdmin):
         max_grad_norm: float | None = None,
         initial_rows: InitialRows | None = None,
         local_update: bool = False,
+        change: Change | None = None,
     ) -> Future[Model]:
         self._calls.check()
         plan = StepPlan(max_grad_norm=checked_norm(max_grad_norm))
@@ -463,6 +472,13 @@ class Client(ClientLocks, ModelAdmin):
                 GradientPreparer(layout, push, norms, frozen)
 
         async def work() -> Model:
+            if spec is not None and spec.tables:
+                await self._change(
+                    spec.named(name),
+                    change,
+                    initial if spec.tensors or rank in (0, None, "any") else None,
+                    initial_rows or {},
+                )
             if spec is not None:
                 described = await self._creator.opened(spec, name, initial, initializer, judged)
             else:
@@ -514,6 +530,35 @@ class Client(ClientLocks, ModelAdmin):
             return "; ".join(part for part in known if part)
 
         return self._calls.start(work(), timeout, f"model {name!r}", why)
+
+    async def _change(
+        self, asked: ModelSpec, change: Change | None, initial: Initial | None, rows: InitialRows
+    ) -> None:
+        """Return once an existing model has the tables and tensors of `asked`, if `change` allows that."""
+        while True:
+            try:
+                found = await self._catalogue.describe(asked.name)
+            except NotFound:
+                return
+            if not found.open or not differs(found.spec, asked):
+                return
+            if change is None and not is_regrouping(found.spec, asked):
+                return
+            plan = Plan(found.spec, asked, change or Change())
+            if any(composed(one.name) == composed(asked.name) and one.rank is not None for one in self._models):
+                raise FailedPrecondition(
+                    f"model {asked.name!r} cannot change while this client trains it", "close it first"
+                )
+            if initial is None or found.replacing:
+                await asyncio.sleep(POLL_S)
+                continue
+            editor = RowEditor(self._network, self._cluster, self._routes, self._catalogue)
+            try:
+                await apply_change(editor, self._saver, found, plan, initial, rows)
+            except SpecMismatch:  # Only an older leader compares the specs.
+                cause = "changing a model needs named tables, which a server lacks: it runs an older version"
+                raise FailedPrecondition(cause, "upgrade all servers") from None
+            return
 
     def _rank_before(self, name: str) -> int | None:
         """Return the rank that the session file records for this model, unless the model is already open."""

@@ -27,6 +27,7 @@ from paramserver.common.names import composed
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.versions import SEPARATOR, part_name
+from paramserver.worker.checkpoint.change import adopted, differs
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
@@ -124,12 +125,25 @@ class ModelCreator:
         while True:
             try:
                 return await self._catalogue.create(asked)
+            except FailedPrecondition as error:
+                # Older servers cannot record members. Without their names, the members must start from one scale.
+                shared = [table for table in asked.tables if table.shared]
+                if (
+                    "needs named tables" not in error.cause
+                    or not shared
+                    or any(one.init_scale != table.init_scale for table in shared for one in table.members)
+                ):
+                    raise
+                asked = replace(asked, tables=tuple(replace(table, members=()) for table in asked.tables))
             except SpecMismatch as mismatch:
                 try:
                     found = await self._catalogue.describe(asked.name)
                 except NotFound:
                     continue  # The model was deleted in the meantime.
                 asked = replace(asked, name=found.spec.name)  # The stored name may use another Unicode normalization.
+                if (matched := adopted(found.spec, asked)) != asked:
+                    asked = matched
+                    continue
                 if spec.any_blocks and found.spec == replace(asked, block_bytes=found.spec.block_bytes):
                     return found
                 if spec.any_blocks and asked.tables and found.open and asked.block_bytes != found.spec.block_bytes:
@@ -147,6 +161,8 @@ class ModelCreator:
                 if not found.open and not (holder := await self._removed(found)):
                     continue
                 hint = f"{mismatch.hint}; {start_over(asked.name, self._servers)}"
+                if asked.tables and differs(found.spec, asked):
+                    hint = f"to change its tables or tensors, pass change=paramserver.Change(); otherwise {hint}"
                 if not found.open:
                     hint = f"{holder}; open the model with its own spec, or choose another name"
                 raise SpecMismatch(mismatch.cause, hint, found=found.spec, asked=asked) from None

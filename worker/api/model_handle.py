@@ -27,6 +27,7 @@ from paramserver.worker.push.asynchronous import AsyncEngine
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.gradients import GradientPreparer, Norms
 from paramserver.worker.push.rounds import MemberEngine
+from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S
 from paramserver.worker.types.param_groups import plan_of
 
@@ -62,6 +63,9 @@ class Handle:
             await self.engine.claim(rank)
         elif rank is not None:
             await self.engine.claim_any(before)
+        self.editor = RowEditor(parts["network"], parts["cluster"], parts["routes"], parts["catalogue"])
+        if rank is not None:
+            self.engine.rows.min_edits = await self.editor.counts(described)
 
     def reopen(self, described: Description, timeout: float | None) -> None:
         """Keep the same rank, and switch to the model generation that a loaded checkpoint has created."""

@@ -3,22 +3,34 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import tempfile
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
 
-from paramserver.numerics.tables.keys import HASH, Distinct
+from paramserver.numerics.tables.keys import HASH, Distinct, Keys, distinct, unhashed
+from paramserver.numerics.tables.pages import PAGE_BYTES, Page
 from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import Flat
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.checkpoint import parquet
+from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S
+from paramserver.worker.checkpoint.table_import import ImportedRows
+from paramserver.worker.checkpoint.tables import KEYS, WEIGHTS, SavedTable, spooled
 from paramserver.worker.concurrency.event_loop import LoopThread
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, PullTarget
 from paramserver.worker.tables.arrays import check_names, keys_of, like
+from paramserver.worker.tables.loading import pages_of
 from paramserver.worker.tables.lookup import LookupResult
+from paramserver.worker.tables.names import MergedKeys, Place, place_of, places
 from paramserver.worker.tables.recent_keys import distinct_again
 from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.consistency import ANY, Consistency
@@ -42,8 +54,8 @@ class TableRows(dict[str, Any]):
 class Table:
     """One embedding table of a model, as in `model.tables["ids"]`."""
 
-    def __init__(self, tables: Tables, spec: TableSpec) -> None:
-        self._tables = tables
+    def __init__(self, tables: Tables, place: Place) -> None:
+        self._tables, self._place, spec = tables, place, place.spec
         self.spec = spec
         """The table's row width, optimizer and limits."""
         self.name = spec.name
@@ -105,6 +117,76 @@ class Table:
         want = _want(version, min_version, consistency)
         return self._tables._later({self.name: keys}, want, timeout, lambda rows: rows[self.name])
 
+    def write(self, keys: Any, rows: Any, *, timeout: float | None = None) -> None:
+        """Replace the rows of some keys and reset their optimizer state, even during training.
+
+        Each data group applies its share exactly once, as one command per 2 MiB. A step in flight may then update it.
+
+        Args:
+            keys: Distinct integers of any shape.
+            rows: Finite floats of shape `keys.shape + (dim,)`.
+            timeout: Seconds. The default is the client's timeout.
+
+        Raises:
+            InvalidArgument: A key or a row is invalid, and nothing was written. Or the table is full.
+            FailedPrecondition: The model was replaced, or a server runs an older version.
+            DeadlineExceeded: The call timed out. Some rows may have been written.
+        """
+        self._tables._model.calls.result(self._edit(keys, rows, timeout))
+
+    def delete(self, keys: Any, *, timeout: float | None = None) -> None:
+        """Delete the rows of some keys, which then read as their initial values. It otherwise works like `write`."""
+        self._tables._model.calls.result(self._edit(keys, None, timeout, deletes=True))
+
+    def _edit(self, keys: Any, rows: Any, timeout: float | None, *, deletes: bool = False) -> Future[None]:
+        (handle := self._tables._model).check()
+        model, stored, place = handle.engine.model, self._place.stored_keys(keys), self._place
+        if deletes:
+            hashes, size = distinct(stored).hashes, PAGE_BYTES // 8
+            empty = Page(hashes[:0], np.empty(0, np.int64), np.empty((0, self.spec.dim), np.float32))
+            pages = [replace(empty, evicted=hashes[start : start + size]) for start in range(0, len(hashes), size)]
+        else:
+            pages = list(pages_of(self.spec, (keys, rows), "rows"))
+            if place.number:  # The checks above name the user's keys.
+                pages = list(pages_of(place.stored, (stored, rows), "rows"))
+
+        async def work() -> None:
+            for page in pages:
+                await handle.editor.edit(model, model.spec.tables.index(place.stored), page)
+            handle.engine.rows.min_edits = await handle.editor.counts(model)
+
+        return handle.calls.start(work(), timeout, f"editing table {self.name!r}")
+
+    def scan(self, *, timeout: float = SAVE_TIMEOUT_S) -> Iterator[tuple[Keys, Flat]]:
+        """Return an iterator of (keys, rows) batches with all stored rows of one step, in no useful order.
+
+        The rows are first copied to a temporary file within `timeout` seconds, so a slow reader does not burden the
+        servers. It raises the errors of [`Client.save`][paramserver.Client.save].
+        """
+        (handle := self._tables._model).check()
+        saver, place = handle.admin._saver(), self._place
+
+        async def read(spec: TableSpec, pages: Any, arrived: Callable[[int], None]) -> SavedTable | None:
+            if spec.name != place.stored.name:
+                return None
+            own = spec if place.number is not None else replace(spec, members=())
+            return await spooled(own, pages(), Path(tempfile.gettempdir()), arrived, weights_only=True)
+
+        saver.weights_only, saver.read_table = True, read
+        work = saver.run_model(handle.engine.model, None, lambda _done, _total: None)
+        (table,) = filter(
+            None, handle.calls.result(handle.calls.start(work, timeout, f"reading {self.name!r}", saver.why)).tables
+        )
+        columns = (table if place.number is None else table.members[place.number]).columns
+        return ImportedRows(columns[KEYS].read(0, len(columns[KEYS])), columns[WEIGHTS])()
+
+    def save(self, path: str | os.PathLike[str], *, timeout: float = SAVE_TIMEOUT_S) -> int:
+        """Write the result of `scan` to a Parquet file with the columns `key` and `row`, and return the number of rows.
+
+        It raises the errors of `scan`, and InvalidArgument if the extra `parquet` is not installed.
+        """
+        return parquet.write(path, self.spec.dim, lambda: self.scan(timeout=timeout))
+
 
 class Tables(Mapping[str, Table]):
     """The embedding tables of a model by name, as in `model.tables`. An unknown name raises `KeyError`.
@@ -119,18 +201,30 @@ class Tables(Mapping[str, Table]):
     def __init__(self, model: Handle) -> None:
         self._model = model
         self._specs = model.engine.model.spec.tables
+        self._places = places(self._specs)
 
     def __getitem__(self, name: str) -> Table:
-        for spec in self._specs:
-            if spec.name == name:
-                return Table(self, spec)
-        raise KeyError(f"model {self._model.name!r} has no table {name!r}; its tables are {list(self)}")
+        try:
+            return Table(self, self._place(name))
+        except InvalidArgument:
+            raise KeyError(f"model {self._model.name!r} has no table {name!r}; its tables are {list(self)}") from None
+
+    def _place(self, name: str) -> Place:
+        return self._places.get(name) or place_of(name, self._specs)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._places or any(spec.name == name for spec in self._specs)
 
     def __iter__(self) -> Iterator[str]:
-        return (spec.name for spec in self._specs)
+        return iter(self._places)
 
     def __len__(self) -> int:
-        return len(self._specs)
+        return len(self._places)
+
+    @property
+    def _edits(self) -> int:
+        """A number that increases when this handle writes or deletes rows."""
+        return sum(self._model.engine.rows.min_edits)
 
     def lookup(
         self,
@@ -206,6 +300,11 @@ class _Lookup:
         model.check()
         self._engine, self._want = model.engine, want
         tables = self._engine.model.spec.tables
+        self._merged: MergedKeys | None = None
+        if isinstance(keys, Mapping) and not keys.keys() <= {table.name for table in tables}:
+            plain = {name: unhashed(own.hashes) if isinstance(own, Distinct) else own for name, own in keys.items()}
+            self._merged = MergedKeys(plain, tables)
+            keys = self._merged.keys
         check_names("keys", keys, tables)
         if not keys:
             raise InvalidArgument("keys: no table", "expected the keys of at least one table")
@@ -241,7 +340,7 @@ class _Lookup:
             name: like(given, keys.expand(found.rows[at]).reshape(shape)) if shape else found.rows[at]
             for name, (at, given, keys, shape) in self._asked.items()
         }
-        return TableRows(rows, found.version, found.age_ms)
+        return TableRows(self._merged.split(rows) if self._merged else rows, found.version, found.age_ms)
 
 
 def _want(version: int | None, min_version: int | None, consistency: Consistency | None) -> PullTarget | None:

@@ -14,6 +14,7 @@ A file uses a newer format version only if it needs that version's feature:
 - Version 4 adds DiLoCo fragments (`runs.py`).
 - Version 5 adds asynchronous models. Each row of scalars ends with the block's clocks, which count each rank's pushes.
 - Version 6 adds embedding tables, whose arrays are not read into memory (`tables.py`).
+- Version 7 adds the members of tables.
 
 `unpacked` is the inverse of `packed`. It checks everything against the spec and the digests before it returns, and
 raises only CheckpointError. File formats are handled in `files.py`.
@@ -47,7 +48,7 @@ from paramserver.worker.checkpoint.tables import SavedTable, verified
 from paramserver.worker.errors import CheckpointError
 
 KIND = "paramserver checkpoint"
-VERSION = 6
+VERSION = 7
 OPTIMIZER, SCALARS, STATE, UNFINISHED = "optimizer/", "optimizer/scalars", "state/", "unfinished/"
 STEP_MAX = 2**62
 TEXT_BYTES_MAX = 32 << 20
@@ -147,10 +148,11 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
     if unfinished is not None:
         text["unfinished"] = [list(run) for run in unfinished.blocks]
     if checkpoint.tables:
-        text |= {"version": 6, "table_updates": [table.updates for table in checkpoint.tables]}
+        version = 7 if any(table.members for table in checkpoint.spec.tables) else 6
+        text |= {"version": version, "table_updates": [table.updates for table in checkpoint.tables]}
     if checkpoint.part_clocks:
         text["part_clocks"] = [list(one) for one in checkpoint.part_clocks]
-    for table in checkpoint.tables:
+    for table in (one for stored in checkpoint.tables for one in stored.with_members):
         arrays |= table.named(table.columns)
         digests |= table.named(table.digests)
     return arrays, json.dumps(text)

@@ -35,7 +35,7 @@ from paramserver.worker.checkpoint.file_arrays import (
 )
 from paramserver.worker.checkpoint.file_flat import is_large
 from paramserver.worker.checkpoint.runs import packed_all, unpacked_all
-from paramserver.worker.checkpoint.tables import DIGESTS, TABLES
+from paramserver.worker.checkpoint.tables import DIGESTS, SPECS, TABLES
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 
 SAFETENSORS, NPZ = ".safetensors", ".npz"
@@ -88,7 +88,7 @@ def write(path: Path, *fragments: Checkpoint, weights_only: bool = False) -> int
     """Write the file atomically, replacing any existing file, and return its size in bytes. Raises CheckpointError."""
     weights = {name: values for one in fragments for name, values in weights_of(one).items()}
     digests: dict[str, str] = {}
-    for table in fragments[0].tables:
+    for table in (one for stored in fragments[0].tables for one in stored.with_members):
         weights |= table.named(table.columns)
         digests |= table.named(table.digests)
     arrays, text = (weights, None) if weights_only else packed_all(fragments)
@@ -96,6 +96,8 @@ def write(path: Path, *fragments: Checkpoint, weights_only: bool = False) -> int
         with replacing(path) as temporary:
             if _kind(path) == SAFETENSORS and (digests or any(isinstance(one, FileArray) for one in arrays.values())):
                 exported = {"format": "pt", **({DIGESTS: json.dumps(digests)} if digests else {})}
+                if specs := [one.to_json() for table in fragments[0].spec.tables for one in table.separate]:
+                    exported[SPECS] = json.dumps(specs)
                 metadata = exported if text is None else {TEXT: text}
                 with PacedFile(temporary) as file:
                     write_safetensors(file, arrays, metadata)

@@ -86,7 +86,7 @@ class Loader:
         return "; ".join([*([self._catalogue.problem] if self._catalogue.problem else []), *problems])
 
     async def run(
-        self, checkpoint: Checkpoint, name: str, progress: Progress, open_: Open | None = None
+        self, checkpoint: Checkpoint, name: str, progress: Progress, open_: Open | None = None, changes: bool = False
     ) -> Description:
         """Load the checkpoint under `name`, and return the new model.
 
@@ -95,7 +95,7 @@ class Loader:
         load is in progress or the lease expired.
         """
         spec = replace(checkpoint.spec, name=name)
-        grant = await self._catalogue.load(spec, checkpoint.step, checkpoint.rates)
+        grant = await self._catalogue.load(spec, checkpoint.step, checkpoint.rates, changes)
         filling = self._send_and_open(grant, checkpoint, Layout(spec), progress, open_ or self._catalogue.open)
         return await self._under_lease(grant, filling)
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -16,12 +18,14 @@ import numpy as np
 from paramserver.common.listing import listed
 from paramserver.numerics.tables.keys import Keys, buckets_of, hashed
 from paramserver.numerics.tables.pages import PAGE_BYTES
-from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.tables.spec import MEMBER_BITS, ROWS_MAX, TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.checkpoint.file_arrays import FileArray, open_safetensors
 from paramserver.worker.checkpoint.files import SAFETENSORS, TEXT
 from paramserver.worker.checkpoint.tables import DIGESTS, KEYS, TABLES, WEIGHTS, array_name
 from paramserver.worker.errors import CheckpointError, InvalidArgument
+from paramserver.worker.tables.arrays import pair_of
+from paramserver.worker.tables.names import Place, is_unnamed, place_of, places, with_members
 
 _KEY_NAME = re.compile(r"(^|[^a-z])(keys?|ids?|index|indexes|indices)$", re.IGNORECASE)
 
@@ -48,12 +52,75 @@ class ImportedRows:
             yield self.keys[start : start + size], rows
 
 
+@dataclass(frozen=True, slots=True)
+class _MemberRows:
+    """The initial rows of the members of a shared table, under their stored keys."""
+
+    given: Sequence[tuple[Place, Any]]
+
+    def __call__(self) -> Iterator[tuple[Keys, Flat]]:
+        for place, rows in self.given:
+            for chunk in rows() if callable(rows) else [rows]:
+                keys, values = pair_of(place.spec, chunk, "initial rows")
+                yield place.stored_keys(keys), values
+
+
 def with_files_opened(rows: Any, tables: Sequence[TableSpec]) -> Any:
-    """Return `initial_rows` with each path replaced by `ImportedRows`. The caller must check all other values."""
+    """Return `initial_rows` by stored name, with paths opened. Raises InvalidArgument or CheckpointError."""
+    if isinstance(rows, str | os.PathLike):
+        rows = from_export(rows, tables, tables)
     if not isinstance(rows, Mapping):
         return rows
-    paths = [table for table in tables if isinstance(rows.get(table.name), str | os.PathLike)]
-    return {**rows, **{table.name: imported(table, rows[table.name]) for table in paths}}
+    found, known = {}, places(tables)
+    for name, given in rows.items():
+        place = place_of(name, tables)
+        if not isinstance(given, str | os.PathLike):
+            found[place.spec.name] = given
+        elif place.stored.shared and (own := from_export(given, [place.spec], tables, required=place.spec.shared)):
+            found |= own
+        else:
+            found[place.spec.name] = imported(place.spec, given)
+    for table in (one for one in tables if one.shared):
+        if members := [(known[one.name], found.pop(one.name)) for one in table.members if one.name in found]:
+            found.setdefault(table.name, _MemberRows(members))
+    return found
+
+
+def open_export(path: str | os.PathLike[str]) -> tuple[dict[str, FileArray], dict[str, str]]:
+    """Return the arrays and the metadata of a safetensors file. Raises InvalidArgument or CheckpointError."""
+    if not (path := Path(os.path.expanduser(path))).is_file() or path.suffix.lower() != SAFETENSORS:
+        raise InvalidArgument(f"{str(path)!r} is not an existing {SAFETENSORS} file", "pass the path of an export")
+    return open_safetensors(path)
+
+
+def from_export(
+    path: Any, wanted: Sequence[TableSpec], tables: Sequence[TableSpec], *, required: bool = True
+) -> dict[str, Any]:
+    """Return the rows that an export has for the `wanted` tables among a model's `tables`, by the user's names."""
+    arrays, own, found = open_export(path)[0], places(wanted), dict[str, Any]()
+    names = [name.split("/")[1] for name in arrays if name.startswith(TABLES) and name.endswith(f"/{KEYS}")]
+    for name in names:
+        stored = replace(
+            wanted[0], name=name, dim=arrays[array_name(name, WEIGHTS)].shape[-1], max_rows=ROWS_MAX, members=()
+        )
+        if name in own:
+            found[name] = imported(own[name].spec, path)
+        elif is_unnamed(stored) and any(name.rpartition(".")[0] == one.rpartition(".")[0] for one in own):
+            for at, member in enumerate(with_members(stored, places(tables)).members):
+                if member.name in own:
+                    found[member.name] = partial(_member_of, imported(stored, path), at)
+    if required and (missing := listed((repr(name) for name in own if name not in found), ", ")):
+        cause = f"{str(path)!r} has no rows for table {missing}; its tables are {listed(names, ', ') or 'none'}"
+        if not found:
+            raise CheckpointError(cause, "pass initial_rows for each table by name")
+        logging.getLogger("paramserver").warning(cause)
+    return found
+
+
+def _member_of(rows: ImportedRows, number: int) -> Iterator[tuple[Keys, Flat]]:
+    for keys, values in rows():
+        own = keys >> MEMBER_BITS == number
+        yield keys[own] - (number << MEMBER_BITS), values[own]
 
 
 def imported(spec: TableSpec, path: str | os.PathLike[str]) -> ImportedRows:

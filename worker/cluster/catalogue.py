@@ -106,6 +106,8 @@ class Description:
     """The number of rollbacks. If the published weights are split into parts, a rollback of any part counts."""
     newest: tuple[Description, ...] = ()
     """The models that hold the newest version, if the request asked for them."""
+    replacing: bool = False
+    """Whether the next generation of the model is being loaded."""
 
     @property
     def parts(self) -> int:
@@ -351,6 +353,7 @@ class Catalogue:
             rates=rates_of(message),
             published=published_of(message),
             rollbacks=message.rollbacks,
+            replacing=message.replacing,
             newest=tuple(map(self._description, message.newest)),
         )
 
@@ -359,8 +362,10 @@ class Catalogue:
         answer = await self._of(model, self._command(Method.CLAIM_INITIALIZATION, request))
         return read(InitClaim, answer)
 
-    async def open(self, model: Description, epoch: int) -> Description:
+    async def open(self, model: Description, epoch: int, replaces: Description | None = None) -> Description:
         request = pb.OpenModelRequest(model=model.model, generation=model.generation, epoch=epoch)
+        if replaces is not None:
+            request.replaces, request.view = replaces.model, replaces.view.number
         # Other calls retry after NOT_OPEN, but this call must not. Here NOT_OPEN means that a block has no initial
         # value from this epoch, which a retry cannot fix.
         opening = self._command(Method.OPEN_MODEL, request, frozenset({Reason.NOT_OPEN}))
@@ -448,13 +453,16 @@ class Catalogue:
         request = pb.BackupRequest(session=await self._open_session(), secret=self._session.secret)
         return await self._call(Method.BACKUP, request)
 
-    async def load(self, spec: ModelSpec, step: int, rates: tuple[tuple[int, float], ...]) -> LoadGrant:
+    async def load(
+        self, spec: ModelSpec, step: int, rates: tuple[tuple[int, float], ...], changes: bool = False
+    ) -> LoadGrant:
         request = pb.LoadModelRequest(
             spec=_checked(spec),
             step=step,
             rates=[pb.RateFrom(step=at, learning_rate=rate) for at, rate in rates],
             stripes=True,
             shifts=True,
+            changes=changes,
         )
         answer = await self._command(Method.LOAD_MODEL, request)
         return LoadGrant(self._description(answer.model), answer.epoch, answer.lease_ms)

@@ -568,7 +568,7 @@ class Subscriber:
                 if pause < end - now:
                     raise
         weights: Weights = yield partial(self._core.trained, found)
-        weights.tables.update(tables)
+        weights.tables._add(tables)
         return weights
 
     def _round(

@@ -6,17 +6,18 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.numerics.tables.keys import HASH, Distinct, Hashes, distinct, initial_rows, unhashed
 from paramserver.numerics.tables.pages import Page
-from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.tables.spec import MEMBER_BITS, TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.tables.arrays import keys_of, like
+from paramserver.worker.tables.names import Place, full_name, places
 
 
 class TableReader(ABC):
@@ -63,11 +64,39 @@ class TableReader(ABC):
         """Return a new array with one row for each key hash. The hashes must be ascending."""
 
 
+class _MemberReader(TableReader):
+    """One member of a shared table."""
+
+    def __init__(self, place: Place, stored: TableReader) -> None:
+        self.spec, self._place, self.stored = place.spec, place, stored
+
+    def rows(self) -> tuple[npt.NDArray[np.int64], Flat]:
+        keys, values = self.stored.rows()
+        own = keys >> MEMBER_BITS == self._place.number
+        return keys[own] % (1 << MEMBER_BITS), values[own]
+
+    def _rows(self, hashes: Hashes) -> Flat:
+        return cast(Flat, self.stored.lookup(self._place.stored_keys(unhashed(hashes))))
+
+
 class TableReaders(dict[str, TableReader]):
     """The tables of a version by name, as in `weights.tables`. An unknown name raises `KeyError`."""
 
-    def __missing__(self, name: str) -> NoReturn:
-        raise KeyError(f"the weights have no table {name!r}; their tables are {list(self)}")
+    def _add(self, stored: Mapping[str, TableReader]) -> None:
+        for name, place in places(one.spec for one in stored.values()).items():
+            self[name] = stored[name] if place.number is None else _MemberReader(place, stored[place.stored.name])
+
+    @property
+    def _stored(self) -> dict[str, TableReader]:
+        return {one.spec.name: one for one in (getattr(own, "stored", own) for own in self.values())}
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(name) or name in self._stored
+
+    def __missing__(self, name: str) -> TableReader:
+        if (found := self._stored.get(name) or self.get(full_name(name, self))) is None:
+            raise KeyError(f"the weights have no table {name!r}; their tables are {list(self)}")
+        return found
 
     def lookup(self, keys: Mapping[str, Any]) -> dict[str, Any]:
         """Return the rows of several tables, by table name.

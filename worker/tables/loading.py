@@ -73,7 +73,7 @@ class RowLoader:
         """
         for position, table in enumerate(model.spec.tables):
             if table.name in self._rows:
-                pages = _pages(table, self._rows[table.name])
+                pages = pages_of(table, self._rows[table.name])
                 while (page := await self._aside(partial(next, pages, None))) is not None:
                     await all_of(self._send(model, epoch, position, page, part) for part in range(model.parts))
 
@@ -91,18 +91,18 @@ class RowLoader:
             raise to_error(refusal) from None
 
 
-def _pages(table: TableSpec, given: Any) -> Iterator[Page]:
+def pages_of(table: TableSpec, given: Any, what: str = "initial rows") -> Iterator[Page]:
     size = max(1, PAGE_BYTES // (16 + 4 * table.width))
-    expires = bool(table.expire_after_steps)
+    expires = bool(table.expire_after_steps) and what == "initial rows"
     for chunk in given() if callable(given) else [given]:
         if isinstance(chunk, Page):
             yield chunk
             continue
-        keys, rows = pair_of(table, chunk, "initial rows")
+        keys, rows = pair_of(table, chunk, what)
         found = distinct(keys)
         if len(found.hashes) < len(keys):
             repeated = keys[np.bincount(found.inverse)[found.inverse] > 1][0]
-            raise InvalidArgument(f"initial rows of table {table.name!r}: key {repeated} is repeated")
+            raise InvalidArgument(f"{what} of table {table.name!r}: key {repeated} is repeated")
         if expires and rows.any():
             expires = False
             log.warning(
@@ -116,5 +116,5 @@ def _pages(table: TableSpec, given: Any) -> Iterator[Page]:
             hashes, values = found.hashes[start : start + size], rows[order[start : start + size]]
             if not (finite := np.isfinite(values).all(axis=1)).all():
                 key = keys[order[start + finite.argmin()]]
-                raise InvalidArgument(f"initial rows of table {table.name!r}: the row of key {key} is not finite")
+                raise InvalidArgument(f"{what} of table {table.name!r}: the row of key {key} is not finite")
             yield Page(hashes, np.zeros(len(hashes), STEP), pretrained(table.optimizer, values))

@@ -61,6 +61,8 @@ class _Request:
 class RowReader(Puller):
     """Reads rows for one model handle."""
 
+    min_edits: Sequence[int] = ()
+    """For each part, the number of writes and deletions that a replica must have applied to serve a lookup."""
     _seen = 0
     """The highest version that a read of the newest rows has returned. Later reads never return a lower version."""
 
@@ -163,6 +165,7 @@ class RowReader(Puller):
             placement_epoch=model.placement_epoch,
             block=self._layout.blocks + request.part,
             min_clocks=want.min_clocks,
+            min_edits=self.min_edits[request.part] if self.min_edits else 0,
             keys=pack_keys(request.hashes),
             linearizable=want.consistency.linearizable,
             bounded_ms=want.consistency.bounded_ms,

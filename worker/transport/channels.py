@@ -77,6 +77,7 @@ RESPONSES: dict[Method, Callable[[bytes], Any]] = {
     Method.GATHER: pb.GatherResponse.FromString,
     Method.PUT_STATE: pb.PutStateResponse.FromString,
     Method.GET_STATE: pb.GetStateResponse.FromString,
+    Method.EDIT_ROWS: pb.EditRowsResponse.FromString,
     Method.LOAD_ROWS: pb.LoadRowsResponse.FromString,
 }
 

@@ -48,6 +48,7 @@ class Method(StrEnum):
     PUT_STATE = "Data/PutState"
     GET_STATE = "Data/GetState"
     LOAD_ROWS = "Data/LoadRows"
+    EDIT_ROWS = "Data/EditRows"
 
 
 READS = {"PullRequest": "Data/Pull", "LookupRequest": "Data/Lookup"}

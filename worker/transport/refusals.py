@@ -74,6 +74,9 @@ def _exception(refusal: Refusal) -> errors.ParameterServerError:
                 f"the model needs {_NEWER_MODES[refusal.received]}, which a server lacks: it runs an older version",
                 "upgrade all servers; until then use mode=paramserver.bsp()",
             )
+        case Reason.INVALID if refusal.field == "tables" and "keyword argument 'members'" in refusal.message:
+            cause = "the model needs named tables, which a server lacks: it runs an older version"
+            return errors.FailedPrecondition(cause, "upgrade all servers")
         case Reason.GONE:
             return errors.Gone(_cause(refusal), refusal.hint, version=refusal.version)
         case Reason.NON_FINITE:

@@ -1,0 +1,88 @@
+"""Implements `paramserver table read|write|delete|save`."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
+
+from paramserver.cli import codes, flags
+from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, SERVERS, Verb
+from paramserver.cli.codes import CommandError
+from paramserver.cli.flags import Flag
+from paramserver.cli.models import MODEL, SOME, TIMEOUT, connected
+from paramserver.cli.text import SENTENCE_MAX, escape
+
+if TYPE_CHECKING:
+    from paramserver.worker.api.model_tables import Table
+
+
+def _keys(text: str) -> list[int]:
+    with contextlib.suppress(ValueError):
+        return [int(one) for one in text.split(",")]
+    raise ValueError("expected integers, separated by commas")
+
+
+def _rows(text: str) -> list[list[float]]:
+    with contextlib.suppress(ValueError):
+        if len(set(map(len, rows := [[float(one) for one in row.split(",")] for row in text.split(";")]))) == 1:
+            return rows
+    raise ValueError("expected rows of equal width, with commas between values and semicolons between rows")
+
+
+@contextlib.contextmanager
+def _table(values: flags.Values) -> Iterator[Table]:
+    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
+        try:
+            table = client.model(values["MODEL"]).tables[values["TABLE"]]
+        except KeyError as error:
+            raise CommandError(escape(error.args[0], SENTENCE_MAX), code=codes.USAGE) from None
+        yield table
+
+
+def _done(values: flags.Values, what: str, count: int) -> int:
+    print(json.dumps({what: count}) if values["json"] else f"{what} {count} rows of {escape(values['TABLE'])}")
+    return codes.OK
+
+
+def _read(values: flags.Values) -> int:
+    with _table(values) as table:
+        rows = table.lookup(values["keys"], timeout=values["timeout"]).tolist()
+    lines = (f"{key}\t{','.join(f'{one:.9g}' for one in row)}" for key, row in zip(values["keys"], rows, strict=True))
+    print(json.dumps({"keys": values["keys"], "rows": rows}) if values["json"] else "\n".join(lines))
+    return codes.OK
+
+
+def _write(values: flags.Values) -> int:
+    with _table(values) as table:
+        table.write(values["keys"], values["rows"], timeout=values["timeout"])
+    return _done(values, "wrote", len(values["keys"]))
+
+
+def _delete(values: flags.Values) -> int:
+    with _table(values) as table:
+        table.delete(values["keys"], timeout=values["timeout"])
+    return _done(values, "deleted", len(values["keys"]))
+
+
+def _save(values: flags.Values) -> int:
+    with _table(values) as table:
+        return _done(values, "saved", table.save(values["PATH"], timeout=values["timeout"]))
+
+
+TABLE = Flag("TABLE", "the table's name", flags.name_value, metavar="TABLE", required=True)
+KEYS = Flag("--keys", "the keys, separated by commas", _keys, metavar="KEYS", required=True, repeats=True)
+ROWS = Flag("--rows", "one row per key, such as '0.1,0.2;0.3,0.4'", _rows, metavar="ROWS", required=True)
+PATH = Flag("PATH", "the Parquet file to write", flags.path, metavar="PATH", required=True)
+
+
+def _verb(name: str, description: str, example: str, work: Callable[[flags.Values], int], *own: Flag) -> Verb:
+    epilog = f"example:\n  paramserver table {name} clicks user {example} {SOME}\n"
+    return Verb(description, epilog, (MODEL, TABLE, *own, SERVERS, TIMEOUT, JSON), f"table {name}", work)
+
+
+READ = _verb("read", "Print rows. A key without a row has its initial value.", "--keys 7,8", _read, KEYS)
+WRITE = _verb("write", "Replace rows and reset their optimizer state.", "--keys 7 --rows 0.1,0.2", _write, KEYS, ROWS)
+DELETE = _verb("delete", "Delete rows, even during training.", "--keys 7,8", _delete, KEYS)
+SAVE = _verb("save", "Save all stored rows of one step as Parquet.", "user.parquet", _save, PATH)
