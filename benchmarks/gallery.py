@@ -99,6 +99,8 @@ EXAMPLES = (
             "trains.", 2, "torch", result="result"),
     Example("dlrm", "TorchRec's DLRM with [its tables on the servers](guide/tables-pytorch.md).", 2, "torchrec",
             result="result"),
+    Example("three_days", "A recommender that [gains a feature](guide/tables.md#change-a-model) on day 2.", 1,
+            "torchrec", result="day"),
     Example("maddpg", "Multi-agent DDPG with asynchronous updates and shared target networks.", 2, "lab",
             result="result"),
     Example("mapreduce_stats", "Exactly-once statistics over sharded files in a [table](guide/tables.md), with a "

@@ -13,10 +13,12 @@ try:
         EmbeddingBagCollection as EmbeddingBagCollection,
     )
     from paramserver.worker.adapters.pytorch.embedding.collections import EmbeddingCollection as EmbeddingCollection
-    from paramserver.worker.adapters.pytorch.embedding.collections import convert_collections as convert_collections
+    from paramserver.worker.adapters.pytorch.embedding.conversion import convert_collections as convert_collections
     from paramserver.worker.adapters.pytorch.embedding.modules import Embedding as Embedding
     from paramserver.worker.adapters.pytorch.embedding.modules import EmbeddingBag as EmbeddingBag
     from paramserver.worker.adapters.pytorch.embedding.modules import attach_tables as attach_tables
+    from paramserver.worker.adapters.pytorch.embedding.plain import to_plain as to_plain
+    from paramserver.worker.adapters.pytorch.embedding.prefetching import prefetch_rows as prefetch_rows
     from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer as DistributedOptimizer
     from paramserver.worker.adapters.pytorch.run.api import Run as Run
 except ModuleNotFoundError as error:
@@ -34,4 +36,6 @@ __all__ = [
     "Run",
     "attach_tables",
     "convert_collections",
+    "prefetch_rows",
+    "to_plain",
 ]

@@ -30,7 +30,7 @@ SYSTEMS = {
     "ddp": "DDP with sparse gradients",
     "collection": "`EmbeddingBagCollection`",
     "torchrec": "TorchRec",
-    "prefetch": "The collection with `prefetch`",
+    "prefetch": "The collection with `prefetch_rows`",
     "any_key": "The collection with `any_key=True`",
     "modules": "One `EmbeddingBag` per table",
 }

@@ -51,6 +51,14 @@ class Recommender(torch.nn.Module):
         return self.top(torch.cat([self.bottom(dense), rows], 1))
 
 
+class Draws(torch.utils.data.Dataset):
+    def __init__(self, keys_of: Any) -> None:
+        self._keys_of = keys_of
+
+    def __getitem__(self, step: int) -> torch.Tensor:
+        return self._keys_of(step)
+
+
 def distributed(system: str, net: Recommender) -> tuple[Any, Any]:
     """Return the module to call and its optimizer."""
     if system not in ("ddp", "torchrec"):
@@ -132,14 +140,13 @@ def train(directory: Path, system: str, tables: int, batch: int, steps: int, row
 
     # Short runs draw their keys in advance, so that the time between two records is exactly one step.
     keys_of = draw if rows else [draw(step) for step in range(steps + 1)].__getitem__
-    following = keys_of(first)
+    loader = torch.utils.data.DataLoader(Draws(keys_of), batch_size=None, sampler=range(first, steps + 1))
+    if system == "prefetch":
+        paramserver.torch.prefetch_rows(loader, net, net.jagged)
     with log.open("a", buffering=1) as file:
-        for step in range(first, steps):
-            keys, following = following, keys_of(step + 1)
+        for step, keys in zip(range(first, steps), loader, strict=False):
             optimizer.zero_grad()
             net(torch.randn(batch, DENSE), keys).square().mean().backward()
-            if system == "prefetch":
-                net.sparse.prefetch(net.jagged(following))
             optimizer.step()
             if ours and step == 1:
                 await_standbys(directory / "log")

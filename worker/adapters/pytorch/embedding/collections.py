@@ -2,31 +2,41 @@
 
 Tables of equal width share one *stored table* on the servers, so every stage of a step handles their rows in one pass.
 The upper 32 bits of a stored key identify the table (T6 shared-tables). A table that accepts any int64 has no bits to
-spare, so it is stored alone. Each stored table is an `Embedding` submodule, which `DistributedOptimizer` trains.
+spare, so it is stored alone. So is a table with a limit, expiry or optimizer of its own. Each
+stored table is an `Embedding` submodule, which `DistributedOptimizer` trains.
 """
 
 from __future__ import annotations
 
 import math
 import sys
+import warnings
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from numbers import Integral
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 import torch
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.listing import listed
+from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.tables.keys import Distinct, Keys
-from paramserver.numerics.tables.spec import ROWS_MAX
+from paramserver.numerics.tables.spec import MEMBER_BITS, ROWS_MAX
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.staging import to_device
 from paramserver.worker.adapters.pytorch.embedding.modules import Embedding, expanded, look_up
-from paramserver.worker.adapters.pytorch.embedding.sparse_features import Feature, read_features
+from paramserver.worker.adapters.pytorch.embedding.sparse_features import Feature, read_features, unpadded
 from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.tables.names import shared_name
+from paramserver.worker.types.table_spec import table
+
+_UNWEIGHTED = (
+    "the batch has weights, which this collection ignores, although TorchRec applies them under "
+    "DistributedModelParallel; create the collection with is_weighted=True, or remove the weights"
+)
 
 
 @dataclass
@@ -48,51 +58,145 @@ class _Output(NamedTuple):
     table: _Config
     offset: int
     limit: int | None
+    padding: int | None
+
+
+_ALONE = ("max_rows", "expire_after_steps")
+"""The options that a table can have only if it is stored alone."""
+_PER_MEMBER = ("init_scale", "seed", "padding_idx")
+
+
+class CollectionTable:
+    """One table of a collection, as in `collection.embedding_bags["user"]`."""
+
+    def __init__(self, stored: Embedding, config: _Config, padding_idx: int | None) -> None:
+        self._stored, self._config, self._number = stored, config, stored._members.index(config.name)
+        self.num_embeddings, self.embedding_dim, self.padding_idx = (
+            config.num_embeddings,
+            config.embedding_dim,
+            padding_idx,
+        )
+
+    @property
+    def requires_grad(self) -> bool:
+        return self._stored.touched.requires_grad and self._number not in self._stored._frozen
+
+    def requires_grad_(self, requires_grad: bool = True) -> Self:
+        """Freeze or unfreeze only this table."""
+        stored, everyone = self._stored, frozenset(range(len(self._stored._members)))
+        frozen = stored._frozen if stored.touched.requires_grad else everyone
+        frozen = frozen - {self._number} if requires_grad else frozen | {self._number}
+        stored._frozen = frozenset() if frozen == everyone else frozen
+        stored.touched.requires_grad_(frozen != everyone)
+        return self
+
+    def __getattr__(self, name: str) -> Any:
+        hint = "; its rows are on the servers, so use optimizer.model.tables[name] or paramserver.torch.to_plain"
+        raise AttributeError(f"a table of a collection has no attribute {name!r}" + hint * (name == "weight"))
 
 
 class _Collection(torch.nn.Module):
+    _pooling = False
+
     def __init__(self, tables: Iterable[Any], device: Any, any_key: bool | Collection[str], **options: Any) -> None:
         super().__init__()
         given = list(tables)
-        configs = [_config(one) for one in given]
+        configs = [_config(one, initialized=_has_scale(options, one)) for one in given]
         self._configs = [own if isinstance(one, Mapping) else one for one, own in zip(given, configs, strict=True)]
         names = [one.name for one in configs]
         if not names or len(set(names)) < len(names):
             raise InvalidArgument(f"tables named {names}", "pass at least one table, and give each its own name")
-        unlimited = set(names if any_key is True else any_key or ())
-        if unknown := unlimited - set(names):
-            raise InvalidArgument(f"any_key: there is no table {min(unknown)!r}", "pass True, or a list of table names")
+        self._unlimited = unlimited = set(names if any_key is True else any_key or ())
+        check_named({"any_key": dict.fromkeys(unlimited)} | options, names)
         self._features = Counter(feature for one in configs for feature in one.feature_names)
+        own = {name: options_of(options, name) for name in names}
         groups: dict[int | str, list[_Config]] = {}
         for one in configs:
-            groups.setdefault(one.name if one.name in unlimited else one.embedding_dim, []).append(one)
+            special = {key for key in own[one.name] if isinstance(options[key], Mapping) and key not in _PER_MEMBER}
+            special |= own[one.name].keys() & {*_ALONE, *([] if self._pooling else ["padding_idx"])}
+            groups.setdefault(one.name if special or one.name in unlimited else one.embedding_dim, []).append(one)
         self._outputs: dict[Embedding, list[_Output]] = {}
+        self._tables: dict[str, CollectionTable] = {}
         device = None if device is None or torch.device(device).type == "meta" else device
+        paddings = {one.name: _padding(one, own[one.name].pop("padding_idx", None), unlimited) for one in configs}
         for group in groups.values():
-            members, dim = sorted(one.name for one in group), group[0].embedding_dim
-            # The name depends on the members, so that other tables can never be mistaken for the stored ones.
-            name = members[0] if len(group) == 1 else f"width{dim}-{crc32c(repr(members).encode()):08x}"
-            sized = {"max_rows": sum(one.num_embeddings for one in group)} | options
-            if options.get("seed") is not None:  # Stored tables with equal seeds would have equal initial rows.
-                sized["seed"] ^= crc32c(name.encode())
+            ordered, dim = sorted(group, key=lambda one: one.name), group[0].embedding_dim
+            members = [one.name for one in ordered]
+            name = members[0] if len(group) == 1 else shared_name(dim, members)
+            common = (
+                own[name]
+                if len(group) == 1
+                else {key: one for key, one in options.items() if not isinstance(one, Mapping)}
+            )
+            sized = {"max_rows": sum(one.num_embeddings for one in group)} | _seeded(common, name)
+            sized["padding_idx"] = None if self._pooling else paddings.get(name)
             self._modules[name] = stored = Embedding(None, dim, device=device, **sized)
             stored._members = members
+            for one in ordered if len(group) > 1 else ():
+                start = {key: value for key, value in _seeded(own[one.name], one.name).items() if key in _PER_MEMBER}
+                stored._shared = (*stored._shared, table(dim, sgd(0.0), max_rows=one.num_embeddings, **start))
+            self._tables |= {one.name: CollectionTable(stored, one, paddings[one.name]) for one in group}
             self._outputs[stored] = [
-                _Output(self._name(feature, one), feature, one, members.index(one.name) << 32, limit)
+                _Output(
+                    self._name(feature, one),
+                    feature,
+                    one,
+                    members.index(one.name) << MEMBER_BITS,
+                    limit,
+                    paddings[one.name] if self._pooling else None,
+                )
                 for one in group
                 for limit in [None if one.name in unlimited else one.num_embeddings]
                 for feature in one.feature_names
             ]
+        self._tables = {name: self._tables[name] for name in names}
         self._widths = {self._name(name, one): one.embedding_dim for one in configs for name in one.feature_names}
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the output."""
+        return next(iter(self._outputs)).touched.device
+
+    def requires_grad_(self, requires_grad: bool = True) -> Self:
+        """Freeze or unfreeze all tables. Raises nothing."""
+        for one in self._tables.values():
+            one.requires_grad_(requires_grad)
+        return self
+
+    def _bags(self, features: Any) -> dict[Embedding, list[Feature]]:
+        """Return the feature of each output, by stored table. A bag's padding keys are left out."""
+        if isinstance(features, torch.fx.Proxy):
+            hint = "use TrainPipelineBase or a plain loop, with paramserver.torch.prefetch_rows(loader, module)"
+            raise InvalidArgument("a collection cannot be traced by torch.fx, as TrainPipelineSparseDist does", hint)
+        batch = read_features(features, self._features)
+        return {
+            stored: [unpadded(batch[one.feature], one.padding) for one in own] for stored, own in self._outputs.items()
+        }
+
+    def _split(self, stored: Embedding, parts: Sequence[torch.Tensor], idle: set[int]) -> Sequence[torch.Tensor]:
+        """Let the backward pass add the members with no gradient in any of their `parts` to `idle`."""
+
+        def note(gradients: Sequence[torch.Tensor | None]) -> None:
+            used = {
+                one.offset >> MEMBER_BITS
+                for one, own in zip(self._outputs[stored], gradients, strict=True)
+                if own is not None
+            }
+            idle.clear()
+            idle.update(set(range(len(stored._members))) - used)
+
+        if stored._shared and parts[0].grad_fn is not None:
+            parts[0].grad_fn.register_prehook(note)
+        return parts
 
     def _name(self, feature: str, table: _Config) -> str:
         return feature if self._features[feature] == 1 else f"{feature}@{table.name}"
 
-    def _keys(self, features: Mapping[str, Feature]) -> dict[Embedding, Keys]:
+    def _keys(self, bags: Mapping[Embedding, list[Feature]]) -> dict[Embedding, Keys]:
         """Return the keys for each stored table, in the order of its outputs."""
         found = {}
         for stored, outputs in self._outputs.items():
-            parts = [features[one.feature].keys.ravel() for one in outputs]
+            parts = [one.keys.ravel() for one in bags[stored]]
             keys, counts = np.concatenate(parts), [len(part) for part in parts]
             if outputs[0].limit is not None:
                 limits = np.array([one.limit for one in outputs], np.uint64).repeat(counts)
@@ -124,12 +228,14 @@ class _Collection(torch.nn.Module):
             InvalidArgument: A feature is missing or malformed.
             IndexError: A key is out of range.
         """
-        for stored, keys in self._keys(read_features(features, self._features)).items():
-            stored._announced = keys
+        for stored, keys in self._keys(self._bags(features)).items():
+            stored.__dict__.update(_announced=keys, _looks_ahead=False)
 
 
 class EmbeddingBagCollection(_Collection):
     """A replacement for `torchrec.EmbeddingBagCollection` whose rows are stored on the servers."""
+
+    _pooling = True
 
     def __init__(
         self,
@@ -149,7 +255,8 @@ class EmbeddingBagCollection(_Collection):
             device: The device of the output. `"meta"` means the default device.
             any_key: The names of the tables that accept every int64 as a key, or True for all tables. For these
                 tables, `num_embeddings` limits the number of rows.
-            **table: `optimizer`, `init_scale` and the other options of `Embedding`. They apply to all tables.
+            **table: `optimizer`, `init_scale` and the other options of `Embedding`. A value applies to each
+                table, and a dict by table name applies to those tables.
 
         Raises:
             InvalidArgument: An argument is invalid or not supported.
@@ -158,6 +265,11 @@ class EmbeddingBagCollection(_Collection):
         self._is_weighted = is_weighted
         if is_weighted and any(one.table.pooling != "sum" for own in self._outputs.values() for one in own):
             raise InvalidArgument("is_weighted is not supported with mean pooling", "use sum pooling")
+
+    @property
+    def embedding_bags(self) -> Mapping[str, CollectionTable]:
+        """The tables by name. `requires_grad_(False)` freezes one of them."""
+        return self._tables
 
     def embedding_bag_configs(self) -> list[Any]:
         """Return the configurations of the tables. Raises nothing."""
@@ -185,21 +297,30 @@ class EmbeddingBagCollection(_Collection):
             FailedPrecondition: The module is not connected to its tables.
             DeadlineExceeded: The lookup timed out.
         """
-        batch = read_features(features, self._features)
+        bags = self._bags(features)
+        batch = {
+            one.feature: bag for stored in bags for one, bag in zip(self._outputs[stored], bags[stored], strict=True)
+        }
         if len(sizes := {len(one.lengths): name for name, one in batch.items()}) > 1:
             found = listed((f"{name!r} has {size} samples" for size, name in sizes.items()), ", ")
             raise InvalidArgument(f"the features differ in batch size: {found}", "pass one length per sample")
         if self._is_weighted and (bare := [name for name, one in batch.items() if one.weights is None]):
             raise InvalidArgument(f"feature {bare[0]!r} has no weights, but is_weighted is set", "pass its weights")
+        if not self._is_weighted and any(one.weights is not None for one in batch.values()):
+            warnings.warn(_UNWEIGHTED, stacklevel=1)
+        idle = {stored: set[int]() for stored in bags}
         pooled = [
-            self._pooled(outputs, [batch[one.feature] for one in outputs], keys, rows)
-            for outputs, (keys, rows, _) in zip(self._outputs.values(), look_up(self._keys(batch)), strict=True)
+            self._pooled(self._outputs[stored], bags[stored], keys, rows)
+            for stored, (keys, rows, _) in zip(bags, look_up(self._keys(bags), idle), strict=True)
         ]
         if len(pooled) == 1 and not isinstance(features, Mapping):
             values = pooled[0].flatten(1)
         else:
             names = (one.name for outputs in self._outputs.values() for one in outputs)
-            by_name = dict(zip(names, (one for rows in pooled for one in rows.unbind(1)), strict=True))
+            parts = (
+                self._split(stored, rows.unbind(1), idle[stored]) for stored, rows in zip(bags, pooled, strict=True)
+            )
+            by_name = dict(zip(names, (one for own in parts for one in own), strict=True))
             if isinstance(features, Mapping):
                 return {name: by_name[name] for name in self._widths}
             values = torch.cat([by_name[name] for name in self._widths], 1)
@@ -241,6 +362,25 @@ class EmbeddingCollection(_Collection):
         super().__init__(tables, device, any_key, **table)
         self._need_indices = need_indices
 
+    @property
+    def embeddings(self) -> Mapping[str, CollectionTable]:
+        """The tables by name. `requires_grad_(False)` freezes one of them."""
+        return self._tables
+
+    def embedding_dim(self) -> int:
+        """Return the width of the tables. Raises InvalidArgument if they differ in width."""
+        if len(widths := set(self._widths.values())) > 1:
+            raise InvalidArgument(f"the tables have the widths {sorted(widths)}", "use embedding_configs()")
+        return widths.pop()
+
+    def embedding_names_by_table(self) -> list[list[str]]:
+        """Return the names of each table's outputs. Raises nothing."""
+        return [[self._name(name, one) for name in one.feature_names] for one in self._configs]
+
+    def need_indices(self) -> bool:
+        """Return whether each `JaggedTensor` has its keys as its weights. Raises nothing."""
+        return self._need_indices
+
     def embedding_configs(self) -> list[Any]:
         """Return the configurations of the tables. Raises nothing."""
         return self._configs
@@ -253,11 +393,14 @@ class EmbeddingCollection(_Collection):
             For each feature, a `JaggedTensor` if `features` is a `KeyedJaggedTensor`, and otherwise a tensor of shape
             `keys.shape + (width,)`.
         """
-        batch, found = read_features(features, self._features), {}
-        for outputs, (keys, rows, _) in zip(self._outputs.values(), look_up(self._keys(batch)), strict=True):
-            parts = expanded(keys, rows, keys.inverse.shape).split([batch[one.feature].keys.size for one in outputs])
-            for one, part in zip(outputs, parts, strict=True):
-                found[one.name] = values = part.unflatten(0, batch[one.feature].keys.shape).clone()
+        bags, found = self._bags(features), {}
+        idle = {stored: set[int]() for stored in bags}
+        for stored, (keys, rows, _) in zip(bags, look_up(self._keys(bags), idle), strict=True):
+            parts = expanded(keys, rows, keys.inverse.shape).split([one.keys.size for one in bags[stored]])
+            for one, bag, part in zip(
+                self._outputs[stored], bags[stored], self._split(stored, parts, idle[stored]), strict=True
+            ):
+                found[one.name] = values = part.unflatten(0, bag.keys.shape).clone()
                 if not isinstance(features, Mapping):
                     given = features.to_dict()[one.feature].to(rows.device)
                     found[one.name] = type(given)(
@@ -266,55 +409,40 @@ class EmbeddingCollection(_Collection):
         return {name: found[name] for name in self._widths}
 
 
-def convert_collections(module: torch.nn.Module, **options: Any) -> torch.nn.Module:
-    """Replace TorchRec's `EmbeddingBagCollection` and `EmbeddingCollection` modules with those of paramserver.
-
-    A new model starts with the modules' current rows, unless they are on the meta device.
-
-    Args:
-        module: A model such as `torchrec.models.dlrm.DLRM`. Convert it before you create its optimizer.
-        **options: `any_key` and the table options of `EmbeddingBagCollection`.
-
-    Returns:
-        `module`, or its replacement if it is itself a collection.
-
-    Raises:
-        InvalidArgument: The module has no such collection, or a collection has a setting that is not supported.
-    """
-    torchrec = sys.modules.get("torchrec")
-    kinds = (torchrec.EmbeddingBagCollection, torchrec.EmbeddingCollection) if torchrec else ()
-    if not (new := {one: _converted(one, options) for one in module.modules() if type(one) in kinds}):
-        raise InvalidArgument("the module has no TorchRec collection to convert", "pass the model before it is sharded")
-    for path, one in list(module.named_modules(remove_duplicate=False)):
-        if path and one in new:
-            module.set_submodule(path, new[one])
-    return new.get(module, module)
+def options_of(options: Mapping[str, Any], name: str) -> dict[str, Any]:
+    """Return the options that apply to one table."""
+    found = {key: one.get(name) if isinstance(one, Mapping) else one for key, one in options.items()}
+    return {key: one for key, one in found.items() if one is not None}
 
 
-def _converted(old: Any, options: Mapping[str, Any]) -> _Collection:
-    bags = hasattr(old, "embedding_bags")
-    weights = {name: one.weight for name, one in (old.embedding_bags if bags else old.embeddings).items()}
-    if any(hasattr(one, "_optimizer_classes") for one in weights.values()):
-        hint = "remove apply_optimizer_in_backward, and pass optimizer= to convert_collections"
-        raise InvalidArgument("a table has an optimizer in its backward pass", hint)
-    if len({one.requires_grad for one in weights.values()}) > 1:
-        raise InvalidArgument("only some tables of a collection are frozen", "move them to a collection of their own")
-    first, given = next(iter(weights.values())), old.embedding_bag_configs() if bags else old.embedding_configs()
-    tables = [vars(_config(one, initialized=not first.is_meta)) for one in given]
-    new: _Collection
-    if bags:
-        new = EmbeddingBagCollection(tables, old.is_weighted(), first.device, **options)
-    else:
-        new = EmbeddingCollection(tables, first.device, old.need_indices(), **options)
-    new._configs = given
-    for stored, outputs in () if first.is_meta else new._outputs.items():
-        stored._blocks = {one.offset: weights[one.table.name].detach() for one in outputs}
-    new.requires_grad_(first.requires_grad)
-    return new
+def check_named(options: Mapping[str, Any], names: Collection[str]) -> None:
+    """Raise InvalidArgument if an option that is given by table names an unknown table."""
+    for key, one in options.items():
+        if isinstance(one, Mapping) and (unknown := one.keys() - set(names)):
+            raise InvalidArgument(f"{key}: there is no table {min(unknown)!r}", f"the tables are {listed(names, ', ')}")
+
+
+def _has_scale(options: Mapping[str, Any], config: Any) -> bool:
+    return "init_scale" in options_of(options, getattr(config, "name", ""))
+
+
+def _seeded(options: Mapping[str, Any], name: str) -> dict[str, Any]:
+    """Vary the seed by name, because tables with equal seeds would have equal initial rows."""
+    return {**options, **({} if options.get("seed") is None else {"seed": options["seed"] ^ crc32c(name.encode())})}
+
+
+def _padding(config: _Config, key: int | None, unlimited: Collection[str]) -> int | None:
+    if key is None or config.name in unlimited:
+        return key
+    if not -config.num_embeddings <= key < config.num_embeddings:
+        raise InvalidArgument(
+            f"padding_idx {key} is not within the {config.num_embeddings} embeddings of {config.name!r}"
+        )
+    return key % config.num_embeddings
 
 
 def _config(given: Any, *, initialized: bool = False) -> _Config:
-    """Validate a table's configuration. `initialized` means that TorchRec has already computed the initial rows."""
+    """Validate a table's configuration. `initialized` means that the initial rows do not depend on `init_fn`."""
     try:
         if isinstance(given, Mapping):
             config = _Config(**given)
@@ -322,8 +450,11 @@ def _config(given: Any, *, initialized: bool = False) -> _Config:
             given.feature_names = given.feature_names or [given.name]  # TorchRec's models expect this side effect.
             pooling = given.pooling.name.lower() if hasattr(given, "pooling") else "sum"
             config = _Config(given.name, given.num_embeddings, given.embedding_dim, given.feature_names, pooling)
-            limit = math.sqrt(1 / given.num_embeddings)
-            if not initialized and getattr(given.init_fn, "keywords", None) != {"a": -limit, "b": limit}:
+            # TorchRec's default is uniform within 1 / sqrt(n), where n may be an earlier `num_embeddings`.
+            ends = getattr(given.init_fn, "keywords", {})
+            size = ends["b"] ** -2 if ends.keys() == {"a", "b"} and -ends["a"] == ends["b"] > 0 else 0.5
+            ranged = given.weight_init_min is not None or given.weight_init_max is not None
+            if not initialized and (ranged or not math.isclose(size, round(size))):
                 hint = "pass init_scale=, or create TorchRec's collection on the CPU and call convert_collections"
                 raise InvalidArgument(f"table {given.name!r} sets init_fn, weight_init_min or weight_init_max", hint)
     except (AttributeError, TypeError) as error:

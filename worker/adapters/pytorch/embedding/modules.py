@@ -10,11 +10,13 @@ parameter groups, `requires_grad_` and `GradScaler` treat a table like any other
 from __future__ import annotations
 
 import threading
+import traceback
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
-from typing import Any, Self, TypeAlias
+from typing import Any, Self, TypeAlias, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -23,14 +25,25 @@ import torch
 from paramserver.common.listing import listed
 from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.tables.batches import RowGradients, sums_by_key
-from paramserver.numerics.tables.keys import HASH, Distinct, Hashes, Keys, distinct, hashed, initial_rows, taken
+from paramserver.numerics.tables.keys import (
+    HASH,
+    Distinct,
+    Hashes,
+    Keys,
+    distinct,
+    hashed,
+    initial_rows,
+    member_numbers,
+    taken,
+    unhashed,
+)
 from paramserver.numerics.tables.optimizers import RowOptimizer
-from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, TableSpec
+from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, MEMBER_BITS, TableSpec
 from paramserver.numerics.types import Flat
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.staging import to_device
 from paramserver.worker.adapters.pytorch.embedding.sparse_features import integers
-from paramserver.worker.adapters.pytorch.embedding.table_names import naming_members
+from paramserver.worker.checkpoint.tables import TABLES
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.publish.names import WRAPPERS
 from paramserver.worker.publish.table_readers import TableReaders
@@ -50,6 +63,10 @@ _NOT_INITIALIZED = (
     "skip it with isinstance(module, paramserver.torch.Embedding) or EmbeddingBag, and pass init_scale= or use "
     "from_pretrained()"
 )
+_NOT_LOADED = (
+    "load_state_dict does not load the rows of an export; also pass initial_rows=path to DistributedOptimizer, or use "
+    "paramserver.torch.to_plain"
+)
 _MOCK_VALUE = 0.375
 
 Counts: TypeAlias = npt.NDArray[np.int64]
@@ -68,10 +85,16 @@ class TableModule(torch.nn.Module):
     num_embeddings: Any
     embedding_dim: int
     padding_idx: int | None
-    _blocks: Mapping[int, torch.Tensor] | None = None
-    """The initial rows of a converted collection. Each matrix has consecutive keys, and is listed by its first key."""
+    _blocks: Mapping[str, torch.Tensor] | None = None
+    """The initial rows of a converted collection, by the short names of its tables."""
     _members: Sequence[str] = ()
     """The sorted names of the collection's tables that this table stores."""
+    _shared: Sequence[TableSpec] = ()
+    """The specs of `_members` under their short names, if there are several."""
+    _frozen: frozenset[int] = frozenset()
+    """The numbers of the members that are not trained."""
+    _looks_ahead = False
+    """Whether the announced keys come from `prefetch_rows`, which keeps a tracked loader's state exact."""
 
     def __init__(
         self,
@@ -107,7 +130,8 @@ class TableModule(torch.nn.Module):
             raise InvalidArgument(cause, "set that row to zero, or omit expire_after_steps")
         self._pretrained = None if weight is None else weight.detach()
         like = place if weight is None else {"device": weight.device, "dtype": weight.dtype}
-        self.touched = torch.nn.Parameter(torch.empty((0, embedding_dim), **like))
+        with torch.inference_mode(False):
+            self.touched = torch.nn.Parameter(torch.empty((0, embedding_dim), **like))
         self._reset()
 
     def _reset(self) -> None:
@@ -131,9 +155,14 @@ class TableModule(torch.nn.Module):
         self._placeholder_version = internals.version(self.touched)
         _modules.add(self)
 
-    def _spec(self, optimizer: RowOptimizer) -> TableSpec:
+    def _spec(self, optimizer: RowOptimizer, name: str = "") -> TableSpec:
         """Return the spec of the table, using this optimizer. Raises InvalidArgument for an invalid option."""
-        return table(self.embedding_dim, optimizer, **self._options)
+        members = tuple(one.named(own).member for one, own in zip(self._shared, self._names(name), strict=False))
+        return replace(table(self.embedding_dim, optimizer, **self._options), members=members)
+
+    def _names(self, name: str) -> list[str]:
+        """Return the full names of the user's tables, given the name of the stored table."""
+        return ["".join(name.rpartition(".")[:2]) + one for one in self._members] if self._shared else [name]
 
     @property
     def _expires(self) -> bool:
@@ -173,8 +202,13 @@ class TableModule(torch.nn.Module):
             raise IndexError(f"key {outside} is out of range for {self.num_embeddings} embeddings; None allows any key")
         return look_up({self: array})[0]
 
-    def _trainable(self, found: Distinct, rows: Flat) -> tuple[Distinct, torch.Tensor, int | None]:
-        """Move fetched rows to the module's device, and connect them to the autograd graph."""
+    def _trainable(
+        self, found: Distinct, rows: Flat, idle: Collection[int] = ()
+    ) -> tuple[Distinct, torch.Tensor, int | None]:
+        """Move fetched rows to the module's device, and connect them to the autograd graph.
+
+        `idle` lists the members whose output the loss does not use. The backward pass may fill it.
+        """
         padding = None
         if self.padding_idx is not None:
             padding = next(iter(np.flatnonzero(found.hashes == hashed(np.array([self.padding_idx]))).tolist()), None)
@@ -183,16 +217,19 @@ class TableModule(torch.nn.Module):
             rows[padding] = 0
         values = to_device(torch.from_numpy(rows), self.touched.device, self.touched.dtype)
         if self._notify is not None and self.touched.requires_grad and torch.is_grad_enabled():
-            values = _Rows.apply(self.touched, values, lambda gradient: self._add(found, padding, gradient))
+            values = _Rows.apply(self.touched, values, lambda gradient: self._add(found, padding, gradient, idle))
         return found, values, padding
 
     @torch.no_grad()
-    def _add(self, keys: Distinct, padding: int | None, gradient: torch.Tensor) -> None:
+    def _add(self, keys: Distinct, padding: int | None, gradient: torch.Tensor, idle: Collection[int] = ()) -> None:
         hashes = keys.hashes
         counts = np.bincount(keys.inverse) if self._counted else np.zeros(len(hashes), np.int64)
         if padding is not None:
             hashes, counts = np.delete(hashes, padding), np.delete(counts, padding)
             gradient = torch.cat([gradient[:padding], gradient[padding + 1 :]])
+        if without := [*self._frozen, *idle]:
+            kept = np.flatnonzero(~np.isin(member_numbers(hashes), without))
+            hashes, counts, gradient = hashes[kept], counts[kept], gradient[torch.from_numpy(kept)]
         with _accumulating:
             if (earlier := self._gradient()) is not None:
                 hashes, places = np.unique(np.concatenate([self._hashes, hashes]), return_inverse=True)
@@ -266,6 +303,9 @@ class TableModule(torch.nn.Module):
         return self
 
     def _warn_if_initialized(self, name: str) -> None:
+        if hasattr(self.touched, "_optimizer_classes"):
+            hint = "remove apply_optimizer_in_backward, and create the table with optimizer=paramserver.adagrad(0.05)"
+            raise InvalidArgument(f"table {name!r} has an optimizer in its backward pass", hint)
         if internals.version(self.touched) != self._placeholder_version and not len(self.touched):
             warnings.warn(
                 f"the parameter of table {listed(map(repr, self._members or [name]), ', ')} was initialized, but it is "
@@ -288,6 +328,8 @@ class TableModule(torch.nn.Module):
             errors.append(f"{prefix}weight cannot be loaded: {_NO_WEIGHT}")
         elif self._read is None or self._notify is not None:
             remedy = "call attach_tables first" if self._read is None else "restore them with client.load(path)"
+            if _has_exported_rows():
+                warnings.warn(_NOT_LOADED, stacklevel=1)
             missing: list[str] = arguments[-3]
             missing.append(f"{prefix}weight ({_NOT_SAVED}; {remedy}, or pass strict=False)")
 
@@ -325,7 +367,9 @@ class TableModule(torch.nn.Module):
         return construct(*embeddings.shape, _weight=embeddings, **options).requires_grad_(not freeze)
 
 
-def look_up(keys: Mapping[Any, Keys]) -> list[tuple[Distinct, torch.Tensor, int | None]]:
+def look_up(
+    keys: Mapping[Any, Keys], idle: Mapping[Any, Collection[int]] | None = None
+) -> list[tuple[Distinct, torch.Tensor, int | None]]:
     """Fetch rows for several table modules of one model in one exchange.
 
     Returns:
@@ -338,7 +382,13 @@ def look_up(keys: Mapping[Any, Keys]) -> list[tuple[Distinct, torch.Tensor, int 
             "pass the module to an open DistributedOptimizer, or to paramserver.torch.attach_tables for inference",
         )
     found = first._read({module._table_name: own for module, own in keys.items()})
-    return [module._trainable(*found[module._table_name]) for module in keys]
+    return [module._trainable(*found[module._table_name], idle[module] if idle else ()) for module in keys]
+
+
+def _has_exported_rows() -> bool:
+    """Return whether the running `load_state_dict` was given an export. PyTorch shows a submodule only its own keys."""
+    calls = (frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "load_state_dict")
+    return any(str(key).startswith(TABLES) for frame in calls for key in frame.f_locals.get("state_dict", ()))
 
 
 def read_with(lookup: Callable[[dict[str, Distinct]], Mapping[str, Flat]], keys: Mapping[str, Keys]) -> Found:
@@ -544,17 +594,37 @@ def attach_tables(module: torch.nn.Module, tables: Mapping[str, Any]) -> None:
         raise InvalidArgument("the module has no tables", "use paramserver.torch.Embedding or EmbeddingBag in it")
     if not all(hasattr(one, "lookup") for one in tables.values()):
         raise InvalidArgument(f"tables: received {type(tables).__name__}", "pass weights.tables or model.tables")
-    with naming_members(found):
-        for name, one in found.items():
-            check_free(name, one)
-            if name not in tables or tables[name].spec.dim != one.embedding_dim:
+    specs = {}
+    for name, one in found.items():
+        check_free(name, one)
+        stored = tables[name].spec if name in tables else None
+        for own in [name] if stored is not None else one._names(name):
+            if own not in tables or tables[own].spec.dim != one.embedding_dim:
                 known = listed((f"{other!r} of width {tables[other].spec.dim}" for other in tables), ", ") or "none"
                 raise InvalidArgument(
-                    f"there is no table {name!r} of width {one.embedding_dim}", f"the tables are {known}"
+                    f"there is no table {own!r} of width {one.embedding_dim}", f"the tables are {known}"
                 )
-    read = partial(read_with, getattr(tables, "lookup", TableReaders(tables).lookup))
+        specs[name] = stored or tables[one._names(name)[0]].spec
+    lookup = getattr(tables, "lookup", TableReaders(tables).lookup)
+
+    def by_member(name: str, keys: Distinct) -> Flat:
+        """Read a collection whose tables are grouped differently on the servers."""
+        (numbers, own), names = np.divmod(unhashed(keys.hashes), 1 << MEMBER_BITS), found[name]._names(name)
+        rows = np.empty((len(own), found[name].embedding_dim), np.float32)
+        for at, values in enumerate(lookup({one: own[numbers == at] for at, one in enumerate(names)}).values()):
+            rows[numbers == at] = values
+        return rows
+
+    def read_all(keys: dict[str, Distinct]) -> Mapping[str, Flat]:
+        if all(name in tables for name in keys):
+            return cast(Mapping[str, Flat], lookup(keys))
+        return {
+            name: lookup({name: own})[name] if name in tables else by_member(name, own) for name, own in keys.items()
+        }
+
+    read = partial(read_with, read_all)
     for name, one in found.items():
-        one._connect(read, name, tables[name].spec)
+        one._connect(read, name, specs[name])
 
 
 def check_free(name: str, module: TableModule) -> None:

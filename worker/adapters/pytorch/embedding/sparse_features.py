@@ -33,6 +33,15 @@ def read_features(batch: Any, names: Collection[str]) -> dict[str, Feature]:
     return {name: _plain(f"feature {name!r}", batch[name]) for name in names} if plain else _jagged(batch)
 
 
+def unpadded(feature: Feature, padding: int | None) -> Feature:
+    """Return the bags without the padding key."""
+    if padding is None:
+        return feature
+    kept, samples = feature.keys.ravel() != padding, np.arange(len(feature.lengths)).repeat(feature.lengths)
+    weights = None if feature.weights is None else feature.weights[torch.from_numpy(kept)]
+    return Feature(feature.keys.ravel()[kept], np.bincount(samples[kept], minlength=len(feature.lengths)), weights)
+
+
 def _plain(what: str, given: Any) -> Feature:
     if isinstance(given, tuple | list) and len(given) in (2, 3):
         return _checked(what, *given)

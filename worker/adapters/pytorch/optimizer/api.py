@@ -40,7 +40,7 @@ from paramserver.worker.adapters.pytorch.resume.probe import Probe
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model
 from paramserver.worker.api.run_identity import RunIdentity
-from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 __all__ = ["DistributedOptimizer"]
 
@@ -122,7 +122,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 under DDP, and the script may change `.grad` and the weights. Each step then also uploads the weights
                 and the optimizer state.
             **options: These options of `Client.model`: mode, codec, weights_codec, log_codec, reduction, non_finite,
-                block_bytes, initial_rows, reject_norm and clip_norm. `clip_norm` clips each rank's own gradient.
+                block_bytes, initial_rows, change, reject_norm and clip_norm. `clip_norm` clips each rank's own
+                gradient.
 
         Raises:
             InvalidArgument: The optimizer, an option or a tensor is not supported. The error names it.
@@ -146,6 +147,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         )
         participant: Participant
         given: Any = optimizer
+        if any(kind.__module__ == "torchrec.optim.keyed" for kind in type(given).__mro__):
+            hint = "pass the torch.optim optimizer itself, created from the converted model's parameters()"
+            raise InvalidArgument(f"TorchRec's {type(given).__name__} is not supported", hint)
         if (reason := reason_for_workers(given, update_on)) is not None:
             participant = WorkerUpdate(self, given, named_parameters, reason, chosen)
         # A subclass of `DistributedOptimizer` does not detect a DDP module. Each of its processes stays a separate

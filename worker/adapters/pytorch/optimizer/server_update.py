@@ -112,10 +112,10 @@ class ServerUpdate(SingleProcess):
         if gradients.scale_lost:
             raise FailedPrecondition("the GradScaler's last step failed", "call zero_grad() and compute the step again")
         self._check_wrappers()
-        if self._tables.announced and self.tracker is not None and self.tracker.state.loaders:
+        if self._tables.announced_by_hand and self.tracker is not None and self.tracker.state.loaders:
             raise FailedPrecondition(
                 "prefetch() needs the next batch early, so a restart would skip a batch of the tracked loader",
-                "select each batch by its step number instead of tracking a loader, or remove prefetch()",
+                "replace prefetch() with paramserver.torch.prefetch_rows(loader, module)",
             )
         if overflow and not self.settings.grouped:
             gradients.discard()

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import os
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -27,9 +29,13 @@ from paramserver.worker.adapters.pytorch.common.staging import to_host
 from paramserver.worker.adapters.pytorch.embedding.modules import Found, check_free, read_with, tables_in
 from paramserver.worker.adapters.pytorch.optimizer.hyperparameters import Hyperparameters
 from paramserver.worker.api.model import Model
-from paramserver.worker.checkpoint.table_import import with_files_opened
+from paramserver.worker.checkpoint.table_import import from_export, with_files_opened
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
+_SHARED_COUNT = (
+    "frozen table {0!r} shares its count of updates with other tables, which affects Adam's bias correction and "
+    "lr_decay if you unfreeze it; to store it alone, pass optimizer={{{0!r}: ...}} to the collection"
+)
 _OWN_OPTIMIZER = "give the table its own optimizer, by creating it with optimizer=paramserver.adagrad(0.05)"
 
 
@@ -52,12 +58,12 @@ class ModuleTables:
         self._groups: dict[str, int] = {}
         """For each table, the index of the parameter group whose learning rate it follows."""
         self._first_rates: dict[str, float] = {}
-        self._ahead: dict[tuple[str, int], tuple[Keys, Distinct, Flat]] = {}
-        """The announced keys and the rows that the last step returned for them, by table name and version."""
+        self._ahead: dict[tuple[str, int, int], tuple[Keys, Distinct, Flat]] = {}
+        """The announced keys and the rows that the last step returned for them, by table name, version and edits."""
         for name, module in self._modules.items():
             check_free(name, module)
             module._warn_if_initialized(name)
-            self.specs[name] = module._spec(self._choose_optimizer(name, optimizer))
+            self.specs[name] = module._spec(self._choose_optimizer(name, optimizer), name)
 
     def _choose_optimizer(self, name: str, optimizer: Any) -> RowOptimizer:
         module = self._modules[name]
@@ -99,17 +105,25 @@ class ModuleTables:
             if (own := specs.get(table.name)) is not None:
                 rate = table.optimizer.learning_rate
                 specs[table.name] = replace(own, optimizer=replace(own.optimizer, learning_rate=rate))
-        rows: dict[str, Any] = {
-            name: (np.arange(len(module._pretrained)), module._pretrained.to("cpu", torch.float32).numpy())
-            for name, module in self._modules.items()
-            if sends and module._pretrained is not None
-        }
-        rows |= {name: partial(_chunks, one._blocks) for name, one in self._modules.items() if one._blocks}
-        rows |= given or {}
+                if self._hyperparameters is not None and table.name not in self._groups:  # The table is frozen.
+                    specs[table.name] = replace(own, optimizer=table.optimizer)
+        if not sends:
+            return {"tables": specs, "initial_rows": None}
+        rows: dict[str, Any] = {}
         for name, module in self._modules.items():
-            if sends and module.padding_idx is not None and module._pretrained is None:
+            if module._pretrained is not None:
+                rows[name] = np.arange(len(module._pretrained)), module._pretrained.to("cpu", torch.float32).numpy()
+            for short, full in zip(module._members, module._names(name), strict=False):
+                if module._blocks and short in module._blocks:
+                    rows[full] = partial(_chunks, module._blocks[short])
+        named = [spec.named(name) for name, spec in specs.items()]
+        if isinstance(given, str | os.PathLike):
+            given = from_export(given, named, named)
+        rows = with_files_opened({**rows, **(given or {})}, named)
+        for name, module in self._modules.items():
+            if module.padding_idx is not None and module._pretrained is None and not module._blocks:
                 rows[name] = _with_zero_row(specs[name].named(name), rows.get(name), module.padding_idx)
-        return {"tables": specs, "initial_rows": (rows or None) if sends else None}
+        return {"tables": specs, "initial_rows": rows or None}
 
     def attach(
         self,
@@ -122,18 +136,20 @@ class ModuleTables:
         `lookup` reads rows. `notify` is called whenever a table's gradient changes.
         """
 
+        tables = model.tables
+
         def read(keys: Mapping[str, Keys]) -> Found:
             found = {}
             for name, own in keys.items():
                 # Use announced rows only for the same keys at the same version (T7 announced-rows).
-                if (ahead := self._ahead.get((name, model.step))) and np.array_equal(ahead[0], own):
+                if (ahead := self._ahead.get((name, model.step, tables._edits))) and np.array_equal(ahead[0], own):
                     found[name] = ahead[1:]
             return found | read_with(lookup, {name: own for name, own in keys.items() if name not in found})
 
         attached = contextlib.ExitStack()
         for name, module in self._modules.items():
             placeholder, trained = module.touched, module.touched.requires_grad
-            module._connect(read, name, self.specs[name].named(name))
+            module._connect(read, name, model.tables[name].spec)
             module._notify = partial(notify, name, placeholder)
             placeholder.grad, names = None, listed(map(repr, module._members or [name]), ", ")
             attached.callback(module.__dict__.update, _read=None, _notify=None)
@@ -145,6 +161,11 @@ class ModuleTables:
     def announced(self) -> dict[str, Keys]:
         """The keys that `prefetch` has announced since the last step, by table name."""
         return {name: one._announced for name, one in self._modules.items() if one._announced is not None}
+
+    @property
+    def announced_by_hand(self) -> bool:
+        """Whether the script has read a batch early to announce it."""
+        return any(one._announced is not None and not one._looks_ahead for one in self._modules.values())
 
     @contextlib.contextmanager
     def reading_ahead(self, model: Model, version: int) -> Iterator[None]:
@@ -159,7 +180,7 @@ class ModuleTables:
         with model.tables._ahead(keys, version) as receive:
             yield
             for name, rows in (receive() or {}).items():
-                self._ahead[name, version] = announced[name], keys[name], rows
+                self._ahead[name, version, model.tables._edits] = announced[name], keys[name], rows
 
     def rates(self, groups: Sequence[Mapping[str, Any]]) -> dict[str, float] | None:
         """Return each table's learning rate for this step. Raises FailedPrecondition if another setting has changed."""
@@ -192,6 +213,10 @@ class ModuleTables:
             FailedPrecondition: The placeholder parameter that represents a table in the optimizer was replaced.
         """
         found = {}
+        for name, module in self._modules.items():
+            own = self.specs[name].optimizer
+            if module._frozen and (own.kind == "adam" or own.numbers().get("lr_decay")):
+                warnings.warn(_SHARED_COUNT.format(module._members[min(module._frozen)]), stacklevel=1)
         gradients = to_host(
             {name: one for name in self._modules if (one := self._modules[name]._gradient()) is not None}
         )
@@ -213,9 +238,8 @@ class ModuleTables:
         return found
 
 
-def _chunks(blocks: Mapping[int, torch.Tensor]) -> Iterator[tuple[Keys, Flat]]:
-    for first, rows in blocks.items():
-        yield np.arange(first, first + len(rows)), rows.to("cpu", torch.float32).numpy()
+def _chunks(rows: torch.Tensor) -> Iterator[tuple[Keys, Flat]]:
+    yield np.arange(len(rows)), rows.to("cpu", torch.float32).numpy()
 
 
 def _with_zero_row(spec: TableSpec, given: Any, key: int) -> Any:
@@ -223,7 +247,6 @@ def _with_zero_row(spec: TableSpec, given: Any, key: int) -> Any:
     zeros = np.array([key]), np.zeros((1, spec.dim), np.float32)
     if given is None:
         return zeros
-    given = with_files_opened({spec.name: given}, [spec])[spec.name]
     return lambda: itertools.chain(given() if callable(given) else [given], [zeros])
 
 
