@@ -5,23 +5,34 @@
     paramserver launch --local-servers state -- python dlrm.py --serve 8080  # after training
     head -3 FILE | curl --data-binary @- 127.0.0.1:8080
 
-FILE is in the Criteo format. Each line has a label, 13 integers and 26 hexadecimal ids, separated by tabs. Any field
-except the label may be empty. Without a file, the samples are generated. The last tenth is held out. To get click
-probabilities, POST such lines to the serving process. Their labels may be empty, but keep all their tabs.
+FILE is in the Criteo format. Each line has a label, 13 counts and 26 hexadecimal ids, separated by tabs, commas or
+semicolons. Any field except the label may be empty. The file may have a header, and may be compressed or archived.
+Without a file, the samples are generated. The last tenth is held out. To get click probabilities, POST such lines to
+the serving process. Their label column may be empty or missing.
 
 This example requires TorchRec.
 """
 
 import argparse
+import bz2
+import contextlib
+import csv
 import gzip
 import hashlib
+import io
 import itertools
 import json
+import lzma
 import math
 import os
+import re
+import tarfile
+import zipfile
+import zlib
 from collections.abc import Iterable, Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -38,6 +49,52 @@ LEARNING_RATE = 0.05
 EMPTY = -1  # the key that marks a missing categorical value
 
 FEATURES = [f"C{number}" for number in range(1, 27)]
+COLUMNS = [*(f"i{number}" for number in range(1, DENSE + 1)), *(name.lower() for name in FEATURES)]
+
+
+def records(lines: Iterable[str]) -> Iterator[tuple[int, list[str]]]:
+    """Yield the number and the fields of each line. Empty lines, and titles above the data, are skipped."""
+    started = False
+    for number, line in enumerate(lines, 1):
+        fields = [field.strip() for field in next(csv.reader([line], delimiter=max("\t;,", key=line.count)), [])]
+        if sum(map(bool, fields)) > (not started) and not line.startswith("#"):
+            started = True
+            yield number, ["" if field.lower() in ("nan", "na", "n/a", "null") else field for field in fields]
+        elif len(fields) >= 39 and any(fields) and fields[0] in ("0", "1"):  # A sample may have only a label.
+            yield number, fields
+
+
+def count(text: str) -> float:
+    """Read a count, which pandas writes as 260.0."""
+    if not re.fullmatch(r"([+-]?\d+([.,]0{1,2})?)?", text):
+        raise ValueError(f"expected an integer count, found {text!r}")
+    return float(text.replace(",", ".") or 0)
+
+
+@contextlib.contextmanager
+def opened(path: Path) -> Iterator[io.TextIOWrapper]:
+    """Open a text file, which may be compressed or be the training data in an archive."""
+    with contextlib.ExitStack() as stack:
+        file: Any = stack.enter_context(path.open("rb"))
+        start = file.peek(6)
+        if start.startswith(b"PK\3\4"):
+            archive = stack.enter_context(zipfile.ZipFile(file))
+            file = archive.open(max(archive.infolist(), key=lambda one: one.file_size))
+        for magic, library in ((b"\x1f\x8b", gzip), (b"BZh", bz2), (b"\xfd7zXZ", lzma)):
+            if start.startswith(magic):
+                file = stack.enter_context(library.open(file))
+        is_tar = file.read(262).endswith(b"ustar")
+        file.seek(0)
+        if is_tar:
+            tar = stack.enter_context(tarfile.open(fileobj=file, mode="r:"))
+            data = (
+                one for one in tar if one.isfile() and not re.match(r"\.|readme|licen|test", Path(one.name).name, re.I)
+            )
+            if (member := next(data, None)) is None:
+                raise ValueError("the archive has no training data")
+            file = tar.extractfile(member)
+        wide = file.peek(2)[:2] in (b"\xff\xfe", b"\xfe\xff")
+        yield io.TextIOWrapper(file, "utf-16" if wide else "utf-8-sig", errors="replace")
 
 
 class Samples:
@@ -47,16 +104,28 @@ class Samples:
 
     def __init__(self, lines: Iterable[str], rows: int, *, labeled: bool = True) -> None:
         labels, dense, keys = [], [], []
-        for number, line in enumerate(lines, 1):
-            if (fields := line.rstrip("\r\n").split("\t")) == [""]:
-                continue
+        columns = None
+        for number, fields in records(lines):
             try:
+                if not labels and {"i1", "c26"} <= set(header := [field.lower() for field in fields]):
+                    label = [name for name in header if name in ("label", "click", "clicked", "target", "y")][:1]
+                    columns, width = [header.index(name) for name in (*label, *COLUMNS)], len(header)
+                    continue
+                if columns is not None:
+                    if len(fields) != width:
+                        raise ValueError(f"expected {width} fields as in the header, found {len(fields)}")
+                    fields = [fields[at] for at in columns]
+                # Without a label, the first id is field 14. A labeled line that lost a field has a count there.
+                if len(fields) == 39 and (columns or not fields[13] or len(fields[13]) == 8):
+                    if labeled:
+                        raise ValueError("there is no label column, which training needs")
+                    fields = ["", *fields]
                 if len(fields) != 40:
-                    raise ValueError(f"expected 40 tab-separated fields, found {len(fields)}")
-                if labeled and fields[0] not in ("0", "1"):
+                    raise ValueError(f"expected 40 tab-separated or comma-separated fields, found {len(fields)}")
+                if labeled and fields[0].removesuffix(".0") not in ("0", "1"):
                     raise ValueError(f"expected the label 0 or 1, found {fields[0]!r}")
                 labels.append(float(labeled and fields[0]))
-                dense.append(np.array([math.log1p(max(int(value or 0), 0)) for value in fields[1:14]], np.float32))
+                dense.append(np.array([math.log1p(max(count(value), 0)) for value in fields[1:14]], np.float32))
                 keys.append(np.array([int(value, 16) % rows if value else EMPTY for value in fields[14:]]))
             except ValueError as error:
                 raise ValueError(f"line {number}: {error}") from None
@@ -77,12 +146,12 @@ class Samples:
         return binary_cross_entropy_with_logits(logits, self.labels[indices].to(logits.device))
 
 
-def generated_lines(count: int = 20_000) -> Iterator[str]:
+def generated_lines(size: int = 20_000) -> Iterator[str]:
     """Yield synthetic samples in the Criteo format."""
     rng = np.random.default_rng(0)
-    counts, ids = rng.poisson(3, (count, DENSE)), rng.zipf(1.5, (count, len(FEATURES))) % 1000
+    counts, ids = rng.poisson(3, (size, DENSE)), rng.zipf(1.5, (size, len(FEATURES))) % 1000
     scores = rng.normal(0, 1.5, 1000)[ids[:, :4]].sum(axis=1) + 0.3 * counts[:, 0]
-    labels = scores + rng.logistic(size=count) > np.median(scores)
+    labels = scores + rng.logistic(size=size) > np.median(scores)
     for label, numbers, sample_ids in zip(labels.tolist(), counts.tolist(), ids.tolist(), strict=True):
         hexadecimal = (f"{value * 2654435761 % 2**32:08x}" if value != 3 else "" for value in sample_ids)
         yield "\t".join([str(int(label)), *(str(value or "") for value in numbers), *hexadecimal])
@@ -170,7 +239,7 @@ def serve(options: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("file", nargs="?", type=Path, metavar="FILE", help="a text file, or one that ends in .gz")
+    parser.add_argument("file", nargs="?", type=Path, metavar="FILE", help="a text file, which may be compressed")
     parser.add_argument("--lines", type=int, default=1_000_000, help="maximum lines to read (default: 1000000)")
     parser.add_argument("--steps", type=int, default=200, help="optimizer steps (default: 200)")
     parser.add_argument("--batch-size", type=int, default=256, help="samples per rank and step (default: 256)")
@@ -189,11 +258,11 @@ def main() -> None:
         train(Samples(generated_lines(), options.rows), options)
     else:
         try:
-            with (gzip.open if options.file.suffix == ".gz" else open)(
-                options.file, "rt", encoding="utf-8-sig"
-            ) as file:
+            with opened(options.file) as file:
                 samples = Samples(itertools.islice(file, options.lines), options.rows)
-        except (OSError, EOFError, ValueError) as error:
+        except (EOFError, zlib.error, lzma.LZMAError, tarfile.TarError, zipfile.BadZipFile) as error:
+            parser.error(f"{options.file}: cannot decompress it, so it may be corrupt: {error}")
+        except (OSError, ValueError, csv.Error) as error:
             parser.error(f"{options.file}: {error}")
         train(samples, options)
 

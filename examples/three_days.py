@@ -1,0 +1,1 @@
+embedding_tables/three_days.py
