@@ -74,7 +74,7 @@ def test_bags_train_like_torchrec(client, weighted, width, any_key):
     theirs = torchrec.EmbeddingBagCollection(tables, weighted)
     ours, stock = convert_collections(copy.deepcopy(theirs), any_key=any_key).to(DEVICE), adagrad(theirs)
     with distributed(client, ours) as optimizer:
-        assert len(optimizer.model.tables) == (1 if weighted else 2)
+        assert len(optimizer.model.spec.tables) == (1 if weighted else 2)
         for seed, lengths in enumerate([(0, 4), (1, 2), (0, 1), (0, 4), (1, 2)]):
             actual, expected = step(ours, optimizer, batch(seed, lengths)), step(theirs, stock, batch(seed, lengths))
             assert (actual.keys(), actual.length_per_key()) == (expected.keys(), expected.length_per_key())
@@ -118,11 +118,11 @@ def test_stored_rows_are_matched_by_table_name(client):
     name, features = next(NAMES), {"a": KEYS, "b": KEYS}
     with distributed(client, net := EmbeddingBagCollection(PLAIN), name) as optimizer:
         step(net, optimizer, batch(0))
-        trained, (stored,) = net(features), optimizer.model.tables.values()
+        trained, stored = net(features), optimizer.model.tables[optimizer.model.spec.tables[0].name]
         assert torch.equal(stored.lookup(KEYS + 2**32), trained["b"])
     with distributed(client, net := EmbeddingBagCollection([PLAIN[1], PLAIN[0] | {"num_embeddings": 99}]), name):
         torch.testing.assert_close(net(features), trained, rtol=0, atol=0)
-    with pytest.raises(paramserver.errors.ParameterServerError, match="width4-"):
+    with pytest.raises(paramserver.errors.ParameterServerError, match="'a', 'b'.*'b', 'c'"):
         distributed(client, EmbeddingBagCollection([PLAIN[1], PLAIN[0] | {"name": "c"}]), name)
 
 

@@ -36,7 +36,7 @@ def test_errors_name_the_tables_of_a_collection(servers):
             torch.nn.utils.clip_grad_norm_(net.parameters(), 0.1)
             with pytest.raises(FailedPrecondition, match=r"stores 'item', 'user'\): its gradient was changed"):
                 optimizer.step()
-            with pytest.raises(InvalidArgument, match=r"no table .*stores 'shop', 'user'"):
+            with pytest.raises(InvalidArgument, match=r"no table 'shop'"):
                 attach_tables(collection("user", "shop"), optimizer.model.tables)
-        with pytest.raises(SpecMismatch, match="stores 'shop', 'user'"):
+        with pytest.raises(SpecMismatch, match="'shop', 'user'"):
             distributed(collection("user", "shop"))
