@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from paramserver.numerics.tables.keys import HASH, Distinct, Keys, distinct, unhashed
+from paramserver.numerics.tables.keys import HASH, Distinct, distinct, unhashed
 from paramserver.numerics.tables.pages import PAGE_BYTES, Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Flat
@@ -135,7 +135,10 @@ class Table:
         self._tables._model.calls.result(self._edit(keys, rows, timeout))
 
     def delete(self, keys: Any, *, timeout: float | None = None) -> None:
-        """Delete the rows of some keys, which then read as their initial values. It otherwise works like `write`."""
+        """Delete the rows of some keys, which then read as their initial values.
+
+        The timeout is in seconds. The call takes effect like `write`, and raises the same errors.
+        """
         self._tables._model.calls.result(self._edit(keys, None, timeout, deletes=True))
 
     def _edit(self, keys: Any, rows: Any, timeout: float | None, *, deletes: bool = False) -> Future[None]:
@@ -157,7 +160,7 @@ class Table:
 
         return handle.calls.start(work(), timeout, f"editing table {self.name!r}")
 
-    def scan(self, *, timeout: float = SAVE_TIMEOUT_S) -> Iterator[tuple[Keys, Flat]]:
+    def scan(self, *, timeout: float = SAVE_TIMEOUT_S) -> Iterator[tuple[np.ndarray, Flat]]:
         """Return an iterator of (keys, rows) batches with all stored rows of one step, in no useful order.
 
         The rows are first copied to a temporary file within `timeout` seconds, so a slow reader does not burden the
@@ -183,7 +186,8 @@ class Table:
     def save(self, path: str | os.PathLike[str], *, timeout: float = SAVE_TIMEOUT_S) -> int:
         """Write the result of `scan` to a Parquet file with the columns `key` and `row`, and return the number of rows.
 
-        It raises the errors of `scan`, and InvalidArgument if the extra `parquet` is not installed.
+        The timeout is in seconds. It raises the errors of `scan`, and
+        InvalidArgument if the extra `parquet` is not installed.
         """
         return parquet.write(path, self.spec.dim, lambda: self.scan(timeout=timeout))
 

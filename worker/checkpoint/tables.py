@@ -24,6 +24,7 @@ from paramserver.numerics.tables.spec import COUNTERS_PER_BLOCK, MEMBER_BITS, RO
 from paramserver.numerics.types import FLOAT
 from paramserver.worker.checkpoint.file_arrays import FileArray, Spool
 from paramserver.worker.errors import CheckpointError, InvalidArgument
+from paramserver.worker.tables.arrays import check_names
 from paramserver.worker.tables.names import place_of
 
 TABLES = "tables/"
@@ -119,6 +120,8 @@ def with_max_rows(spec: ModelSpec, max_rows: Mapping[str, int], *, rebucket: boo
     With `rebucket`, a table whose limit at least doubles gets as many hash buckets as a new table of that size. Raises
     InvalidArgument.
     """
+    if not isinstance(max_rows, Mapping):
+        check_names("max_rows", max_rows, spec.tables)
     max_rows, tables = {place_of(name, spec.tables).spec.name: rows for name, rows in max_rows.items()}, []
     for table in spec.tables:
         if table.shared:

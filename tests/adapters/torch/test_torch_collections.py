@@ -72,7 +72,12 @@ def test_bags_train_like_torchrec(client, weighted, width, any_key):
         EmbeddingBagConfig(12, 4, "x", feature_names=["d", "a"], pooling=PoolingType["SUM" if weighted else "MEAN"]),
     ]
     theirs = torchrec.EmbeddingBagCollection(tables, weighted)
-    ours, stock = convert_collections(copy.deepcopy(theirs), any_key=any_key).to(DEVICE), adagrad(theirs)
+    source, options = copy.deepcopy(theirs), {}
+    for name in any_key or ():
+        rows = source.embedding_bags[name].weight.detach()
+        options = {"any_key": any_key, "initial_rows": {name: (torch.arange(len(rows)), rows)}}
+        source.embedding_bags[name].to("meta")
+    ours, stock = convert_collections(source, **options).to(DEVICE), adagrad(theirs)
     with distributed(client, ours) as optimizer:
         assert len(optimizer.model.spec.tables) == (1 if weighted else 2)
         for seed, lengths in enumerate([(0, 4), (1, 2), (0, 1), (0, 4), (1, 2)]):
@@ -122,7 +127,7 @@ def test_stored_rows_are_matched_by_table_name(client):
         assert torch.equal(stored.lookup(KEYS + 2**32), trained["b"])
     with distributed(client, net := EmbeddingBagCollection([PLAIN[1], PLAIN[0] | {"num_embeddings": 99}]), name):
         torch.testing.assert_close(net(features), trained, rtol=0, atol=0)
-    with pytest.raises(paramserver.errors.ParameterServerError, match="'a', 'b'.*'b', 'c'"):
+    with pytest.raises(paramserver.errors.ParameterServerError, match=r"'a', 'b'.*'b', 'c'"):
         distributed(client, EmbeddingBagCollection([PLAIN[1], PLAIN[0] | {"name": "c"}]), name)
 
 

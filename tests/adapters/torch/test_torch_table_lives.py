@@ -170,8 +170,8 @@ def test_rows_are_written_deleted_and_saved_by_name(client, servers, tmp_path, c
                 user.write(keys, values)
         client.grow(name, {"user": 20})
         step(net, optimizer)
-        with paramserver.Subscriber(client, name, copy_tables=True) as subscriber:
-            assert subscriber.pull().tables["user"].lookup(KEYS).tolist() == rows(optimizer)["user"]
+        subscriber = paramserver.Subscriber(client, name, copy_tables=True)
+        assert subscriber.pull().tables["user"].lookup(KEYS).tolist() == rows(optimizer)["user"]
 
 
 @pytest.mark.parametrize("unnamed", [False, True], ids=["named", "as in 0.5.0"])

@@ -66,7 +66,7 @@ def test_out_of_bounds_arguments_are_rejected(native):
         (native.rows_find, np.ones(4, np.int32), stored + np.uint64(5), hashes, rows.copy()),
         (native.rows_add, np.ones(4, np.int32), stored, rows),
         (native.rows_gather, table, rows, hashes, values[:2]),
-        (native.rows_gather, (*table[:4], 5, 0, 1.0), rows, hashes, np.zeros((3, 5), np.float32)),
+        (native.rows_gather, (*table[:4], 5, table[5]), rows, hashes, np.zeros((3, 5), np.float32)),
         (native.rows_gather, (arrays.values[:9], *table[1:]), rows, hashes, values),
         (native.rows_insert, table, rows, hashes, steps, None, 8),
         (native.rows_update, table, RowUpdateRule(Formula.ADAM, 1, 1), 0, rows, hashes, values, values.copy()),

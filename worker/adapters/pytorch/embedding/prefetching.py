@@ -20,11 +20,11 @@ import torch
 from paramserver.worker.adapters.pytorch.embedding.collections import _Collection
 from paramserver.worker.errors import InvalidArgument
 
-Loader = TypeVar("Loader")
+T = TypeVar("T")
 _BATCH, _RANDOM = "paramserver.batch", "paramserver.random"
 
 
-def prefetch_rows(loader: Loader, module: torch.nn.Module, features: Callable[[Any], Any] | None = None) -> Loader:
+def prefetch_rows(loader: T, module: torch.nn.Module, features: Callable[[Any], Any] | None = None) -> T:
     """Make each step also return the rows of the loader's next batch. Call this before you iterate over the loader.
 
     A tracked loader still resumes exactly, unless its data set draws from a generator that is tracked separately.
