@@ -136,13 +136,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parts = [*SIZES, *KILLED]
     parser.add_argument("--only", nargs="+", choices=parts, default=parts, help="keep the other parts in --out")
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, help="compare only these")
     parser.add_argument("--turns", type=int, default=3, help="[3]")
     parser.add_argument("--kills", type=int, default=2, help="[2]")
     parser.add_argument("--out", metavar="FILE", type=Path, help="write the JSON here too")
     options = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"
     found = json.loads(options.out.read_text()) if options.out and options.out.exists() else {}
-    found |= {"command": "python -m benchmarks.tables.dlrm", "machine": machine.machine()}
+    chosen = ["--systems", *options.systems, f"--turns {options.turns}"] if options.systems else []
+    found |= {"command": " ".join(["python -m benchmarks.tables.dlrm", *chosen]), "machine": machine.machine()}
     found |= {"versions": machine.versions(), "peers": {one: metadata.version(one) for one in ("torch", "torchrec")}}
     for part in options.only:
         found[part] = {}
@@ -150,7 +152,7 @@ def main() -> None:
             if part in KILLED:
                 found[part] = with_kills(KILLED[part], options.kills)
             else:
-                for system in SIZES[part][1][:: -1 if turn % 2 else 1]:
+                for system in (options.systems or SIZES[part][1])[:: -1 if turn % 2 else 1]:
                     found[part].setdefault(system, []).append(step_ms(system, part))
             print(part, json.dumps(found[part]), flush=True)
             if options.out:

@@ -35,6 +35,8 @@ from paramserver.server.shard.tables.store.memory import reserved
 
 FREE = -1
 """The value in `steps` that marks an unused row, after an eviction."""
+READY_BYTES = 256 << 20
+"""Up to this size, the rows that a collection's tables share get their pages at once, and not during the steps."""
 
 
 @lru_cache(maxsize=64)
@@ -67,6 +69,9 @@ class RowArrays:
         spec, used, index = self.spec, self.used, Index(capacity)
         steps, values = reserved((len(index.hashes),), STEP), reserved((len(index.hashes), spec.width), FLOAT)
         free = reserved((capacity,), np.int32)
+        if spec.shared:
+            ready = slice(used, READY_BYTES // values[0].nbytes)
+            index.hashes[ready], steps[ready], values[ready] = 0, 0, 0
         if used:
             index.hashes[:used], steps[:used], values[:used] = self.hashes[:used], self.steps[:used], self.values[:used]
             free[: self._free_count] = self._free[: self._free_count]
