@@ -44,6 +44,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "tables-speed": lambda: embedding_tables.speed(stored("tables")),
     "tables-scale": lambda: embedding_tables.scale(stored("tables")),
     "dlrm-steps": lambda: dlrm.steps_table(stored("dlrm")),
+    "dlrm-prefetch": lambda: dlrm.steps_table(stored("dlrm-prefetch")),
     "dlrm-kills": lambda: dlrm.kills_table(stored("dlrm")),
     "small-step": lambda: small_step.table(stored("small_step")),
     "scale-resize": lambda: resizing(stored("scale")),

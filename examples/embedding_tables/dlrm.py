@@ -57,7 +57,7 @@ def records(lines: Iterable[str]) -> Iterator[tuple[int, list[str]]]:
     started = False
     for number, line in enumerate(lines, 1):
         fields = [field.strip() for field in next(csv.reader([line], delimiter=max("\t;,", key=line.count)), [])]
-        if sum(map(bool, fields)) > (not started) and not line.startswith("#"):
+        if sum(map(bool, fields)) > (not started) and (len(fields) >= 39 or not line.startswith("#")):
             started = True
             yield number, ["" if field.lower() in ("nan", "na", "n/a", "null") else field for field in fields]
         elif len(fields) >= 39 and any(fields) and fields[0] in ("0", "1"):  # A sample may have only a label.
@@ -66,7 +66,7 @@ def records(lines: Iterable[str]) -> Iterator[tuple[int, list[str]]]:
 
 def count(text: str) -> float:
     """Read a count, which pandas writes as 260.0."""
-    if not re.fullmatch(r"([+-]?\d+([.,]0{1,2})?)?", text):
+    if not re.fullmatch(r"([+-]?\d+([.,]0{1,2}|(\.\d+)?[eE]\+\d+)?)?", text):
         raise ValueError(f"expected an integer count, found {text!r}")
     return float(text.replace(",", ".") or 0)
 
@@ -111,9 +111,11 @@ class Samples:
                     label = [name for name in header if name in ("label", "click", "clicked", "target", "y")][:1]
                     columns, width = [header.index(name) for name in (*label, *COLUMNS)], len(header)
                     continue
+                if not labels and columns is None and fields[40:] == [""]:  # Each line ends with a separator.
+                    columns, width = list(range(40)), 41
                 if columns is not None:
                     if len(fields) != width:
-                        raise ValueError(f"expected {width} fields as in the header, found {len(fields)}")
+                        raise ValueError(f"expected {width} fields as in the first line, found {len(fields)}")
                     fields = [fields[at] for at in columns]
                 # Without a label, the first id is field 14. A labeled line that lost a field has a count there.
                 if len(fields) == 39 and (columns or not fields[13] or len(fields[13]) == 8):
@@ -122,7 +124,7 @@ class Samples:
                     fields = ["", *fields]
                 if len(fields) != 40:
                     raise ValueError(f"expected 40 tab-separated or comma-separated fields, found {len(fields)}")
-                if labeled and fields[0].removesuffix(".0") not in ("0", "1"):
+                if labeled and not re.fullmatch(r"[01](\.0+)?([eE]\+0+)?", fields[0]):
                     raise ValueError(f"expected the label 0 or 1, found {fields[0]!r}")
                 labels.append(float(labeled and fields[0]))
                 dense.append(np.array([math.log1p(max(count(value), 0)) for value in fields[1:14]], np.float32))

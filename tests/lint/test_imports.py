@@ -27,6 +27,7 @@ WRONG = {
     "the core has no clock": ("consensus/core/raft", "time"),
     "consensus: simulation, runtime": ("consensus/storage", "paramserver.consensus.runtime"),
     "each package imports only": ("paramserver/server/rpc", "paramserver.worker.bundled.data"),
+    "PyTorch: the products": ("paramserver/worker/adapters/pytorch/common", "paramserver.worker.adapters.pytorch.run"),
     "server: node, services": ("paramserver/server/shard", "paramserver.server.rpc"),
     "no import cycles outside": ("paramserver/server/catalogue/rounds", "paramserver.server.catalogue.leader"),
     "worker imports only itself": ("worker/bundled/data", "paramserver.server.known_answers"),

@@ -38,8 +38,8 @@ def adagrad(net):
     return torch.optim.Adagrad(net.parameters(), lr=0.1, initial_accumulator_value=0.1)
 
 
-def distributed(client, net, name=None):
-    return DistributedOptimizer(adagrad(net), net, name=name or next(NAMES), servers=client)
+def distributed(client, net, name=None, **options):
+    return DistributedOptimizer(adagrad(net), net, name=name or next(NAMES), servers=client, **options)
 
 
 def batch(seed, lengths=(0, 4)):
@@ -75,10 +75,10 @@ def test_bags_train_like_torchrec(client, weighted, width, any_key):
     source, options = copy.deepcopy(theirs), {}
     for name in any_key or ():
         rows = source.embedding_bags[name].weight.detach()
-        options = {"any_key": any_key, "initial_rows": {name: (torch.arange(len(rows)), rows)}}
+        options = {"initial_rows": {name: (torch.arange(len(rows)), rows)}}
         source.embedding_bags[name].to("meta")
-    ours, stock = convert_collections(source, **options).to(DEVICE), adagrad(theirs)
-    with distributed(client, ours) as optimizer:
+    ours, stock = convert_collections(source, any_key=any_key).to(DEVICE), adagrad(theirs)
+    with distributed(client, ours, **options) as optimizer:
         assert len(optimizer.model.spec.tables) == (1 if weighted else 2)
         for seed, lengths in enumerate([(0, 4), (1, 2), (0, 1), (0, 4), (1, 2)]):
             actual, expected = step(ours, optimizer, batch(seed, lengths)), step(theirs, stock, batch(seed, lengths))

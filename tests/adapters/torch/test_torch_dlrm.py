@@ -53,7 +53,12 @@ def test_hexadecimal_and_empty_fields_are_read(example):
     features = samples.sparse([0])
     assert [features[name].values().tolist() for name in ("C1", "C2", "C3")] == [[295], [], [10]]
     assert samples.dense[0, :3].expm1().tolist() == pytest.approx([0, 0, 7])
-    for line, cause in ((LINE[2:], "40 tab-separated"), ("x" + LINE, "label"), (LINE + "g", "base 16")):
+    for line, cause in (
+        (LINE[2:], "no label"),
+        (LINE + "\t", "40 tab"),
+        ("x" + LINE, "label"),
+        (LINE + "g", "base 16"),
+    ):
         with pytest.raises(ValueError, match=f"line 2: .*{cause}"):
             example["Samples"]([LINE, line], 1000)
 

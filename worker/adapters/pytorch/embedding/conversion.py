@@ -115,7 +115,7 @@ def _converted(old: Any, given: Mapping[str, Any]) -> _Collection:
             (
                 name in any_key and not one.weight.is_meta,
                 "rows for the keys from 0, which would fill a table with any_key",
-                "create the collection on the meta device, and pass any pretrained rows as initial_rows",
+                "create the collection on the meta device, and give pretrained rows to the optimizer as initial_rows",
             ),
         ):
             if found:
