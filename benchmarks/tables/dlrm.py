@@ -106,7 +106,7 @@ def steps_table(result: dict[str, Any]) -> str:
     rows = [
         (tables, SYSTEMS[name], f"{median(own):.0f} ({min(own):.0f} to {max(own):.0f})", len(own), *speeds)
         for tables in SIZES
-        for name, own in result[tables].items()
+        for name, own in result.get(tables, {}).items()
         for speeds in [(speed(result[tables], name, "ddp"), speed(result[tables], name, "torchrec"))]
     ]
     head = ("Tables", "System", "Step, ms", "Runs", "Speed / DDP", "Speed / TorchRec")

@@ -103,7 +103,8 @@ class Samples:
     """
 
     def __init__(self, lines: Iterable[str], rows: int, *, labeled: bool = True) -> None:
-        labels, dense, keys = [], [], []
+        labels: list[float] = []
+        dense, keys = [], []
         columns = None
         for number, fields in records(lines):
             try:
