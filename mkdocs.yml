@@ -72,6 +72,7 @@ nav:
       - Overview and installation: repository/README.md
       - tutorial.md
       - guide/run.md
+      - guide/run-resume.md
       - guide/from-ddp.md
       - guide/quickstart.md
       - examples.md
