@@ -122,6 +122,8 @@ class Plan:
                 cause = (
                     f"the script has no table {to!r} of width {place.spec.dim}, so the rows of {name!r} would be lost"
                 )
+                if unknown := sorted((renamed.keys() | removed) - old.keys()):
+                    cause += f"; the change names {unknown[0]!r}, which is not a stored table"
                 raise InvalidArgument(cause, "list the table in Change(rename=) or in Change(remove=)")
             elif _rules(new[to].spec) != _rules(place.spec):
                 raise InvalidArgument(f"table {to!r} has another optimizer, admit_after or expiry than its stored rows")

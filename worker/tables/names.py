@@ -35,7 +35,7 @@ class Place(NamedTuple):
             cause = (
                 f"key {outside[0]} is out of range for the {self.spec.max_rows} embeddings of table {self.spec.name!r}"
             )
-            raise InvalidArgument(cause, "raise num_embeddings, or list the table in any_key")
+            raise InvalidArgument(cause, "check the key; for larger ones, raise num_embeddings or use any_key")
         return array + (self.number << MEMBER_BITS)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import uuid
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ from paramserver.lab.cluster import Cluster
 from paramserver.torch import Run
 from tests.adapters.frameworks.grammar import data, loops
 from tests.adapters.frameworks.grammar.cases import Case, generate, outcome
+from tests.adapters.frameworks.grammar.stored_by_release import with_track
 from tests.adapters.torch.runs import Crash
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning", "ignore::DeprecationWarning")
@@ -86,3 +88,12 @@ def test_litdata_continues_its_second_epoch_through_its_state_dict(client, tmp_p
     expected = samples("litdata-expected")
     torch.manual_seed(0)
     assert samples("litdata", 18) + samples("litdata", 24) + samples("litdata") == expected
+
+
+@pytest.mark.parametrize(
+    "case", [Case(augments=True), Case(sampler="numpy", workers="persistent", augments=True)], ids=differences
+)
+def test_track_resumes_an_ordinary_loader_exactly(client, case):
+    name = uuid.uuid4().hex
+    results = [with_track(name, client, crash, case) for crash in (2, 4, 7, None)]
+    assert results[-1] == with_track(f"{name}-expected", client, None, case)

@@ -242,10 +242,10 @@ def test_a_stream_that_is_cut_into_epochs_continues_through_its_state_dict(serve
         def load_state_dict(self, state):
             self.position = state["position"]
 
-    loaded, job = [], {"loader": lambda: StatefulDataLoader(Endless(), 1), "limit_train_batches": 6}
+    loaded, job = [], {"loader": lambda: StatefulDataLoader(Endless(), 2), "limit_train_batches": 6}
     with pytest.raises(Crash):
         fit(RunCallback(name, servers=servers, every=1), Kill(tmp_path, ["on_after_backward:0:5"], crash), **job)
     loaded.clear()
     result, _ = fit(RunCallback(name, servers=servers), **job)
-    assert set(loaded).isdisjoint(range(3, 12))
+    assert min(loaded) == 21  # Five steps have used two batches of two samples each.
     torch.testing.assert_close(result, fit(**job)[0], rtol=0, atol=0)

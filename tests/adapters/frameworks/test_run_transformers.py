@@ -214,7 +214,7 @@ def test_a_lora_classifier_without_a_seed_resumes(servers, tmp_path):
     """The frozen original of the new head differs at each start. The second job trains the remaining steps."""
     import peft
 
-    config = transformers.BertConfig(16, 16, 1, 2, 16)
+    config = transformers.BertConfig(vocab_size=16, hidden_size=16, num_hidden_layers=1, num_attention_heads=2)
     transformers.BertModel(config).save_pretrained(tmp_path / "base")
     rows = [{"input_ids": torch.arange(6) + at % 2, "labels": at % 2} for at in range(32)]
     for steps in (2, 5):

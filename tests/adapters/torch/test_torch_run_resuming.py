@@ -112,6 +112,19 @@ def test_an_object_that_was_not_passed_is_named_in_the_first_job(start, caplog):
     assert "a restart would reset replay, rng, which" in caplog.text
 
 
+def test_a_counter_that_a_helper_function_changes_is_named_in_the_first_job(start, caplog):
+    job, steps_done = linear(), 0
+
+    def select_action():
+        nonlocal steps_done
+        steps_done += 1
+
+    with start(**job) as run:
+        for _ in run.steps(3):
+            select_action()
+    assert "a restart would reset steps_done, which" in caplog.text
+
+
 class Versioned(nn.Linear):
     _version = 2
 
@@ -150,7 +163,7 @@ def plateau(rate):
     return job | {"scheduler": lr_scheduler.ReduceLROnPlateau(job["optimizer"], patience=0)}
 
 
-@pytest.mark.parametrize(("changed", "message"), [((20,), "T_max=10, but now has T_max=20"), ((10, 0.5), "lr=0.1")])
+@pytest.mark.parametrize(("changed", "message"), [((9,), "T_max=10, but now has T_max=9"), ((10, 0.5), "lr=0.1")])
 def test_another_schedule_is_rejected_by_name_and_then_applied(start, changed, message):
     """After the change, the rate is the one that the new schedule has at that step. It then counts as the set-up."""
     complete(start, cosine(10), 6)
@@ -161,6 +174,11 @@ def test_another_schedule_is_rejected_by_name_and_then_applied(start, changed, m
     for _ in range(8):
         take_step(**expected)
     assert job["optimizer"].param_groups[0]["lr"] == expected["optimizer"].param_groups[0]["lr"]
+
+
+def test_more_steps_with_a_longer_schedule_need_no_argument(start):
+    complete(start, cosine(10), 10)
+    assert complete(start, cosine(30), 15)["optimizer"].param_groups[0]["lr"] == pytest.approx(0.05)
 
 
 def test_another_rate_keeps_the_decay_of_a_plateau_scheduler(start):

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from torch.optim import lr_scheduler
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import paramserver
@@ -305,11 +305,9 @@ def test_unstorable_state_raises_and_nothing_is_applied(servers, value, pattern)
 
 
 def test_loaders_that_a_restart_could_not_restore_are_rejected(servers):
-    """A plain DataLoader, an iterator created before track(), and a step that fetches no batch each raise."""
+    """An iterator created before track() and a step that fetches no batch each raise."""
     net, optimizer, _ = build(Job(servers))
     with optimizer:
-        with pytest.raises(errors.InvalidArgument, match="StatefulDataLoader"):
-            optimizer.track(loader=DataLoader(Data()))
         loader = StatefulDataLoader(Data())
         next(iter(loader))
         optimizer.track(loader=loader)

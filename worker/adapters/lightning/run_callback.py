@@ -262,7 +262,7 @@ class _CheckpointHooks:
         self._trainer = trainer
 
     def _checkpoint(self) -> dict[str, Any]:
-        trainer, settings = self._trainer, {}
+        trainer, settings = self._trainer, dict[str, Any]()
         for owner in (one for one in (trainer.lightning_module, trainer.datamodule) if one and one.hparams):
             settings[owner.CHECKPOINT_HYPER_PARAMS_KEY] = dict(owner.hparams)
             settings[owner.CHECKPOINT_HYPER_PARAMS_NAME] = getattr(owner, "_hparams_name", None)

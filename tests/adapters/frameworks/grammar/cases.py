@@ -6,6 +6,7 @@ python -m tests.adapters.frameworks.grammar.cases FIRST_SEED COUNT
 from __future__ import annotations
 
 import collections
+import gc
 import logging.handlers
 import random
 import re
@@ -16,14 +17,13 @@ import warnings
 from typing import NamedTuple
 
 import paramserver
-from paramserver.lab.cluster import Cluster
 from tests.adapters.frameworks.grammar import data, jobs, loops
 
 NOTICES = re.compile("resumes at step|left its loop early|continues with changes")
 """The messages of every restart. They report no difference."""
 REJECTED = {"rate": "lr=", "schedule": "gamma=", "batch size": "samples per (batch|step)"}
 """The changes that are made without `accept_changes`, and what the error must name."""
-CAUSES = "loader|random state|learning rate|input of"
+CAUSES = "loader|random state|learning rate|input of|reset batches"
 
 
 class Case(NamedTuple):
@@ -106,13 +106,16 @@ def outcome(case, client):
         assert any("has changed" in one.getMessage() for one in messages.buffer), "the change was not reported"
         return "warned"
     if result == job(case, None, change=change, changed_at=first)[0]:
-        assert not warned, f"false alarm: {warned}"
-        return "exact"
+        # A job without its loader is exact only by chance, so the warning at its first start is true.
+        assert all(case.forgets_loader and "would reset" in text for text in warned), f"false alarm: {warned}"
+        return "warned" if warned else "exact"
     assert any(re.search(CAUSES, text) for text in warned), f"silent difference: {warned}"
     return "warned"
 
 
 def main(first, count):
+    from paramserver.lab.cluster import Cluster  # A released client that imports the cases lacks this module.
+
     warnings.simplefilter("ignore")
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     counts = collections.Counter()
@@ -122,6 +125,7 @@ def main(first, count):
                 found = outcome(generate(seed), client)
             except Exception as error:
                 found = f"failed: {error!r:.300} {traceback.extract_tb(error.__traceback__)[-1].name}"
+            gc.freeze()  # The Trainer collects garbage at each start, which would take most of the time.
             counts[found.partition(":")[0]] += 1
             if found != "exact":
                 print(seed, found, *generate(seed), sep=" | ", flush=True)

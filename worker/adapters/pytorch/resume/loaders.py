@@ -119,7 +119,7 @@ class LoaderState(Stateful):
         self._stored: State | None = None
         """The restored state, until the loader is used."""
         self._behind: State | None = None
-        self._resumed = self._may_be_at_end = False
+        self._resumed = False
         self._kind = type(loader)
         self._undo = intercept(loader, self._iterate)
 
@@ -138,6 +138,11 @@ class LoaderState(Stateful):
     @property
     def open_pass(self) -> Pass | None:
         return batches if (batches := self._current()) is not None and not batches.finished else None
+
+    @property
+    def _prefetches_rows(self) -> bool:
+        """Whether `prefetch_rows` has made the DataLoader's own iterator read one batch ahead."""
+        return self.base is not None and "_get_iterator" in vars(self.base)
 
     def _geometry(self) -> dict[str, Any]:
         sizes = (getattr(one, "batch_size", None) for one in self.sources.all)
@@ -209,7 +214,7 @@ class LoaderState(Stateful):
         state = host_random_state if self.accelerated or self.target is self.base else random_state
         if not batches.position:  # A RandomSampler draws its seed in the first fetch.
             batches.origin |= {"first": state(), "fetching": self.sources.get()}
-        elif self.target is not self.base and not self.reads_ahead:
+        elif (self.target is not self.base or self._prefetches_rows) and not self.reads_ahead:
             batches.origin["last"] = state()
         try:
             return self._read(batches)
@@ -219,19 +224,12 @@ class LoaderState(Stateful):
 
     def _read(self, batches: Pass) -> Any:
         assert batches.iterator is not None
-        retries, self._may_be_at_end = self._may_be_at_end, False
         try:
             batch = next(batches.iterator)
         except StopIteration:
             if batches.cycle:
                 return batches.cycle[batches.position % len(batches.cycle)]
-            if not retries:
-                raise
-            # A source has taken the state from the end of the previous pass as the position for this one.
-            set_random_state(batches.origin["created"])
-            batches.iterator = self._kind.__iter__(self.target)
-            set_random_state(batches.origin["first"])
-            return self._read(batches)
+            raise
         if batches.cycle is not None:
             batches.cycle.append(batch)
             parts = digests_of(list(tensors_in(batch).values()))
@@ -274,6 +272,8 @@ class LoaderState(Stateful):
             return False
         if self._torchdata:  # Accelerate's state at the last batch is that of the next pass.
             return self.sources.torchdata_seeks and not getattr(self.target, "end_of_dataloader", False)
+        if self._prefetches_rows and not self._asks:  # The stream is one batch ahead.
+            return False
         # Check that the state dict contains a position: it has then changed since the first batch.
         return batches.position > 1 and self._own_digest() != batches.first_state
 
@@ -291,7 +291,6 @@ class LoaderState(Stateful):
 
     def _end_stored_pass(self, facts: Mapping[str, Any]) -> None:
         self._stored = None
-        self._may_be_at_end = self.sources.have_state_dicts
         if self.workers is not None and self.passes:
             self.workers.set(self._with_seed(facts, started=True), within_pass=False)
         if self._torchdata and self.passes:
@@ -304,6 +303,8 @@ class LoaderState(Stateful):
                 generators = self.sources.get()
                 self.base.state_dict()  # This creates the iterator, and lets it restore the sources.
                 self.sources.set({"random": {key: one for key, one in generators["random"].items() if not key[0]}})
+        if self.passes:
+            self.sources.leave_pass()
 
     def _with_seed(self, workers: Mapping[str, Any], *, started: bool) -> Mapping[str, Any]:
         """Records of 0.5.0 lack the seed of an ordinary loader's persistent workers."""
@@ -337,7 +338,8 @@ class LoaderState(Stateful):
                 self._seek(batches, stored, facts, now)
         batches.position = position
         if position or stored["state"] is not None:
-            self.sources.set(now)
+            # Records from before 0.6.0 leave some generators to the loader's own state.
+            self.sources.set(now if "random" in facts["shuffling"] else facts["shuffling"])
         return stored.get("next")
 
     _EPOCH_HINT = "use `for epoch in run.epochs(n)`, or compute the first epoch from run.step"
@@ -374,8 +376,9 @@ class LoaderState(Stateful):
             self.base.load_state_dict({})
         if origin.get("own") is not None:
             self._load(origin["own"])
-        self._may_be_at_end = self.sources.have_state_dicts
-        skips = batches.cycle is None and not self._may_be_at_end and self._torchdata == self._asks
+        if self.passes > 1:
+            self.sources.leave_pass()
+        skips = batches.cycle is None and not self.sources.have_state_dicts and self._torchdata == self._asks
         with self._without_loading(position - 2 if skips else 0) as skipped:
             set_random_state(origin["created"])
             batches.iterator = self._kind.__iter__(self.target)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import copy
 import inspect
+import itertools
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,7 +17,9 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
+from paramserver.worker.adapters.pytorch.resume.random_state import random_state_kept
 from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, Encoder, accessors, has_state_dict, restore
+from paramserver.worker.api import plain_data
 
 _INDICES_MAX = 1 << 21
 _DETERMINISTIC = (
@@ -153,9 +157,40 @@ class Sources:
         initial = {(at, key): self._initial[at][key] for at, key in keys}
         self.set({**state, "attributes": initial | state.get("attributes", {})})
 
+    def leave_pass(self) -> None:
+        """Call this after loading the state that a previous pass has left, so that the next pass begins as it did."""
+        with random_state_kept():
+            for one in (self.all[at] for at in self._distinct):
+                if is_askable(one) and not (_is_table(one) or is_hugging_face(one) or isinstance(one, DataLoader)):
+                    _leave_pass(one)
+
     def forget_positions(self) -> None:
         for one in filter(is_hugging_face, self.all):
             one.load_state_dict(None)
+
+
+def _leave_pass(source: Any) -> None:
+    """Some streams begin each pass where the last one ended. Others begin anew, except directly after a load.
+
+    Both would continue the loaded pass, so find out whether a second iterator continues the first. If it does not, use
+    up the loaded position.
+    """
+    state = copy.deepcopy(source.state_dict())
+
+    def after(*counts: int) -> bytes:
+        source.load_state_dict(copy.deepcopy(state))
+        with random_state_kept():
+            for count in counts:
+                list(itertools.islice(source, count))
+        return plain_data.dumps(Encoder("a loader").encode(source.state_dict()), "a loader", sys.maxsize)
+
+    after()
+    at_end = not list(itertools.islice(source, 1))
+    has_position = at_end or after(1) != after(2)  # Other streams only count their passes.
+    if has_position and after(1, 1) != after(2):
+        after(1)
+    else:
+        after()
 
 
 def _fields(source: Any) -> Mapping[str, Any]:

@@ -116,7 +116,8 @@ class Encoder:
             return {OBJECT: "state", "state": own[0]()}
         if isinstance(value, Mapping):
             items = {key: self.encode(value[key], extended(path, key), owned=owned) for key in value}
-            return type(value)(items) if type(value) in (collections.Counter, collections.OrderedDict) else items
+            kind: Any = type(value)
+            return kind(items) if kind in (collections.Counter, collections.OrderedDict) else items
         if isinstance(value, _SEQUENCES):
             return self._sequence(value, path, owned)
         if isinstance(value, set | frozenset) or (isinstance(value, np.ndarray) and value.dtype.kind in "biufc"):
@@ -233,7 +234,7 @@ def _restore_object(current: Any, stored: Mapping[str, Any], kept: Collection[st
         fields = restore(current._asdict() if same else None, stored["fields"], kept, path or "()")
         usable = found is not None and getattr(found, "_fields", None) == tuple(fields)
         found = type(current) if same else found if usable else collections.namedtuple("Record", fields, rename=True)
-        return tuple.__new__(found, fields.values())  # type: ignore[arg-type, type-var]
+        return tuple.__new__(found, fields.values())  # type: ignore[arg-type]
     if not same and path:
         current = SimpleNamespace() if found is None else object.__new__(found)
     elif path and path not in kept:

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import collections
 import dis
+import gc
 import itertools
 import logging
 import re
 import sys
 import time
-from collections.abc import Iterable
-from types import CodeType, FrameType
+from collections.abc import Iterable, Iterator, Mapping
+from types import CodeType, FrameType, FunctionType
 from typing import Any
 
 import numpy as np
@@ -28,10 +29,14 @@ from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, access
 log = logging.getLogger("paramserver")
 
 _ACCESS = re.compile(r"(LOAD|STORE)_(?:FAST(?!_AND_CLEAR)|NAME|GLOBAL|DEREF)")
+_SHARED_ACCESS = re.compile(r"(LOAD|STORE)_(?:GLOBAL|DEREF)")
 _WRITES = ("append", "extend", "add", "STORE_SUBSCR")
 _VISITS = 4
 """The number of iterations of each loop that are examined."""
 _ITEMS_MAX = 256
+
+Access = tuple[str, str, str]
+"""A variable's name, "LOAD" or "STORE", and the method or instruction that uses the value."""
 
 
 def contents(objects: Iterable[Any], depth: int = 3) -> list[Any]:
@@ -71,7 +76,10 @@ class LostVariables:
             return
         variables, stored = {**frame.f_globals, **frame.f_locals}, set(map(id, contents(passed)))
         accesses = _accesses(frame, loops[-1])
-        read = {name for name, access, use in _accesses(frame, loops[0]) if access == "LOAD" and use not in _WRITES}
+        accesses += (within := _in_helpers(frame, variables, accesses))
+        read = {
+            name for name, access, use in _accesses(frame, loops[0]) + within if access == "LOAD" and use not in _WRITES
+        }
         first = {name: access for name, access, _ in reversed(accesses) if name in variables}
         used = {name: variables[name] for name, access in first.items() if access == "LOAD"}
         assigned = {name for name, access, _ in accesses if access == "STORE"}
@@ -80,7 +88,8 @@ class LostVariables:
         others = ((name, one) for name, one in used.items() if id(one) not in stored and name in read)
         before, self._marks[key] = self._marks.get(key, {}), {name: (id(one), _mark(one)) for name, one in others}
         for name, (identity, mark) in self._marks[key].items():
-            lost |= {name} if name in before and before[name][0] == identity and before[name][1] != mark else set()
+            if name in before and before[name][0] == identity:
+                lost |= {name} if before[name][1] != mark or _reads_other_loader(used[name], stored) else set()
         if lost := lost - self._reported:
             self._reported |= lost
             message = "a restart would reset %s, which the loop in line %d carries over; pass such objects to %s, and "
@@ -93,14 +102,31 @@ class LostVariables:
         return type(value) is int or id(value) not in stored
 
 
-def _accesses(frame: FrameType, loop: Loop) -> list[tuple[str, str, str]]:
-    """Return each variable's name, "LOAD" or "STORE", and how the value is used, in the order of the loop's body."""
+def _accesses(frame: FrameType, loop: Loop) -> list[Access]:
     code = [one for one in instructions(frame.f_code) if loop.start <= one.offset < loop.end]
     code.sort(key=lambda one: one.offset < frame.f_lasti)  # An iteration begins where the script stands now.
+    return _parsed(code, _ACCESS)
+
+
+def _in_helpers(frame: FrameType, variables: Mapping[str, Any], accesses: list[Access]) -> list[Access]:
+    """Return how the script's own functions that a loop calls use global and enclosing variables."""
+    found: list[Access] = []
+    names = [name for name, _, _ in accesses]
+    for name in names:
+        function = variables.get(name)
+        if isinstance(function, FunctionType) and function.__globals__ is frame.f_globals:
+            own = _parsed(instructions(function.__code__), _SHARED_ACCESS)
+            own = [one for one in own if one[0] not in function.__code__.co_cellvars]
+            names += {one[0] for one in own}.difference(names)
+            found += own
+    return found
+
+
+def _parsed(code: list[dis.Instruction], pattern: re.Pattern[str]) -> list[Access]:
     found = []
     for at, one in enumerate(code):
         names = one.argval if isinstance(one.argval, tuple) else (one.argval,)
-        for access, name in zip(_ACCESS.findall(one.opname), names, strict=False):
+        for access, name in zip(pattern.findall(one.opname), names, strict=False):
             found.append((name, access, _use(code[at + 1 : at + 4])))
     return found
 
@@ -109,6 +135,18 @@ def _use(following: list[dis.Instruction]) -> str:
     if following and following[0].argval in _WRITES:
         return str(following[0].argval)
     return next((one.opname for one in following if one.opname in _WRITES), "")
+
+
+def _reads_other_loader(value: Any, stored: set[int]) -> bool:
+    """Return whether the value is a generator or another iterator over a loader that the script has not passed."""
+    level = [value] if isinstance(value, Iterator) and not isinstance(value, Pass) else []
+    for _ in range(3):
+        level = gc.get_referents(*level)
+        for one in (one for one in level if id(one) not in stored and not isinstance(one, Pass)):
+            if "DataLoader" in type(one).__name__ or (hasattr(type(one), "__iter__") and is_home_made(one)):
+                return True
+        level = [one for one in level if isinstance(one, Iterator) and not isinstance(one, Pass)]
+    return False
 
 
 def _mark(value: Any) -> Any:

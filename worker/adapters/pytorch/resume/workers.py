@@ -32,7 +32,7 @@ _INTERCEPTED = "_paramserver_intercepted"
 
 def intercept(loader: Any, iterate: Callable[[], Iterator[Any]]) -> Callable[[], None]:
     """Make `iter(loader)` call `iterate`, and return the function that undoes this. Raises TypeError for a built-in."""
-    kind = type(loader)
+    kind: Any = type(loader)
 
     def __iter__(self: Any) -> Iterator[Any]:  # A copy of the loader has the same class.
         return iterate() if self is loader else kind.__iter__(self)
@@ -210,7 +210,7 @@ class OtherWorkers(Stateful):
         """For each kind of loader, the generator's state at its first two starts."""
         self._waiting: dict[str, torch.Tensor] = {}
         if not self._open:
-            OtherWorkers._original, DataLoader.__iter__ = DataLoader.__iter__, _iterate_other  # type: ignore[assignment]
+            OtherWorkers._original, DataLoader.__iter__ = DataLoader.__iter__, _iterate_other  # type: ignore[method-assign]
         self._open.append(self)
 
     def close(self) -> None:

@@ -5,7 +5,7 @@ Restoring would undo such a change. It is therefore rejected, or applied on top 
 
 from __future__ import annotations
 
-import logging
+import re
 import time
 import warnings
 import weakref
@@ -19,11 +19,10 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from paramserver.worker.adapters.pytorch.resume.nested import leaves, mapped
 from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State, Stateful
 
-log = logging.getLogger("paramserver")
-
 trained: weakref.WeakSet[Any] = weakref.WeakSet()
 """The optimizers whose rates are no longer those of a set-up, for example in a notebook that creates a second run."""
 _SCHEDULED = ("lr", "momentum", "betas")
+_LENGTH = re.compile("T_max|total_steps|total_iters|end_step|t_initial|num_training_steps")
 _DAY_S = 86_400
 
 
@@ -33,6 +32,11 @@ class Change:
     key: Any
     before: Any
     now: Any
+
+    @property
+    def extends(self) -> bool:
+        """Whether this is a longer schedule, which follows from a larger number of steps."""
+        return isinstance(self.key, str) and bool(_LENGTH.search(self.key)) and bool(self.now > self.before)
 
     def __str__(self) -> str:
         if isinstance(self.key, tuple):

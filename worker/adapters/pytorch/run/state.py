@@ -167,7 +167,7 @@ class RunState:
                     plans[name] = stored.plan(name, one.templates(description), self._device)
             for change in self._changes:
                 if self._is_setting(change):  # A script may scale its rate by the number of ranks.
-                    changed(change, allowed=resized)
+                    changed(change, allowed=resized or (change.name in self._plain and change.extends))
                 elif accept and _is_constant(change, stored.objects):
                     notes.append(str(change))
                 else:
@@ -274,8 +274,9 @@ class RunState:
 
     def resume(self) -> None:
         """Restore the rest, just before the first step."""
+        repeated = self.loaders.keys() if self._held.keys() - {BUCKETS} else set()
         self.undo()
-        for name in self.loaders.keys() & self._loaded.keys():  # The start of the epoch may have used their sources.
+        for name in self._loaded.keys() & repeated:  # The start of the epoch may have used the loader's sources.
             if self.loaders[name].pending is not None or self.loaders[name].open_pass is None:
                 self.loaders[name].set(self._loaded[name])
         for name in (GRADIENTS, RANDOM):

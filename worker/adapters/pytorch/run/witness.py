@@ -60,7 +60,7 @@ class Witness:
     def _begin(self, *, hooks: bool) -> None:
         self.stop()
         self._seen, self._done, self._thread = {}, threading.Event(), threading.get_ident()
-        layers = [(name, one) for name, module in reversed(self._modules.items()) for one in module.modules()]
+        layers = [(name, one) for name, module in [*self._modules.items()][::-1] for one in module.modules()]
         self._owners = {id(one): name for name, one in layers}
         # A hook within compiled code would make PyTorch compile it again.
         compiled = [one for _, one in layers if type(one).__name__ == "OptimizedModule"]

@@ -96,4 +96,5 @@ class OptimizerState:
         for group, values in zip(self._groups, groups, strict=False):
             group.update(values)
         for name, value in state.get("buffers", {}).items() if buffers else ():
-            self._weights.tensor(name).data.copy_(value)
+            if (buffer := self._weights.tensor(name)).shape == value.shape:  # A `Change` may have widened it.
+                buffer.data.copy_(value)
