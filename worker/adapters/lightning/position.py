@@ -51,7 +51,8 @@ class DataPosition:
             one.reads_ahead = fetcher.length is None
         if self.ended is not None:
             for one, facts in zip(loaders, self.ended.get("loaders", ()), strict=False):
-                one.set(self.adapt(one, State(None, facts)))
+                with one.sources.keeping_epoch():
+                    one.set(self.adapt(one, State(None, facts)))
             self.ended = None
         elif trainer.fit_loop.is_resuming or trainer.fit_loop.epoch_loop.restarting:
             # After `ckpt_path`, Lightning keeps its first iterator, whose workers have drawn the order of epoch 0.

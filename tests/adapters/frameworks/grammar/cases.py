@@ -23,7 +23,7 @@ NOTICES = re.compile("resumes at step|left its loop early|continues with changes
 """The messages of every restart. They report no difference."""
 REJECTED = {"rate": "lr=", "schedule": "gamma=", "batch size": "samples per (batch|step)"}
 """The changes that are made without `accept_changes`, and what the error must name."""
-CAUSES = "loader|random state|learning rate|input of|reset batches"
+CAUSES = "loader|random state|learning rate|input of|would reset"
 
 
 class Case(NamedTuple):
@@ -73,13 +73,15 @@ def generate(seed):
 
 def is_meaningful(case):
     """Return whether the job has the setting that the case changes, and plain PyTorch can make the same change."""
+    if case.change == "batch size" and case.loader == "home-made":  # Its batch size has no standard name.
+        return False
     if case.framework != "PyTorch":
         return case.change in (None, "more steps", "rate", "batch size")
     if case.change in ("rate", "weight decay", "frozen layer", "rate after Run"):
         simple = case.optimizer not in ("by hand", "within an object")
         return simple and (case.change != "frozen layer" or case.optimizer in jobs.OPTIMIZERS[:2])
     if case.change == "batch size":
-        return case.loop == "steps" and not case.forgets_loader and case.loader != "home-made"
+        return case.loop == "steps" and not case.forgets_loader
     return case.change != "schedule" or "schedule" in case.optimizer
 
 

@@ -116,6 +116,15 @@ def stop_workers(loader: Any, *iterators: Any) -> None:
         loader._initial_iter_for_state_dict = False
 
 
+def loaded_batches(loader: Any) -> list[Any]:
+    """End the pass of a data loader's persistent workers, and return the batches that they were already loading."""
+    iterator = getattr(loader._iterator, "_iterator", loader._iterator)  # `prefetch_rows` wraps the iterator.
+    if iterator is None:
+        return []
+    iterator._sampler_iter = iter(())
+    return list(iterator)
+
+
 def starts_workers_once(loader: Any) -> bool:
     """Return whether the next pass over a data loader starts its persistent workers."""
     return bool(loader.persistent_workers and loader.num_workers and loader._iterator is None)

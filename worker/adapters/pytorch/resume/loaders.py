@@ -144,6 +144,11 @@ class LoaderState(Stateful):
         """Whether `prefetch_rows` has made the DataLoader's own iterator read one batch ahead."""
         return self.base is not None and "_get_iterator" in vars(self.base)
 
+    @property
+    def _keeps_loaded_state(self) -> bool:
+        """A Hugging Face stream in a persistent worker would begin every later pass at a loaded position."""
+        return self.base is not None and self.base.persistent_workers and is_hugging_face(self.base.dataset)
+
     def _geometry(self) -> dict[str, Any]:
         sizes = (getattr(one, "batch_size", None) for one in self.sources.all)
         ranks = dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
@@ -168,7 +173,9 @@ class LoaderState(Stateful):
             self.sources.forget_positions()
         self.passes += 1
         origin = {"epoch": self.sources.epoch, "shuffling": self.sources.get(streams=True), "own": self._carried()}
-        batches.origin = origin | (self.workers.at_start() if self.workers else {}) | {"created": host_random_state()}
+        batches.origin = (
+            origin | (self.workers.between_passes() if self.workers else {}) | {"created": host_random_state()}
+        )
         batches.iterator, self._current = self._kind.__iter__(self.target), weakref.ref(batches)
 
     def _carried(self) -> Any:
@@ -250,7 +257,10 @@ class LoaderState(Stateful):
 
     def _describe(self, **more: Any) -> State:
         batches, unfinished, own = self.open_pass, None, None
-        facts = (self.workers.get() if self.workers else {}) | {"passes": self.passes, "setup": self.setup}
+        workers = (
+            {} if self.workers is None else self.workers.between_passes() if batches is None else self.workers.get()
+        )
+        facts = workers | {"passes": self.passes, "setup": self.setup}
         if batches is not None:
             own = self._own() if self._seeks(batches) else None
             origin = {"epoch": batches.origin["epoch"]} if self._brief and self._torchdata and own else batches.origin
@@ -258,7 +268,12 @@ class LoaderState(Stateful):
             unfinished |= {"epoch": self.sources.epoch, "cycle": batches.cycle_digest}
             if own is not None and self.accelerated and self.workers and batches.position:
                 facts["workers"], unfinished["inner"] = map(self.workers.before_last.get, ("workers", "next"))
-        elif self._torchdata and self.passes and (self.base.persistent_workers or self.sources.have_state_dicts):
+        elif (
+            self._torchdata
+            and self.passes
+            and not self._keeps_loaded_state
+            and (self.base.persistent_workers or self.sources.have_state_dicts)
+        ):
             facts["ended"] = self.base.state_dict()
         elif self.passes:
             facts["own"] = self._carried()
@@ -268,7 +283,7 @@ class LoaderState(Stateful):
     def _seeks(self, batches: Pass) -> bool:
         if self._keeper is None or batches.cycle is not None or (self.accelerated and not batches.position):
             return False
-        if self.sources.forget_buffer and batches.position <= REPLAY_MAX:
+        if (self.sources.forget_buffer and batches.position <= REPLAY_MAX) or self._keeps_loaded_state:
             return False
         if self._torchdata:  # Accelerate's state at the last batch is that of the next pass.
             return self.sources.torchdata_seeks and not getattr(self.target, "end_of_dataloader", False)
@@ -300,11 +315,15 @@ class LoaderState(Stateful):
         elif "ended" in facts and self.workers is not None:
             self.base.load_state_dict(facts["ended"] | {"_iterator_finished": True})
             with random_state_kept(), self.workers.starting():
-                generators = self.sources.get()
+                now = self.sources.get()
                 self.base.state_dict()  # This creates the iterator, and lets it restore the sources.
-                self.sources.set({"random": {key: one for key, one in generators["random"].items() if not key[0]}})
+                self._restore_sources(now, facts)
         if self.passes:
             self.sources.leave_pass()
+
+    def _restore_sources(self, now: Mapping[str, Any], facts: Mapping[str, Any]) -> None:
+        """Undo the draws of a new iterator. Records from before 0.6.0 leave some generators to the loader's state."""
+        self.sources.set(now if "random" in facts["shuffling"] else facts["shuffling"])
 
     def _with_seed(self, workers: Mapping[str, Any], *, started: bool) -> Mapping[str, Any]:
         """Records of 0.5.0 lack the seed of an ordinary loader's persistent workers."""
@@ -338,8 +357,7 @@ class LoaderState(Stateful):
                 self._seek(batches, stored, facts, now)
         batches.position = position
         if position or stored["state"] is not None:
-            # Records from before 0.6.0 leave some generators to the loader's own state.
-            self.sources.set(now if "random" in facts["shuffling"] else facts["shuffling"])
+            self._restore_sources(now, facts)
         return stored.get("next")
 
     _EPOCH_HINT = "use `for epoch in run.epochs(n)`, or compute the first epoch from run.step"
@@ -369,16 +387,23 @@ class LoaderState(Stateful):
     def _replay(self, batches: Pass, stored: Mapping[str, Any], now: Mapping[str, Any]) -> None:
         position, origin = stored["position"], stored["origin"]
         self.sources.rewind(origin["shuffling"], now)
-        if self.workers is not None:
+        # Accelerate creates the first iterator of torchdata's loader in advance, also after a restart.
+        in_advance = self.accelerated and self._torchdata and self.passes == 1
+        if self.workers is not None and not in_advance:
             started = self.passes > 1 and "fetching" not in origin and position > 0 and "adapted" not in stored
             self.workers.set(self._with_seed(origin, started=started), within_pass=False)
-        if self._torchdata and (self.passes > 1 or not self.accelerated):
+        if self._torchdata and not in_advance:
             self.base.load_state_dict({})
         if origin.get("own") is not None:
             self._load(origin["own"])
         if self.passes > 1:
             self.sources.leave_pass()
-        skips = batches.cycle is None and not self.sources.have_state_dicts and self._torchdata == self._asks
+        skips = (
+            batches.cycle is None
+            and not self.sources.have_state_dicts
+            and self._torchdata == self._asks
+            and not in_advance
+        )
         with self._without_loading(position - 2 if skips else 0) as skipped:
             set_random_state(origin["created"])
             batches.iterator = self._kind.__iter__(self.target)

@@ -6,11 +6,12 @@ lists that have changed since the start.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import inspect
 import itertools
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -150,6 +151,14 @@ class Sources:
                 self.all[at].load_state_dict(restore(None, copy.deepcopy(value), ()))
         if state.get("iteration") is not None:
             self._loader.iteration = state["iteration"]
+
+    @contextlib.contextmanager
+    def keeping_epoch(self) -> Iterator[None]:
+        """Keep the epoch that the script has set while a state is restored."""
+        epochs = [(one, one.epoch) for one in self.all if hasattr(one, "set_epoch") and "epoch" in _fields(one)]
+        yield
+        for one, epoch in epochs:
+            one.epoch = epoch
 
     def rewind(self, state: Mapping[str, Any], later: Mapping[str, Any]) -> None:
         """Restore `state`, and reset the attributes that had not changed yet, but have changed in `later`."""

@@ -19,18 +19,21 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import CodeType, FrameType, FunctionType
 from typing import Any
 
-import numpy as np
 import torch
 
 from paramserver.worker.adapters.pytorch.resume.frames import Loop, instructions, loop_frame, loops_around
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
-from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, accessors, has_state_dict, is_home_made
+from paramserver.worker.adapters.pytorch.resume.objects import ObjectState
+from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, has_state_dict, is_home_made
+from paramserver.worker.api import plain_data
 
 log = logging.getLogger("paramserver")
 
 _ACCESS = re.compile(r"(LOAD|STORE)_(?:FAST(?!_AND_CLEAR)|NAME|GLOBAL|DEREF)")
 _SHARED_ACCESS = re.compile(r"(LOAD|STORE)_(?:GLOBAL|DEREF)")
 _WRITES = ("append", "extend", "add", "STORE_SUBSCR")
+_RANDOM = (*GENERATORS, torch.utils.data.DataLoader)
+_COUNTERS = (int, list, collections.deque)
 _VISITS = 4
 """The number of iterations of each loop that are examined."""
 _ITEMS_MAX = 256
@@ -74,7 +77,7 @@ class LostVariables:
         self._visits[key] += 1
         if not (loops := loops_around(*key)):
             return
-        variables, stored = {**frame.f_globals, **frame.f_locals}, set(map(id, contents(passed)))
+        variables, stored = {**frame.f_globals, **frame.f_locals}, set(map(id, contents(passed, depth=4)))
         accesses = _accesses(frame, loops[-1])
         accesses += (within := _in_helpers(frame, variables, accesses))
         read = {
@@ -86,7 +89,10 @@ class LostVariables:
         lost = {name for name, one in used.items() if name in assigned and self._is_lost(one, stored)}
         lost = lost if self._visits[key] > 1 else set()
         others = ((name, one) for name, one in used.items() if id(one) not in stored and name in read)
-        before, self._marks[key] = self._marks.get(key, {}), {name: (id(one), _mark(one)) for name, one in others}
+        before, self._marks[key] = (
+            self._marks.get(key, {}),
+            {name: (id(one), _mark(one, stored)) for name, one in others},
+        )
         for name, (identity, mark) in self._marks[key].items():
             if name in before and before[name][0] == identity:
                 lost |= {name} if before[name][1] != mark or _reads_other_loader(used[name], stored) else set()
@@ -149,19 +155,16 @@ def _reads_other_loader(value: Any, stored: set[int]) -> bool:
     return False
 
 
-def _mark(value: Any) -> Any:
+def _mark(value: Any, stored: set[int]) -> Any:
     """Return a small value that changes with the state of an object, or None if a restart need not restore it."""
-    if isinstance(value, GENERATORS):
-        state = accessors(value)[0]()  # type: ignore[index]
-        return state.numpy().tobytes() if torch.is_tensor(state) else repr(state)
     if isinstance(value, list | dict | set | collections.deque):
         return len(value)
-    if not is_home_made(value) or isinstance(value, torch.nn.Module | torch.Tensor | np.ndarray):
-        return None
     installed = "-packages" in (getattr(sys.modules.get(type(value).__module__), "__file__", None) or "")
-    if installed and not (has_state_dict(value) or "DataLoaderIter" in type(value).__name__):
+    if isinstance(value, torch.nn.Module | torch.Tensor) or not (isinstance(value, _RANDOM) or is_home_made(value)):
+        return None
+    if installed and not (isinstance(value, _RANDOM) or has_state_dict(value) or "DataLoader" in type(value).__name__):
         return None  # Progress bars and loggers change too.
-    fields = vars(value).items()
-    return {
-        key: one if type(one) is int else len(one) for key, one in fields if type(one) in (int, list, collections.deque)
-    }
+    generators = (one for one in contents([value]) if isinstance(one, GENERATORS) and id(one) not in stored)
+    fields = getattr(value, "__dict__", {}).items()
+    counts = {key: one if type(one) is int else len(one) for key, one in fields if type(one) in _COUNTERS}
+    return counts, [plain_data.dumps(ObjectState("", one).get().values, "", sys.maxsize) for one in generators]

@@ -8,6 +8,7 @@ is changed, so a job has the same data augmentation with and without this module
 from __future__ import annotations
 
 import contextlib
+import logging
 import sys
 import weakref
 import zlib
@@ -25,6 +26,8 @@ from paramserver.worker.adapters.pytorch.resume.random_state import (
     set_host_random_state,
 )
 from paramserver.worker.api import plain_data
+
+log = logging.getLogger("paramserver")
 
 _set_class = vars(object)["__class__"].__set__  # Accelerate's loaders replace `__class__` with a property.
 _INTERCEPTED = "_paramserver_intercepted"
@@ -78,7 +81,9 @@ class Workers:
         """With `looks_ahead`, the workers' states and the main process's random state before the last batch."""
         self.next_random: Mapping[str, Any] | None = None
         """The random state with which the next batch is loaded, or None."""
-        self._exhausted, self._restored = True, False
+        if self._reports and loader.persistent_workers and not internals.starts_workers_once(loader):
+            self._seed = torch.Generator().get_state()  # They are already running, so a restart draws no seed either.
+        self._exhausted, self._restored, self._fetched = True, False, 0
         self._iterators: weakref.WeakSet[Any] = weakref.WeakSet()
         self._undo = intercept(loader, self._iterate) if self._reports or looks_ahead else lambda: None
 
@@ -90,14 +95,27 @@ class Workers:
     def get(self) -> dict[str, Any]:
         return {"workers": dict(self.states), "seed": self._seed, "abandoned": self.abandoned}
 
-    def at_start(self) -> dict[str, Any]:
-        """Return the state with which a new pass begins."""
-        return self.get() if self._loader.persistent_workers else {}
+    def between_passes(self) -> dict[str, Any]:
+        """Return the state with which the next pass begins. The script must not continue the current one."""
+        if not self._loader.persistent_workers:
+            return {}
+        if self._reports and not self._exhausted and not is_torchdata(self._loader):
+            # The workers have used random numbers for the batches that they have loaded in advance.
+            for batch in internals.loaded_batches(self._loader):
+                self._unpacked(batch)
+            self._exhausted = True
+        complete = self._exhausted or self._fetched == self._length()
+        return self.get() | {"stale": not complete and any(self.states.values())}
+
+    def _length(self) -> int | None:
+        return len(self._loader) if hasattr(self._loader.dataset, "__len__") else None
 
     def set(self, state: Mapping[str, Any], *, within_pass: bool) -> None:
         """Replace the running workers with ones that begin with this state."""
         if self._reports:
             internals.stop_workers(self._loader)
+        if state.get("stale"):
+            log.warning("a loader left a pass early, so its persistent workers augment differently after this restart")
         self.states, self._seed = dict(state.get("workers", {})), state.get("seed")
         self.abandoned, self._exhausted, self._restored = state.get("abandoned", False), True, within_pass
 
@@ -125,7 +143,7 @@ class Workers:
         self.abandoned |= self._loader.persistent_workers and not self._exhausted
         with self.starting():
             iterator = self._kind.__iter__(self._loader)
-        self._exhausted = self._restored = False
+        self._exhausted, self._restored, self._fetched = False, False, 0
         if self._reports:
             self._iterators.add(iterator)
         return _Batches(self, iterator)
@@ -140,6 +158,10 @@ class Workers:
             except StopIteration:
                 self._exhausted = True
                 raise
+        self._fetched += 1
+        return self._unpacked(batch)
+
+    def _unpacked(self, batch: Any) -> Any:
         if isinstance(batch, _Report):
             batch, worker, self.states[worker] = batch
         return batch

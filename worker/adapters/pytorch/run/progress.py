@@ -44,6 +44,8 @@ class _Epoch:
     """The number of the pass in which the epoch's first step was taken."""
     counting: set[str] | None = None
     resumed: Pass | None = None
+    skipped: int = 0
+    """The batches that the script's `enumerate` has missed, until that is reported."""
 
 
 class Progress:
@@ -150,7 +152,10 @@ class Progress:
                 message = "the loop left %s early in a resumed epoch; if it counts its batches, it has taken too many"
                 log.warning(message + ", so use run.enumerate()", self._loader.name)
         self._left_open = batches = self._loader.open_pass if self._loader else None
-        if self._loader and batches is not None and self._continues is False:
+        used_up = (
+            last and self._continues is None and self._loader and batches and batches.position == self._loader.length
+        )
+        if self._loader and batches is not None and (self._continues is False or used_up):
             self._loader.between_passes()
         self._obstacle = "it is unknown whether the next epoch continues the loader's pass"
         self._current = None
@@ -160,7 +165,7 @@ class Progress:
         """End the current step, if one has begun, and begin the next one."""
         if self.phase == "looping" and self._marking is None and self._current is None:
             raise FailedPrecondition("run.boundary() was called within run.steps()", "use only one of the two")
-        self._marks = True
+        self.stepped, self._marks = self.stepped and self._marks, True
         if self.phase != "looping":
             self._marking = contextlib.ExitStack()
             self._marking.enter_context(self._loop(sys.maxsize, epochs=False))
@@ -244,20 +249,22 @@ class Progress:
             raise FailedPrecondition(
                 f"another thread reads {loader.name}, so a restart would skip batches", "prefetch with num_workers="
             )
+        if self._left_open is not None and loader is self._loader:
+            self._continues, self._left_open = batches is self._left_open, None
         if (epoch := self._current) is None or self._marks:
             return
         if loader is not self._loader:
             self._others.add(loader)
             return
-        if self._left_open is not None:
-            self._continues, self._left_open = batches is self._left_open, None
+        if epoch.skipped and batches is epoch.resumed and self._job.group.leads:
+            message = "%s resumed at batch %d; if the loop needs the batch's index, use run.enumerate(%s)"
+            log.warning(message, loader.name, epoch.skipped, loader.name)
+        epoch.skipped = 0
         if self._mid_epoch:
             self._resume()  # This undoes the code at the start of this epoch, which has now run a second time.
             epoch.resumed, epoch.trained_in = batches, loader.passes
             if loader.pending and "index" in frames.counting(epoch.frame, epoch.offset) and not self.enumerates:
-                if self._job.group.leads:
-                    message = "%s resumes at batch %d; if the loop needs the batch's index, use run.enumerate(%s)"
-                    log.warning(message, loader.name, loader.pending["position"], loader.name)
+                epoch.skipped = loader.pending["position"]
         elif self.stepped:
             self.step += 1
             self._variables.check(self._state.targets.values())

@@ -58,9 +58,8 @@ class TrackedLoader(LoaderState):
         if self.unused and self.on_peek():
             self._counted, self._wrong_epoch = self.fetches, None
             if self._before_peek is not None:
-                epoch = {key: one for key, one in self.sources.get()["attributes"].items() if key[1] == "epoch"}
-                super().set(self._before_peek)
-                self.sources.set({"attributes": epoch})  # The script may call `set_epoch` after its peek.
+                with self.sources.keeping_epoch():  # The script may call `set_epoch` after its peek.
+                    super().set(self._before_peek)
         self.unused, self._before_peek = True, self._stored if self.pending else None
         self.counts_from_0 = bool(self.pending and self.pending["position"])
         return super()._iterate()
