@@ -24,6 +24,7 @@ import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster
 from paramserver.lightning import RunCallback
+from tests.adapters.frameworks.grammar.cases import patient
 from tests.adapters.frameworks.lightning_job import Classifier, History, Kill, Samples
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
@@ -179,6 +180,7 @@ def test_the_tuner_neither_takes_the_run_nor_makes_its_rate_a_change(servers, na
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), lr=self.lr)
 
+    torch.manual_seed(0)
     rates, loader = [], DataLoader(torch.ones(20, 4))
     for epochs, largest in ((1, 0.1), (2, 0.001)):
         callbacks, net = [RunCallback(name, servers=servers)], Tuned()
@@ -243,7 +245,7 @@ def test_a_stream_that_is_cut_into_epochs_continues_through_its_state_dict(serve
             self.position = state["position"]
 
     loaded, job = [], {"loader": lambda: StatefulDataLoader(Endless(), 2), "limit_train_batches": 6}
-    with pytest.raises(Crash):
+    with patient(), pytest.raises(Crash):
         fit(RunCallback(name, servers=servers, every=1), Kill(tmp_path, ["on_after_backward:0:5"], crash), **job)
     loaded.clear()
     result, _ = fit(RunCallback(name, servers=servers), **job)

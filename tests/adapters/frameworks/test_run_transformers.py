@@ -23,6 +23,7 @@ from paramserver import errors
 from paramserver.lab.cluster import Cluster
 from paramserver.torch import Run
 from paramserver.transformers import train
+from tests.adapters.frameworks.grammar.cases import patient
 from tests.adapters.torch.processes import Processes
 from tests.adapters.torch.runs import Augmented, Crash, Net, digest
 
@@ -245,7 +246,7 @@ def test_a_trainer_with_a_larger_batch_trains_on_the_rest_of_its_epoch(servers, 
         trainer = transformers.Trainer(Numbers(1, 1), args, train_dataset=rows, callbacks=[Steps(crash)])
         train(trainer, "larger", servers=servers, every=1, **options)
 
-    with pytest.raises(Crash):
+    with patient(), pytest.raises(Crash):
         job(2, crash=14)
     del seen[26:]
     with pytest.raises(errors.SpecMismatch, match=r"2 samples per step, but now has 4.*accept_changes=True"):

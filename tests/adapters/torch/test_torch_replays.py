@@ -67,13 +67,13 @@ def test_untracked_best_score_causes_a_warning_in_the_first_run(one_server, capl
     """track() rejects a bare float. If the loop updates that float, one warning explains that a restart resets it."""
     net, lowest = Net(), math.inf
     with Job(one_server).wrap(torch.optim.SGD(net.parameters()), net) as optimizer:
-        with pytest.raises(InvalidArgument, match="keep it in a dict"):
+        with pytest.raises(InvalidArgument, match="put plain values into a dict"):
             optimizer.track(lowest=lowest)
         optimizer.track()
         for step in optimizer.model.steps(3):
             step_once(net, optimizer, step)
             lowest = min(lowest, step)
-    assert caplog.text.count("reset lowest to infinity") == 1
+    assert caplog.text.count("a restart would reset lowest,") == 1
 
 
 @pytest.mark.parametrize("place", ["servers", "workers"])

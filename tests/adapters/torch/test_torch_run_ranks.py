@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import signal
+import uuid
 
 import pytest
 import torch
@@ -22,6 +23,11 @@ from tests.adapters.torch.runs import Training, digest, train
 def three(tmp_path_factory):
     with contextlib.closing(Processes(3, tmp_path_factory.mktemp("three"))) as processes:
         yield processes
+
+
+@pytest.fixture
+def name():
+    return uuid.uuid4().hex
 
 
 @pytest.mark.cuda
@@ -110,12 +116,10 @@ def with_uneven_batches(servers, name=None, crash=None, loop="epochs"):
     return digest(net.parameters())
 
 
-def test_ranks_with_uneven_batches_resume_exactly_and_uneven_steps_are_rejected(three, servers):
-    three.run(with_uneven_batches, servers=servers, name="run-join", crash=2)
-    assert three.run(with_uneven_batches, servers=servers, name="run-join") == three.run(
-        with_uneven_batches, servers=None
-    )
-    for error in three.errors(with_uneven_batches, servers=servers, name="run-join-steps", loop="steps"):
+def test_ranks_with_uneven_batches_resume_exactly_and_uneven_steps_are_rejected(three, servers, name):
+    three.run(with_uneven_batches, servers=servers, name=name, crash=2)
+    assert three.run(with_uneven_batches, servers=servers, name=name) == three.run(with_uneven_batches, servers=None)
+    for error in three.errors(with_uneven_batches, servers=servers, name=f"{name}-steps", loop="steps"):
         assert "join()" in error
 
 
@@ -141,17 +145,17 @@ def with_work_of_single_ranks(servers, name=None, crash=None):
     return first, digest(net.parameters())
 
 
-def test_validation_on_rank_0_and_ignored_parameters_resume_exactly(three, servers):
-    three.run(with_work_of_single_ranks, servers=servers, name="run-single", crash=8)
+def test_validation_on_rank_0_and_ignored_parameters_resume_exactly(three, servers, name):
+    three.run(with_work_of_single_ranks, servers=servers, name=name, crash=8)
     expected = [(8, weights) for _, weights in three.run(with_work_of_single_ranks, servers=None)]
-    assert three.run(with_work_of_single_ranks, servers=servers, name="run-single") == expected
+    assert three.run(with_work_of_single_ranks, servers=servers, name=name) == expected
     assert len(set(expected)) == 3
 
 
-def samples_of_one_epoch(servers, crash=None):
+def samples_of_one_epoch(servers, name, crash=None):
     rank, ranks = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
     loader, seen = DataLoader(range(60), 2, sampler=DistributedSampler(range(60), ranks, rank)), []
-    with Run("run-long-epoch", servers=servers, every=1, loader=loader) as run:
+    with Run(name, servers=servers, every=1, loader=loader) as run:
         for _ in run.epochs(1):
             for batch in loader:
                 if run.step == crash:
@@ -161,8 +165,8 @@ def samples_of_one_epoch(servers, crash=None):
     return seen
 
 
-def test_one_long_epoch_continues_near_its_position_with_other_ranks(three, servers):
+def test_one_long_epoch_continues_near_its_position_with_other_ranks(three, servers, name):
     """One rank uses 22 of 60 samples, and three ranks continue. They repeat four samples, and skip none."""
-    seen = samples_of_one_epoch(servers, crash=11)
-    seen += [sample for own in three.run(samples_of_one_epoch, servers=servers) for sample in own]
+    seen = samples_of_one_epoch(servers, name, crash=11)
+    seen += [sample for own in three.run(samples_of_one_epoch, servers=servers, name=name) for sample in own]
     assert (len(seen), set(seen)) == (64, set(range(60)))

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.nn.modules import module as torch_modules
 from torch.optim import lr_scheduler
 
@@ -198,6 +199,28 @@ def test_an_optimizer_over_fewer_parameters_keeps_their_state(start):
     start(**job, extra={}, accept_changes=True).close()
     assert not job["net"].weight.requires_grad
     torch.testing.assert_close(job["optimizer"].state[job["net"].bias], before["optimizer"].state[before["net"].bias])
+
+
+def test_a_change_to_an_optimizer_within_an_object_is_rejected_and_then_applied(start):
+    """Like PyTorch's tutorial, the object uses `get_state_dict`, which would make a new optimizer take a step."""
+
+    class AppState:
+        def __init__(self, rate):
+            vars(self).update(linear(torch.optim.Adam, lr=rate))
+
+        def state_dict(self):
+            return dict(zip(("net", "optimizer"), get_state_dict(self.net, self.optimizer), strict=True))
+
+        def load_state_dict(self, state):
+            set_state_dict(self.net, self.optimizer, model_state_dict=state["net"], optim_state_dict=state["optimizer"])
+
+    with start(app=(app := AppState(0.1))) as run:
+        for _ in run.steps(2):
+            take_step(**vars(app))
+    with pytest.raises(errors.SpecMismatch, match=r"group 0 of app was created with lr=0\.1"):
+        start(app=AppState(0.5))
+    start(app=(app := AppState(0.5)), accept_changes=True).close()
+    assert (app.optimizer.param_groups[0]["lr"], app.optimizer.state[app.net.bias]["step"]) == (0.5, 2)
 
 
 def test_a_changed_constant_in_a_dict_is_reported_or_applied(start, caplog):

@@ -15,6 +15,7 @@ import traceback
 import uuid
 import warnings
 from typing import NamedTuple
+from unittest import mock
 
 import paramserver
 from tests.adapters.frameworks.grammar import data, jobs, loops
@@ -85,8 +86,18 @@ def is_meaningful(case):
     return case.change != "schedule" or "schedule" in case.optimizer
 
 
+def patient():
+    """A job that fails waits for its upload, so that its last version does not depend on the machine's load."""
+    return mock.patch("paramserver.worker.adapters.pytorch.run.job.CLOSE_S", 60)
+
+
 def outcome(case, client):
     """Return "exact", "rejected" or "warned". Raise AssertionError for a silent difference or a false alarm."""
+    with patient(), mock.patch("paramserver.worker.adapters.pytorch.run.witness.WAIT_S", 60):
+        return _outcome(case, client)
+
+
+def _outcome(case, client):
     job, options = jobs.FRAMEWORKS[case.framework], {"name": uuid.uuid4().hex, "servers": client, "every": case.every}
     logging.getLogger("paramserver").addHandler(messages := logging.handlers.BufferingHandler(1000))
     try:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
 
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
@@ -78,7 +79,7 @@ class ObjectState(Stateful):
         self._own = accessors(target)
         self._values = vars(target) if isinstance(target, NAMESPACES) else target
         container = self._own is None and isinstance(self._values, dict | list | deque | set)
-        if not (self._own or container or torch.is_tensor(target) or hasattr(target, "shape") or is_home_made(target)):
+        if not (self._own or container or isinstance(target, torch.Tensor | np.ndarray) or is_home_made(target)):
             raise InvalidArgument(
                 f"{name} has the type {type(target).__name__}, which cannot be restored in place",
                 "pass an object with state_dict() and load_state_dict(), or put plain values into a dict",

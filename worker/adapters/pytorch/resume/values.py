@@ -11,11 +11,12 @@ import argparse
 import collections
 import copy
 import enum
+import functools
 import io
 import random
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
-from types import ModuleType, SimpleNamespace
+from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -39,7 +40,10 @@ _PACKED_FROM = 64
 
 
 def has_state_dict(target: Any) -> bool:
-    return callable(getattr(target, "state_dict", None)) and callable(getattr(target, "load_state_dict", None))
+    try:
+        return all(callable(getattr(target, name, None)) for name in ("state_dict", "load_state_dict"))
+    except KeyError:  # Some configuration objects look up their attributes in a dict.
+        return False
 
 
 def accessors(target: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
@@ -79,12 +83,8 @@ def _with_metadata(state: Any, target: Any) -> Any:
 def is_home_made(target: Any) -> bool:
     """Return whether the state of an object is in its attributes."""
     special = isinstance(target, type | ModuleType | enum.Enum | io.IOBase | torch.utils.data.DataLoader)
-    own = hasattr(target, "__dict__") and not special and not hasattr(target, "__code__") and not _is_bound(target)
-    return own and not type(target).__module__.startswith(_WITHOUT_STATE)
-
-
-def _is_bound(target: Any) -> bool:
-    return hasattr(target, "__func__") or type(target).__name__ == "partial"
+    special = special or isinstance(target, FunctionType | MethodType | functools.partial)
+    return hasattr(target, "__dict__") and not special and not type(target).__module__.startswith(_WITHOUT_STATE)
 
 
 class Encoder:

@@ -75,8 +75,14 @@ class LostVariables:
         if (frame := loop_frame()) is None or self._visits[key := (frame.f_code, frame.f_lasti)] > _VISITS:
             return
         self._visits[key] += 1
-        if not (loops := loops_around(*key)):
-            return
+        try:
+            if loops := loops_around(*key):
+                self._examine(frame, loops, passed)
+        except Exception:  # The script's objects may react in any way to being inspected.
+            log.debug("the variables of the loop in line %d could not be examined", frame.f_lineno, exc_info=True)
+
+    def _examine(self, frame: FrameType, loops: list[Loop], passed: Iterable[Any]) -> None:
+        key = frame.f_code, frame.f_lasti
         variables, stored = {**frame.f_globals, **frame.f_locals}, set(map(id, contents(passed, depth=4)))
         accesses = _accesses(frame, loops[-1])
         accesses += (within := _in_helpers(frame, variables, accesses))

@@ -128,6 +128,9 @@ class RunState:
             tuned = getattr(target, "optimizer", None) in changes.trained
             return {} if tuned else changes.scheduler_settings(self._plain[name])
         internal = type(target).__module__.startswith(("paramserver.", "lightning.")) or isinstance(target, GENERATORS)
+        if inner := self._inner(name, torch.optim.Optimizer):
+            # Its state dict is not read yet, because PyTorch's `get_state_dict` makes a new optimizer take a step.
+            return changes.group_settings(inner[0])
         return {} if internal else changes.other_settings(self._plain[name])
 
     # --- reading
@@ -205,7 +208,8 @@ class RunState:
 
     def _is_setting(self, change: Change) -> bool:
         """The numbers of other objects may be meant to differ at each start, like a seed that the script draws."""
-        return change.name not in self._plain or changes.is_scheduler(self.targets[change.name])
+        of_group = isinstance(change.key, tuple)
+        return of_group or change.name not in self._plain or changes.is_scheduler(self.targets[change.name])
 
     # --- restoring
 
@@ -218,7 +222,10 @@ class RunState:
         for name, one in self.objects.items():
             if name in self._loaded and name not in self.loaders and name not in (GRADIENTS, RANDOM):
                 one.set(self._loaded.pop(name))
-        changes.trained.update(one.optimizer for one in self.optimizers.values())
+        for one in (one for one in self._changes if one.name in self._plain and isinstance(one.key, tuple)):
+            groups = self._inner(one.name, torch.optim.Optimizer)[0].param_groups
+            changes.set_groups(State({"param_groups": groups}), [one], None)
+        changes.trained.update(self.gradients.optimizers)
 
     def _apply_changes(self) -> None:
         own = {name: [one for one in self._changes if one.name == name] for name in self._loaded}
