@@ -170,7 +170,9 @@ def _mark(value: Any, stored: set[int]) -> Any:
         return None
     if installed and not (isinstance(value, _RANDOM) or has_state_dict(value) or "DataLoader" in type(value).__name__):
         return None  # Progress bars and loggers change too.
-    generators = (one for one in contents([value]) if isinstance(one, GENERATORS) and id(one) not in stored)
-    fields = getattr(value, "__dict__", {}).items()
-    counts = {key: one if type(one) is int else len(one) for key, one in fields if type(one) in _COUNTERS}
+    inner = [one for one in contents([value]) if id(one) not in stored]
+    generators = (one for one in inner if isinstance(one, GENERATORS))
+    owners = (one for one in inner if one is value or isinstance(one, torch.utils.data.Sampler))
+    fields = (one for owner in owners for one in getattr(owner, "__dict__", {}).values() if type(one) in _COUNTERS)
+    counts = [one if type(one) is int else len(one) for one in fields]
     return counts, [plain_data.dumps(ObjectState("", one).get().values, "", sys.maxsize) for one in generators]

@@ -16,12 +16,13 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, ClassVar, NamedTuple
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
 from paramserver.worker.adapters.pytorch.resume.random_state import (
     host_random_state,
+    random_state_kept,
     random_state_of,
     set_host_random_state,
 )
@@ -81,7 +82,9 @@ class Workers:
         """With `looks_ahead`, the workers' states and the main process's random state before the last batch."""
         self.next_random: Mapping[str, Any] | None = None
         """The random state with which the next batch is loaded, or None."""
-        if self._reports and loader.persistent_workers and not internals.starts_workers_once(loader):
+        self._silent = self._reports and loader.persistent_workers and not internals.starts_workers_once(loader)
+        """Whether the running workers have started too early to report their states."""
+        if self._silent:
             self._seed = torch.Generator().get_state()  # They are already running, so a restart draws no seed either.
         self._exhausted, self._restored, self._fetched = True, False, 0
         self._iterators: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -93,7 +96,7 @@ class Workers:
             internals.stop_workers(self._loader, *self._iterators)
 
     def get(self) -> dict[str, Any]:
-        return {"workers": dict(self.states), "seed": self._seed, "abandoned": self.abandoned}
+        return {"workers": dict(self.states), "seed": self._seed, "abandoned": self.abandoned, "silent": self._silent}
 
     def between_passes(self) -> dict[str, Any]:
         """Return the state with which the next pass begins. The script must not continue the current one."""
@@ -114,10 +117,20 @@ class Workers:
         """Replace the running workers with ones that begin with this state."""
         if self._reports:
             internals.stop_workers(self._loader)
-        if state.get("stale"):
-            log.warning("a loader left a pass early, so its persistent workers augment differently after this restart")
+        self._silent = False
+        if state.get("stale") or (state.get("silent") and self._augments()):
+            cause = "left a pass early" if state.get("stale") else "started before the loader was passed"
+            log.warning("the persistent workers of a loader %s, so they augment differently after this restart", cause)
         self.states, self._seed = dict(state.get("workers", {})), state.get("seed")
         self.abandoned, self._exhausted, self._restored = state.get("abandoned", False), True, within_pass
+
+    def _augments(self) -> bool:
+        """Return whether loading a sample draws random numbers."""
+        dataset = self._loader.dataset
+        with random_state_kept():
+            before = _generators()
+            next(iter(dataset), None) if isinstance(dataset, IterableDataset) else dataset[0]
+            return _generators() != before
 
     @contextlib.contextmanager
     def starting(self) -> Iterator[None]:
