@@ -57,7 +57,15 @@ def _torch() -> ModuleType:
     torch_mock._disable_dynamo = lambda function: function
     torch_mock.no_grad = lambda: lambda function: function
     try:
-        sys.modules.update(dict.fromkeys(("torch", "torch.distributed", "torch.nn.parallel"), torch_mock))
+        parts = (
+            "distributed",
+            "nn.parallel",
+            "nn.modules.module",
+            "optim.lr_scheduler",
+            "optim.optimizer",
+            "utils.data",
+        )
+        sys.modules.update(dict.fromkeys(("torch", *(f"torch.{one}" for one in parts)), torch_mock))
         return importlib.import_module("paramserver.torch")
     finally:
         for name in [name for name in sys.modules if "torch" in name or name.endswith(".diloco")]:
