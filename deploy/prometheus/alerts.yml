@@ -80,3 +80,12 @@ groups:
         annotations:
           summary: Model {{ $labels.model }} has workers but has made no step for ten minutes
           description: "`paramserver_rank_last_total` and `paramserver status` show which rank it is waiting for."
+      - alert: ParamserverRunStale
+        expr: >-
+          time() - max by (job, model) (paramserver_run_version_timestamp_seconds) > 3600
+          and max by (job, model) (paramserver_run_active) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Run {{ $labels.model }} has a job but has stored no version for over an hour
+          description: Losing a machine would repeat all steps since then. The job's log reports failed uploads.

@@ -16,6 +16,7 @@ from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.history import WINDOW_S, History
 from paramserver.server.observe.incidents import Incidents
 from paramserver.server.observe.load import Load
+from paramserver.server.observe.runs import run_labels
 from paramserver.server.observe.steps import StepFigures
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.shard.state import Shard
@@ -158,11 +159,15 @@ class Contribution:
                 parts.setdefault(whole, []).append(one)
         models = [one for one in list(self._catalogue()) if not one.holds_version and not one.loading]
         runs = {spec.name: run for run, specs in fragmented_runs(one.spec for one in models).items() for spec in specs}
+        kept = {one.model: labels for one, labels, _ in run_labels(self._catalogue())}
         for one in sorted(models, key=lambda one: -one.model):
+            versions = _versions(one, parts.get(one.spec.name, []))
+            if one.model in kept:
+                versions = (pb.VersionSize(version=label.step, bytes=label.size) for label in reversed(kept[one.model]))
             yield pb.ModelUse(
                 model=one.model,
                 workers=sum(lease.held for lease in one.leases),
-                versions=list(islice(_versions(one, parts.get(one.spec.name, [])), VERSIONS_MAX)),
+                versions=list(islice(versions, VERSIONS_MAX)),
                 run=runs.get(one.spec.name, ""),
             )
 

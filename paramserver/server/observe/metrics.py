@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from paramserver.model.spec import Mode
@@ -19,6 +20,7 @@ from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.disk_space import DiskSpace
 from paramserver.server.observe.lag import STEPS_MS
 from paramserver.server.observe.load import Load
+from paramserver.server.observe.runs import run_labels
 from paramserver.server.observe.steps import RANKS_MAX, StepFigures
 from paramserver.server.shard.state import Shard
 from paramserver.v1 import paramserver_pb2 as pb
@@ -106,6 +108,7 @@ class Metrics:
         yield from self._models()
         yield from _tables(status.groups)
         yield from _rounds(self._catalogue())
+        yield from _runs(self._catalogue())
         yield from self._disk_space(status)
         yield _histogram(
             "commit_duration_seconds",
@@ -250,6 +253,19 @@ def _tables(groups: Iterable[pb.GroupState]) -> Iterator[Metric]:
     causes = {"full": "rejected", "admit_after": "filtered"}
     dropped = {(*key, cause): count for cause, field in causes.items() for key, count in of(field).items()}
     yield _counter("table_dropped_gradients", "Gradients dropped for keys without a row.", [*labels, "reason"], dropped)
+
+
+def _runs(models: Iterable[ModelRecord]) -> Iterator[Metric]:
+    runs = list(islice(run_labels(models), MODELS_MAX))
+    kept = {model.spec.name: labels for model, labels, _ in runs}
+    steps = {name: labels[-1].step for name, labels in kept.items()}
+    yield _gauge("run_step", "The step of the run's newest durable version.", steps, ["model"])
+    times = {name: labels[-1].time for name, labels in kept.items() if labels[-1].time}
+    yield _gauge("run_version_timestamp_seconds", "When the run stored its newest version.", times, ["model"])
+    counts = {model.spec.name: count for model, _, count in runs}
+    yield _gauge("run_versions", "Versions that the run keeps.", counts, ["model"])
+    active = {model.spec.name: model.leases[0].held for model, _, _ in runs}
+    yield _gauge("run_active", "1 if a job holds the run's lease.", active, ["model"])
 
 
 def _rounds(models: Iterable[ModelRecord]) -> Iterator[Metric]:

@@ -90,3 +90,15 @@ def test_the_dashboard_never_shows_zero_for_lost_servers(
     panels = json.loads((DEPLOY / "grafana" / "paramserver.json").read_text())["panels"]
     (query,) = [target["expr"] for panel in panels if panel["title"] == title for target in panel["targets"]]
     expect(tmp_path, targets, query, [] if value is None else [{"labels": "{}", "value": value}])
+
+
+@pytest.mark.parametrize(("stored_at", "active", "fires"), [(-4000, 1, True), (-4000, 0, False), (0, 1, False)])
+def test_a_running_job_without_a_recent_version_fires_an_alert(stored_at, active, fires, tmp_path: Path) -> None:
+    values = {"version_timestamp_seconds": stored_at, "active": active}
+    inputs = [{"series": f'paramserver_run_{key}{{model="gpt"}}', "values": f"{one}x30"} for key, one in values.items()]
+    query = 'count by (model) (ALERTS{alertname="ParamserverRunStale",alertstate="firing"})'
+    check = {"expr": query, "eval_time": "20m", "exp_samples": [{"labels": '{model="gpt"}', "value": 1}] * fires}
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}
+    rules = [str(DEPLOY / "prometheus" / "alerts.yml")]
+    (tmp_path / "test.yml").write_text(yaml.dump({"rule_files": rules, "tests": [test]}))
+    promtool("test", "rules", str(tmp_path / "test.yml"))

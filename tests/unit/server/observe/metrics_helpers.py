@@ -65,7 +65,7 @@ def full_scrape() -> str:
         RoundRecord(3, 4, (Member(1, 1, 1),), late=(0,)),
         RoundRecord(4, 5, (Member(0, 1, 1), Member(2, 1, 1)), late=(1,)),
     )
-    model: Any = SimpleNamespace(model=7, spec=SimpleNamespace(name="mine"), rounds=rounds)
+    model: Any = SimpleNamespace(model=7, spec=SimpleNamespace(name="mine"), rounds=rounds, published=())
     collector._catalogue = lambda: [model]
     collector._gauges = lambda: dict.fromkeys(GAUGES, 1.0)
     collector._disk.seen = Space(1, 1, 1, 1)
