@@ -22,7 +22,7 @@ from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.flags import Flag
 from paramserver.cli.launcher import machines
 from paramserver.cli.protocol import PROTOCOL, server_flags
-from paramserver.cli.text import escape
+from paramserver.cli.text import SENTENCE_MAX, escape
 from paramserver.logs import now
 
 if TYPE_CHECKING:
@@ -48,6 +48,7 @@ environment of each worker:
   {flags.SERVERS.environment}, PARAMSERVER_SESSION   used by connect() without arguments
   PARAMSERVER_RANK, PARAMSERVER_RANKS        the rank, from 0, and the number of workers
   PARAMSERVER_LAUNCH                         identifies this launch for init_process_group("paramserver")
+  PARAMSERVER_STORAGE, PARAMSERVER_MEMORY    where a Run keeps its versions (DIR/runs) and its local copies
   RANK, WORLD_SIZE                           the same, under torchrun's names
   LOCAL_RANK, LOCAL_WORLD_SIZE               the same, on this machine
   GROUP_RANK, GROUP_WORLD_SIZE               with several machines: --node-rank and --nnodes
@@ -124,11 +125,20 @@ def run(values: flags.Values, problems: list[str]) -> int:
     from paramserver.cli.launcher.children import interruptible
     from paramserver.cli.launcher.coordinator import Coordinator
     from paramserver.cli.launcher.job import Job
+    from paramserver.cli.launcher.memory import WorkerMemory
     from paramserver.cli.launcher.plan import JobPlan, launch_id
     from paramserver.cli.launcher.together import JobTogether
     from paramserver.processes.ports import ReservedPorts
 
     with ExitStack() as stack:
+        one_group = values["restart_together"] or place.nodes * place.workers == 1
+        memory = stack.enter_context(closing(WorkerMemory(place.workers if one_group else 0)))
+
+        @stack.callback
+        def last_lines() -> None:
+            for note in memory.notes():
+                say(f"warning: {escape(note, SENTENCE_MAX)}")
+
         servers, sessions = _own_servers(values, place, stack), values["session_dir"]
         if local:
             sessions = sessions or os.path.join(local, "sessions")
@@ -148,6 +158,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
             run_id=place.job_id if values["restart_together"] else None,
             warm=not values["cold_restarts"],
             watchdog=values["watchdog"] is not None,
+            memory=memory.paths,
+            storage=os.path.abspath(os.path.join(local, "runs")) if local and not place.hosts else "",
         )
         stack.enter_context(interruptible())
         services: list[ChildService] = []

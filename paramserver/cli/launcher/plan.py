@@ -41,6 +41,10 @@ class JobPlan:
     """The job's name, if the workers of all machines form one process group and restart together."""
     warm: bool = True
     watchdog: bool = False
+    memory: str = ""
+    """The paths of the launcher's `WorkerMemory`."""
+    storage: str = ""
+    """The directory in which new runs keep their versions by default."""
     launch: str = ""
     """The result of `launch_id`, which is the same for all launchers of the job.
 
@@ -80,6 +84,10 @@ class JobPlan:
         if self.watchdog:
             told["PYTHONFAULTHANDLER"] = 1  # makes Python print its stacks on SIGABRT
         usual = {"PYTHONUNBUFFERED": "1"}  # so that output lines arrive as soon as they are printed
+        if self.memory:
+            told["PARAMSERVER_MEMORY"] = self.memory
+        if self.storage:
+            usual["PARAMSERVER_STORAGE"] = self.storage
         if self.run_id is not None:
             told |= {"ROLE_NAME": "default", "ROLE_RANK": rank, "ROLE_WORLD_SIZE": ranks}
             told |= {"TORCHELASTIC_RUN_ID": self.run_id, "TORCHELASTIC_USE_AGENT_STORE": False}
