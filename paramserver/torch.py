@@ -1,6 +1,6 @@
 """The PyTorch integration. It needs `pip install 'paramserver[torch]'`.
 
-`Run` stores the state of an unchanged DDP or FSDP2 job.
+`Run` stores the state of an unchanged DDP or FSDP2 job, and `Versions` uses what it has stored.
 `DistributedOptimizer` replaces a `torch.optim` optimizer, and `DiLoCo` wraps one.
 """
 
@@ -21,6 +21,7 @@ try:
     from paramserver.worker.adapters.pytorch.embedding.prefetching import prefetch_rows as prefetch_rows
     from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer as DistributedOptimizer
     from paramserver.worker.adapters.pytorch.run.api import Run as Run
+    from paramserver.worker.adapters.pytorch.run.versions import Versions as Versions
 except ModuleNotFoundError as error:
     if error.name != "torch":
         raise
@@ -34,6 +35,7 @@ __all__ = [
     "EmbeddingBagCollection",
     "EmbeddingCollection",
     "Run",
+    "Versions",
     "attach_tables",
     "convert_collections",
     "prefetch_rows",

@@ -62,6 +62,7 @@ from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone,
 from paramserver.worker.publish.connection import connection_of
 from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.publisher import KEEP_MAX, Publisher
+from paramserver.worker.publish.runs.kept import Kept, read_published
 from paramserver.worker.publish.runs.manifest import is_run
 from paramserver.worker.publish.runs.reader import read_bytes
 from paramserver.worker.publish.runs.writer import write_bytes
@@ -192,6 +193,8 @@ def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report:
         model.spec.name: [one for one in model.published if (one.weights and not is_run([one])) or cut.holds(one)]
         for model in cut.published
     }
+    for name in [name for name, versions in wanted.items() if is_run(versions)]:
+        wanted[name] = _run_to_save(client, name, wanted[name][-1], timeout_s, report)
     digests = {one.digest.hex() for versions in wanted.values() for one in versions}
     there = to.manifest
     kept = replace(
@@ -219,6 +222,21 @@ def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report:
         if all(one.model != model.model for one in to.manifest.models):
             to.put(replace(to.manifest, models=(*to.manifest.models, _save(client, to, cut, model, timeout_s, report))))
     return to.finish()
+
+
+def _run_to_save(
+    client: Client, name: str, newest: PublishedVersion, timeout_s: float, report: BackupProgress
+) -> list[PublishedVersion]:
+    """Return a run's newest version with its real size, or nothing if this process cannot open the run's files."""
+    calls = client._calls
+    run = calls.result(calls.start(Kept.of(connection_of(client), name, (newest,)), timeout_s, f"reading {name!r}"))
+    if run.history is not None:
+        try:
+            run.files(None)
+        except (FailedPrecondition, CheckpointError) as error:
+            report.line(f"{name}: NOT INCLUDED, because {error.cause}; {error.hint}")
+            return []
+    return [replace(newest, size=run.versions[-1].size)]
 
 
 def _check_room(to: BackupWriter, cut: Cut, wanted: Mapping[str, Sequence[PublishedVersion]]) -> None:
@@ -290,7 +308,7 @@ def _versions(
 
     async def read(version: PublishedVersion) -> memoryview:
         if is_run([version]):
-            return (await read_bytes(connection_of(client), version)).data
+            return (await read_published(connection_of(client), name, version, read_bytes)).data
         # If the weights were published in several parts, this call reads only the list of those parts. Each part is a
         # published model with its own name, so it is saved separately.
         return (await reader._core.exactly(version.version, version.digest)).safetensors
@@ -435,12 +453,16 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
     Raises `ClusterNotEmpty` if the cluster has any other model.
     """
     models = {one.name: one for one in manifest.models}
-    versions = {(one.name, one.digest) for one in manifest.published}
+    versions = {
+        (one.name, one.version if one.stored.file.startswith(RUN_FILE) else one.digest) for one in manifest.published
+    }
     there, others = set(), []
     for summary in client.models():
         name, model = summary.name, client.describe(summary.name)
         if model.spec.mode is Mode.PUBLISHED:
-            others += [name] if any((name, one.digest.hex()) not in versions for one in model.published) else []
+            # The digest of a run in files covers its location, so compare its step.
+            found = {(name, one.version if is_run([one]) else one.digest.hex()) for one in model.published}
+            others += [name] if found - versions else []
         elif owner_of(model) is not None:
             # This is an auxiliary model that stores the shared state of another model, its owner. Loading the owner
             # created it.
@@ -472,7 +494,7 @@ def _restore_run(client: Client, folder: Path, one: StoredVersion, timeout_s: fl
     data, calls = np.fromfile(folder / one.stored.file, np.uint8), client._calls
 
     def write() -> None:
-        work = write_bytes(connection_of(client), one.name, data, bytes.fromhex(one.digest))
+        work = write_bytes(connection_of(client), one.name, data, None)  # The file has been verified.
         calls.result(calls.start(work, timeout_s, f"restoring run {one.name!r}"))
 
     _patiently(one.name, write, report)

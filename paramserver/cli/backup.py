@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, TextIO
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, SERVERS, Verb, admin_of, command_error
 from paramserver.cli.codes import CommandError
+from paramserver.cli.connecting import connected
 from paramserver.cli.flags import Flag
-from paramserver.cli.models import connected, progress_bar
+from paramserver.cli.models import progress_bar
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
 if TYPE_CHECKING:

@@ -79,6 +79,8 @@ COMMANDS = (
     Command("model list", "list the models", "paramserver.cli.models:LIST"),
     Command("model show", "show one model in detail", "paramserver.cli.models:SHOW"),
     Command("model rounds", "list the workers that contributed to each round", "paramserver.cli.models:ROUNDS"),
+    Command("model versions", "list the kept versions of a Run", "paramserver.cli.runs:VERSIONS"),
+    Command("model rollback", "return a Run to an earlier version", "paramserver.cli.runs:ROLLBACK"),
     Command("model save", "save a checkpoint while the model trains", "paramserver.cli.models:SAVE"),
     Command("model export", "write compressed weights for inference", "paramserver.cli.export:EXPORT"),
     Command("model load", "load a checkpoint", "paramserver.cli.models:LOAD"),

@@ -13,8 +13,9 @@ from dataclasses import asdict
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, SERVERS, Verb
 from paramserver.cli.codes import CommandError, UsageProblems
+from paramserver.cli.connecting import connected, told
 from paramserver.cli.flags import Flag
-from paramserver.cli.models import SOME, TIMEOUT, connected, say, told
+from paramserver.cli.models import SOME, TIMEOUT, say
 from paramserver.cli.text import escape, listing
 
 

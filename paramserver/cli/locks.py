@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import ASK_TIMEOUT_S, LOOKING, SERVERS, Verb
 from paramserver.cli.codes import CommandError
+from paramserver.cli.connecting import connected
 from paramserver.cli.flags import Flag
-from paramserver.cli.models import connected
 from paramserver.cli.text import escape, listing
 from paramserver.wire.locks import LEASE_MS_MAX, LEASE_MS_MIN
 

@@ -1,7 +1,6 @@
 """Implements `paramserver model list|show|rounds|save|load|grow|delete`.
 
-This module defines the flags and formats the output. The client library does the work. Other commands that use the
-client library share the helpers `connected` and `told`.
+This module defines the flags and formats the output. The client library does the work.
 """
 
 from __future__ import annotations
@@ -9,15 +8,17 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import json
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from paramserver.cli import codes, flags, table_usage
+from paramserver.cli import codes, flags, runs, table_usage
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb
 from paramserver.cli.codes import CommandError
+from paramserver.cli.connecting import connected, told
 from paramserver.cli.flags import Flag
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
@@ -30,16 +31,22 @@ SOME = "--servers 127.0.0.1:7101"
 MODEL = Flag("MODEL", "the model's name", flags.name_value, metavar="MODEL", required=True)
 PATH = Flag(
     "PATH",
-    "a .safetensors or .npz file, or .pt for a Run; it is written atomically",
+    "a .safetensors or .npz file, or for a Run a .pt file or a new directory; it is written atomically",
     flags.path,
     metavar="PATH",
     required=True,
 )
-STEP = Flag("--step", "the current or a future step to save (default: the current step)",
+STEP = Flag("--step", "the current or a future step to save, or a kept step of a Run (default: the newest)",
             flags.integer(0, 2**62 - 1), metavar="STEP")  # fmt: skip
+MILESTONE = Flag("--milestone", "the named version of a Run to save, such as best", flags.text_value, metavar="NAME")
 TIMEOUT = Flag("--timeout", "seconds to wait for the operation", flags.number(0.1, 86_400), 600.0, "SECONDS")
-FILE = Flag("PATH", "a .safetensors or .npz checkpoint", flags.path, metavar="PATH", required=True)
-NAME = Flag("--name", "the name to load it under (default: the saved name)", flags.name_value, metavar="NAME")
+FILE = Flag("PATH", "a .safetensors or .npz checkpoint, or a saved Run", flags.path, metavar="PATH", required=True)
+NAME = Flag(
+    "--name",
+    "the name to load it under (default: the saved name; required for a Run)",
+    flags.name_value,
+    metavar="NAME",
+)
 WEIGHTS_ONLY = Flag("--weights-only", "write only weights and buffers, for load_state_dict(..., strict=True)")
 MAX_ROWS = Flag(
     "--max-rows",
@@ -52,36 +59,6 @@ YES = Flag("--yes", "do not ask for confirmation")
 FORCE = Flag("--force", "delete the model even if workers hold ranks")
 TENSORS_SHOWN = 40
 """The maximum number of tensors that `model show` prints. --json lists all of them."""
-
-
-@contextlib.contextmanager
-def connected(values: flags.Values, timeout_s: float | None = None) -> Iterator[Client]:
-    """Yield a client that is connected to --servers, and convert its errors into a `CommandError`.
-
-    `timeout_s` is the client's default timeout for calls. It defaults to --timeout.
-    """
-    import paramserver
-
-    with told(), paramserver.connect(values["servers"], timeout=timeout_s or values["timeout"]) as client:
-        yield client
-
-
-@contextlib.contextmanager
-def told() -> Iterator[None]:
-    """Convert errors of the client library into a `CommandError` with the matching exit code."""
-    from paramserver.worker import errors
-
-    try:
-        yield
-    except errors.ParameterServerError as error:
-        code = codes.REFUSED
-        if isinstance(error, errors.InvalidArgument | errors.NotFound):
-            code = codes.USAGE
-        elif isinstance(error, errors.Unavailable | errors.DeadlineExceeded):
-            code = codes.UNREACHABLE
-        elif isinstance(error, errors.CheckpointError):
-            code = codes.CHECK_FAILED
-        raise CommandError(escape(error.cause, SENTENCE_MAX), escape(error.hint, SENTENCE_MAX), code=code) from None
 
 
 def say_if_missing(client: Client, name: str) -> None:
@@ -119,26 +96,26 @@ def _runs(client: Client, models: list[ModelSummary]) -> dict[str, list[str]]:
     """
     from paramserver.worker.errors import NotFound
 
-    names, runs = {one.name for one in models}, {}
+    names, split = {one.name for one in models}, {}
     for run in sorted(name.removesuffix(".0") for name in names if name.endswith(".0")):
         with contextlib.suppress(NotFound):
             if run not in names and f"{run}.1" in names:
-                runs[run] = [one.spec.name for one in client.fragments(run) if one.spec.name in names]
-    return runs
+                split[run] = [one.spec.name for one in client.fragments(run) if one.spec.name in names]
+    return split
 
 
 def _list(values: flags.Values) -> int:
     with connected(values) as client:
         models = client.models()
-        runs = _runs(client, models)
+        split = _runs(client, models)
     if values["json"]:
         from paramserver.model.spec import optimizer_fields
 
         shown = [asdict(one) | {"optimizer_parameters": optimizer_fields(one.optimizer)} for one in models]
-        print(json.dumps({"models": shown, "runs": runs}))
+        print(json.dumps({"models": shown, "runs": split}))
         return codes.OK
     by_name = {one.name: one for one in models}
-    for run, names in runs.items():
+    for run, names in split.items():
         first, *others = map(by_name.pop, names)
         parameters = first.parameters + sum(one.parameters for one in others)
         by_name[run] = replace(first, name=f"{run} ({len(names)} fragments)", parameters=parameters)
@@ -155,8 +132,11 @@ def _list(values: flags.Values) -> int:
 def _show(values: flags.Values) -> int:
     with connected(values) as client:
         fragments = client.fragments(values["MODEL"])
+        run = runs.summary(client, fragments[0]) if _run_version(fragments[0]) else None
     used = _table_usage(values, fragments[0])
-    if not values["json"]:
+    if run is not None:
+        print(json.dumps(_as_json(fragments[0]) | run) if values["json"] else runs.described(run))
+    elif not values["json"]:
         print("\n\n".join(map(_described, fragments)), *table_usage.lines(used), sep="\n")
     elif len(fragments) == 1:
         print(json.dumps(_as_json(fragments[0], used)))
@@ -209,9 +189,6 @@ def _described(model: Description) -> str:
     from paramserver.model.spec import Mode
 
     spec = model.spec
-    if version := _run_version(model):
-        job = "a job holds its lease" if model.ranks[0].held else "no job is running"
-        return f"run {escape(spec.name)}: step {version.version} is stored, {version.size} bytes; {job}"
     held = ", ".join(str(one.rank) for one in model.ranks if one.held) or "none"
     state = "open" if model.open else "uninitialized"
     ranks = f"{spec.ranks} ranks"
@@ -268,22 +245,24 @@ def _check_path(values: flags.Values, *, reading: bool) -> None:
 
 def _save(values: flags.Values) -> int:
     options = {key: values[key] for key in ("step", "timeout", "weights_only")}
-    for_torch = str(values["PATH"]).lower().endswith((".pt", ".pth"))
-    if not for_torch:
+    name, suffix = values["MODEL"], Path(values["PATH"]).suffix.lower()
+    if suffix not in ("", ".pt", ".pth", ".dcp") or os.path.isdir(values["PATH"]):
         _check_path(values, reading=False)
-    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client, progress_bar("saving") as progress:
-        if _run_version(client.fragments(values["MODEL"])[0]) is None:
-            saved = client.save(values["MODEL"], values["PATH"], progress=progress, **options)
-        elif for_torch and importlib.util.find_spec("torch"):
-            from paramserver.worker.adapters.pytorch.run.file import save
-
-            saved = save(client, values["MODEL"], Path(values["PATH"]).expanduser(), **options)
-        else:
+    with runs.connection(values) as client, progress_bar("saving") as progress:
+        if client is not None and _run_version(client.fragments(name)[0]) is None:
+            if values["milestone"]:
+                raise CommandError(f"{escape(name)} is not a run", "omit --milestone", code=codes.USAGE)
+            saved = client.save(name, values["PATH"], progress=progress, **options)
+        elif suffix in (".safetensors", ".npz"):
             raise CommandError(
-                f"{escape(values['MODEL'])} is a run, which is saved with PyTorch as a .pt file",
-                "install torch" if for_torch else "name a .pt file, or write only the weights with `model export`",
+                f"{escape(name)} is a run, which is saved with PyTorch as a .pt file",
+                "name a .pt file or a directory, or write only the weights with `model export`",
                 code=codes.USAGE,
             )
+        else:
+            runs.require_torch()
+            versions, version = runs.opened(values, client, name), values["milestone"] or values["step"]
+            saved = versions.save(values["PATH"], version, weights_only=values["weights_only"])
     if values["json"]:
         print(json.dumps({"model": values["MODEL"], **asdict(saved)}))
     else:
@@ -322,7 +301,26 @@ def _rounds(values: flags.Values) -> int:
     return codes.OK
 
 
+def _check_save(values: flags.Values, problems: list[str]) -> None:
+    if values["milestone"] and values["step"] is not None:
+        problems.append("--milestone conflicts with --step")
+
+
+def _load_run(values: flags.Values) -> int:
+    if not (name := values["name"]):
+        raise CommandError("a saved run has no name", "choose one with --name", code=codes.USAGE)
+    runs.require_torch()
+    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
+        step, model = runs.opened(values, client, name).load(values["PATH"]).step, client.describe(name)
+    loaded = {"name": name, "model": model.model, "generation": model.generation, "step": step}
+    print(json.dumps(loaded) if values["json"] else f"run {escape(name)} will resume at step {step}")
+    return codes.OK
+
+
 def _load(values: flags.Values) -> int:
+    path = Path(values["PATH"]).expanduser()
+    if path.suffix.lower() in (".pt", ".pth") or path.match("run-*.bin") or os.path.isfile(path / ".metadata"):
+        return _load_run(values)
     _check_path(values, reading=True)
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client, progress_bar("loading") as progress:
         loaded = client.load(
@@ -356,7 +354,10 @@ def _delete(values: flags.Values) -> int:
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
         if not values["yes"]:
             _confirm(client, name)
-        client.delete(name, force=values["force"], timeout=values["timeout"])
+        if _run_version(client.fragments(name)[0]):
+            runs.opened(values, client, name).delete(force=values["force"])
+        else:
+            client.delete(name, force=values["force"], timeout=values["timeout"])
     print(json.dumps({"deleted": name}) if values["json"] else f"deleted {escape(name)}")
     return codes.OK
 
@@ -416,17 +417,18 @@ ROUNDS = Verb(
     "model rounds",
     _rounds,
 )
-SAVE = Verb(
+SAVE = runs.ReadingVerb(
     "Save a checkpoint of a model while it trains: weights, optimizer state, learning rates and tracked state.",
     f"example:\n  paramserver model save digits digits.safetensors {SOME}\n",
-    (MODEL, PATH, SERVERS, STEP, WEIGHTS_ONLY, TIMEOUT, JSON),
+    (MODEL, PATH, SERVERS, STEP, MILESTONE, WEIGHTS_ONLY, runs.STORAGE, TIMEOUT, JSON),
     "model save",
     _save,
+    _check_save,
 )
 LOAD = Verb(
     "Load a checkpoint as a new model, or replace the model of that name, which must have the same spec.",
     f"example:\n  paramserver model load digits.safetensors --name digits {SOME}\n",
-    (FILE, SERVERS, NAME, MAX_ROWS, TIMEOUT, JSON),
+    (FILE, SERVERS, NAME, MAX_ROWS, runs.STORAGE, TIMEOUT, JSON),
     "model load",
     _load,
 )
@@ -438,9 +440,9 @@ GROW = Verb(
     _grow,
 )
 DELETE = Verb(
-    "Delete a model on all servers.",
+    "Delete a model on all servers, and the files of a Run.",
     f"example:\n  paramserver model delete digits {SOME}\n",
-    (MODEL, SERVERS, YES, FORCE, TIMEOUT, JSON),
+    (MODEL, SERVERS, YES, FORCE, runs.STORAGE, TIMEOUT, JSON),
     "model delete",
     _delete,
 )

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, SERVERS, Verb
 from paramserver.cli.codes import CommandError
+from paramserver.cli.connecting import connected
 from paramserver.cli.flags import Flag
-from paramserver.cli.models import MODEL, SOME, TIMEOUT, connected
+from paramserver.cli.models import MODEL, SOME, TIMEOUT
 from paramserver.cli.text import SENTENCE_MAX, escape
 
 if TYPE_CHECKING:

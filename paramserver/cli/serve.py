@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING
 
 from paramserver.cli import blas, codes, flags
 from paramserver.cli.codes import CommandError
+from paramserver.cli.connecting import connected, told
 from paramserver.cli.flags import Flag
-from paramserver.cli.models import connected, say_if_missing, told
+from paramserver.cli.models import say_if_missing
 from paramserver.cli.text import SENTENCE_MAX, escape
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from paramserver.cli import codes, flags, load, table_usage
+from paramserver.cli import codes, flags, load, runs, table_usage
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 from paramserver.cli.groups import marks, stops, unanswered, underway
@@ -59,11 +59,14 @@ def run(values: flags.Values, problems: list[str]) -> int:
         raise CommandError(refusal.message, refusal.hint, code=codes.USAGE) from None
     leader = status.leader_of(answers, CATALOGUE_GROUP)
     view = placement(leader.address, values["timeout"] + SURVEY_S) if leader is not None else None
+    # A run is a published model, whose versions are models named NAME@NUMBER.
+    names = {one.name.rpartition("@")[0] for node in status.reached(answers) for one in node.models} - {""}
+    stored = runs.summaries(values["servers"], sorted(names), values["timeout"]) if names and leader else []
     if values["json"]:
-        print(json.dumps(as_json(answers, view)))
+        print(json.dumps(as_json(answers, view) | {"runs": stored}))
     elif status.reached(answers):
         width = terminal_width()
-        shown = lines(answers, blocks=values["blocks"], view=view, width=width)
+        shown = lines(answers, blocks=values["blocks"], view=view, width=width, stored=stored)
         if sys.stdout.isatty():  # in a pipe or file, keep each message on one line for grep
             shown = [part for line in shown for part in wrapped(line, width)]
         print("\n".join(shown))
@@ -109,9 +112,14 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
 
 
 def lines(
-    answers: Sequence[Answer], *, blocks: bool = False, view: ClusterView | None = None, width: int | None = None
+    answers: Sequence[Answer],
+    *,
+    blocks: bool = False,
+    view: ClusterView | None = None,
+    width: int | None = None,
+    stored: Sequence[dict[str, Any]] = (),
 ) -> list[str]:
-    """Format the status as text. Tables are at most `width` columns wide, but messages are not wrapped."""
+    """Format the status and the `stored` runs. Tables are at most `width` columns wide; messages are not wrapped."""
     from paramserver.admin import status, zones
 
     nodes = status.reached(answers)
@@ -131,6 +139,7 @@ def lines(
     out += ["", *table(head, sorted(rows, key=lambda row: (int(row[0]), int(row[1]))), width, keys=2)]
     out += load.lines(answers, width)
     out += _models(nodes, width)
+    out += _runs(stored, width)
     out += table_usage.lines(table_usage.usage(answers), width)
     if blocks:
         out += _blocks(nodes, width)
@@ -270,6 +279,15 @@ def _models(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
         rows.append((*row, str(model.parameters), str(model.view), ranks, shards, shown, _digests(blocks)))
     head = ("model", "id", "generation", "state", "parameters", "view", "ranks", "group:blocks", "version", "digests")
     return ["", *table(head, rows, width)]
+
+
+def _runs(stored: Sequence[dict[str, Any]], width: int | None) -> list[str]:
+    rows = [
+        (escape(one["name"]), str(one["step"]), runs.age(one["versions"][-1]), str(len(one["versions"])),
+         "running" if one["active"] else "-", escape(one["storage"], SENTENCE_MAX))
+        for one in stored
+    ]  # fmt: skip
+    return ["", *table(("run", "step", "age", "versions", "job", "storage"), rows, width)] if rows else []
 
 
 def _ranks(ranks: Sequence[RankSnapshot]) -> str:

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any
 from paramserver.cli import codes, flags, output
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb
 from paramserver.cli.codes import CommandError, UsageProblems
+from paramserver.cli.connecting import connected, told
 from paramserver.cli.flags import Flag
-from paramserver.cli.models import connected, say, say_if_missing, told
+from paramserver.cli.models import say, say_if_missing
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
 if TYPE_CHECKING:
@@ -119,11 +120,14 @@ def _publish(values: flags.Values) -> int:
 
 def _rollback(values: flags.Values) -> int:
     from paramserver.worker.publish.publisher import Publisher
+    from paramserver.worker.publish.runs.manifest import is_run
 
     name = values["NAME"]
     with connected(values) as client:
         # Check that the name exists. If it did not, the `Publisher` below would create it instead of failing.
-        client.describe(name)
+        if is_run(client.describe(name).published):
+            hint = f"use `paramserver model rollback {escape(name)} --to {values['to']}`"
+            raise CommandError(f"{escape(name)} is a run, not published weights", hint, code=codes.REFUSED)
         with Publisher(client, name) as publisher:
             made = publisher.rollback(values["to"])
     _say(values, name, made)

@@ -13,12 +13,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Awaitable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.model.layout import Layout
+from paramserver.model.run_versions import REVISION, RUN_LAYOUT
 from paramserver.model.spec import ModelSpec
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs, blocks_in, runs_of, shard_blocks
@@ -575,4 +576,10 @@ def rates_of(message: Any) -> tuple[tuple[int, float], ...]:
 
 
 def published_of(message: Any) -> tuple[PublishedVersion, ...]:
-    return tuple(read(PublishedVersion, one) for one in message.published)
+    return tuple(_by_step(read(PublishedVersion, one)) for one in message.published)
+
+
+def _by_step(one: PublishedVersion) -> PublishedVersion:
+    """Number a run's version by its step, and count its revisions as epochs."""
+    revision, step = divmod(one.version, REVISION)
+    return replace(one, epoch=one.epoch + revision, version=step) if one.layout == RUN_LAYOUT else one

@@ -51,6 +51,7 @@ from paramserver.worker.publish.connection import PublishingContext, connection_
 from paramserver.worker.publish.contents import Fingerprint, NamedTensors, packed, written
 from paramserver.worker.publish.deltas import WORTH, Delta
 from paramserver.worker.publish.held import VersionCache
+from paramserver.worker.publish.runs.kept import Kept, read_published
 from paramserver.worker.publish.runs.manifest import is_run
 from paramserver.worker.publish.runs.reader import read_weights
 from paramserver.worker.publish.table_following import CACHE_ROWS, REFRESH_S, TableFollowing, start_version
@@ -175,7 +176,10 @@ class VersionReader:
                     f"{self.name!r} is an internal model that stores one version",
                     f"subscribe to {self.name.rpartition(SEPARATOR)[0]!r}, and select a version with pull(version=)",
                 )
-            wanted = self._chosen(described.published, version, min_version, newer_than)
+            published = described.published
+            if version is not None and is_run(published):
+                published = (await Kept.on_servers(self._to, self.name)).by_step()
+            wanted = self._chosen(published, version, min_version, newer_than)
             if wanted is not None:
                 try:
                     weights = await self._read(described, wanted)
@@ -238,7 +242,8 @@ class VersionReader:
     async def _read(self, described: Description, wanted: PublishedVersion) -> Weights:
         if is_run([wanted]):
             self.state = f"version {wanted.version} is being read"
-            return Weights(await read_weights(self._to, wanted), wanted.version, wanted.epoch, wanted.digest.hex())
+            tensors = await read_published(self._to, self.name, wanted, read_weights)
+            return Weights(tensors, wanted.version, wanted.epoch, wanted.digest.hex())
         async with self._turn:
             return await self._read_alone(described, wanted)
 

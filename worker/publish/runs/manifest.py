@@ -17,13 +17,15 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from paramserver.common.checksum import digest
+from paramserver.model.run_versions import RUN_LAYOUT
 from paramserver.model.spec import BLOCK_BYTES_MULTIPLE
 from paramserver.numerics.types import BLOCK_BYTES_MAX
 from paramserver.worker.cluster.catalogue import PublishedVersion
-from paramserver.worker.errors import ProtocolError
+from paramserver.worker.errors import InvalidArgument, ProtocolError
 
-FORMAT = 1
-LAYOUT = digest([b"paramserver.run"])
+FORMAT, HISTORY_FORMAT = 1, 2
+"""The servers store either a version itself, or the list of the versions that are in files."""
+LAYOUT = RUN_LAYOUT
 """The `layout` of every version of a run, which distinguishes it from published weights."""
 LENGTH = struct.Struct("<Q")
 
@@ -63,11 +65,27 @@ def distinct_parts(descriptions: Iterable[Mapping[str, Any]], path: str) -> list
     """Return the parts that make up a tensor. If several ranks have the same region, the first one's part is used."""
     parts: dict[object, StoredTensor] = {}
     for description in descriptions:
+        if path not in description["tensors"]:  # The rank holds another stage of a pipeline.
+            continue
         part = StoredTensor(*description["tensors"][path])
         if part.size == part.shape:
             return [part]
         parts.setdefault((part.start, part.size), part)
     return list(parts.values())
+
+
+def check_stages(name: str, ranks: Sequence[Mapping[str, Any]]) -> None:
+    """Raise InvalidArgument if the ranks hold different parts of a module under the same tensor names."""
+    seen: dict[object, str] = {}
+    for description in ranks:
+        for path, fields in description["tensors"].items():
+            part = StoredTensor(*fields)
+            same = seen.setdefault((path, part.start, part.size), part.blob) == part.blob
+            if not same and description["tensors"].keys() != ranks[0]["tensors"].keys():
+                raise InvalidArgument(
+                    f"the stages of {name} hold different tensors under the name {path!r}, so they cannot be joined",
+                    "give each layer the name that it has in the complete model",
+                )
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,21 +103,32 @@ class Manifest:
     digests: list[str]
 
     def to_bytes(self) -> bytes:
-        fields = {name: getattr(self, name) for name in self.__slots__}
-        text = json.dumps({"format": FORMAT, **fields}, separators=(",", ":")).encode()
-        text += b" " * (-len(text) % LENGTH.size)
-        return text + LENGTH.pack(len(text))
+        return framed({"format": FORMAT, **{name: getattr(self, name) for name in self.__slots__}})
 
     @classmethod
-    def at_end_of(cls, data: memoryview, expected: bytes) -> Manifest:
-        """Parse the end of a version whose digest is `expected`. Raises ProtocolError."""
-        own = data[-manifest_size(data) :]
-        if digest([own]) != expected:
-            raise ProtocolError("the manifest of a run's version does not match its digest")
-        fields = json.loads(bytes(own[: -LENGTH.size]))
-        if (found := fields.pop("format")) != FORMAT:
-            raise ProtocolError(f"the run was stored in format {found}, not {FORMAT}", "upgrade this client")
-        return cls(**fields)
+    def of(cls, fields: Mapping[str, Any]) -> Manifest:
+        return cls(**{name: fields[name] for name in cls.__slots__})
+
+    @property
+    def size(self) -> int:
+        return len(self.digests) * self.block_bytes + len(self.to_bytes())
+
+
+def framed(fields: Mapping[str, Any]) -> bytes:
+    text = json.dumps(fields, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % LENGTH.size)
+    return text + LENGTH.pack(len(text))
+
+
+def unframed(data: memoryview, expected: bytes | None) -> dict[str, Any]:
+    """Parse the end of `data`, whose digest is `expected`. Raises ProtocolError, or ValueError without a digest."""
+    own = data[-manifest_size(data) :] if len(data) >= LENGTH.size else data
+    if expected not in (None, digest([own])):
+        raise ProtocolError("the manifest of a run's version does not match its digest")
+    fields: dict[str, Any] = json.loads(bytes(own[: -LENGTH.size]))
+    if fields["format"] not in (FORMAT, HISTORY_FORMAT):
+        raise ProtocolError(f"the run was stored in the unknown format {fields['format']}", "upgrade this client")
+    return fields
 
 
 def manifest_size(end: memoryview) -> int:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import re
+from abc import ABC, abstractmethod
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 import numpy as np
@@ -13,12 +17,22 @@ from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import floats
 from paramserver.worker.api import plain_data
 from paramserver.worker.checkpoint.safetensors_format import BF16, TYPE_NAMES, TYPES
-from paramserver.worker.cluster.catalogue import Description, PublishedVersion
-from paramserver.worker.concurrency.tasks import with_background
-from paramserver.worker.errors import InvalidArgument, ProtocolError
-from paramserver.worker.publish.connection import PublishingContext, hold
+from paramserver.worker.cluster.catalogue import Description
+from paramserver.worker.concurrency.user_threads import run_in_thread
+from paramserver.worker.errors import CheckpointError, InvalidArgument, ProtocolError
+from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import FLOAT8, Bytes, NamedTensors, written
-from paramserver.worker.publish.runs.manifest import Manifest, StoredTensor, distinct_parts, manifest_size, overlap
+from paramserver.worker.publish.runs.history import Version
+from paramserver.worker.publish.runs.manifest import (
+    Manifest,
+    StoredTensor,
+    check_stages,
+    distinct_parts,
+    manifest_size,
+    overlap,
+    unframed,
+)
+from paramserver.worker.publish.runs.storage import MANIFEST, SHARE, VERSION, Storage
 from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.pull.puller import Puller, PullTarget
 
@@ -53,13 +67,37 @@ class Blobs(dict[str, Bytes]):
                 target[:] = data[within : within + target.size]
 
 
-class RunReader:
-    """Reads one version, on an event loop. Its methods raise NotFound or Gone if the version has been deleted."""
+class RunReader(ABC):
+    """Reads one version, on an event loop."""
 
     manifest: Manifest
+    relays = True
+    """Whether ranks should share the downloads of the blocks that all of them need."""
+
+    def exchange(self, blobs: Blobs) -> None:  # noqa: B027
+        """Fill in the blocks that only other ranks can read. All ranks call this together, off the event loop."""
+
+    @abstractmethod
+    async def blocks(self, blocks: Sequence[int]) -> dict[int, Bytes]: ...
+
+    async def fill(self, blobs: Blobs) -> Blobs:
+        for batch in batches(blobs.missing):
+            blobs.fill(await self.blocks(batch))
+        return blobs
+
+    async def descriptions(self, keys: Iterable[str]) -> dict[str, Any]:
+        blobs = await self.fill(Blobs(self.manifest, keys))
+        return {key: plain_data.loads(data.tobytes()) for key, data in blobs.items()}
+
+    def _corrupted(self, blocks: Mapping[int, Bytes]) -> Iterator[int]:
+        return (block for block, data in blocks.items() if digest([data.data]).hex() != self.manifest.digests[block])
+
+
+class ServerReader(RunReader):
+    """Its methods raise NotFound or Gone if the servers have deleted the version."""
 
     def __init__(self, to: PublishingContext, model: Description) -> None:
-        self._to, self._model, self._layout = to, model, Layout(model.spec)
+        self.to, self.model, self._layout = to, model, Layout(model.spec)
         self._puller = Puller(
             network=to.network,
             cluster=to.cluster,
@@ -71,15 +109,18 @@ class RunReader:
         )
 
     @classmethod
-    async def open(cls, to: PublishingContext, model: int, expected: bytes) -> RunReader:
+    async def open(cls, to: PublishingContext, model: int, expected: bytes) -> ServerReader:
         """Read the manifest of the version that the internal model `model` stores, and whose digest is `expected`."""
         reader = cls(to, await to.catalogue.hold(model))
-        last = reader._layout.blocks - 1
-        end = (await reader._pull([last]))[last]
-        count = (manifest_size(end.data) - end.size) // reader._model.spec.block_bytes
-        before = await reader._pull(range(last - count, last))
-        reader.manifest = Manifest.at_end_of(np.concatenate([*before.values(), end]).data, expected)
+        reader.manifest = Manifest.of(await reader.trailer(expected))
         return reader
+
+    async def trailer(self, expected: bytes) -> dict[str, Any]:
+        last = self._layout.blocks - 1
+        end = (await self._pull([last]))[last]
+        count = (manifest_size(end.data) - end.size) // self.model.spec.block_bytes
+        before = await self._pull(range(last - count, last))
+        return unframed(np.concatenate([*before.values(), end]).data, expected)
 
     async def _pull(self, blocks: Sequence[int]) -> dict[int, Bytes]:
         received = HeldBlocks()
@@ -88,37 +129,63 @@ class RunReader:
 
     async def blocks(self, blocks: Sequence[int]) -> dict[int, Bytes]:
         found = await self._pull(blocks)
-        for block, data in found.items():
-            if digest([data.data]).hex() != self.manifest.digests[block]:
-                raise ProtocolError(f"block {block} of {self._model.spec.name!r} does not match its digest")
+        for block in self._corrupted(found):
+            raise ProtocolError(f"block {block} of {self.model.spec.name!r} does not match its digest")
         return found
 
-    async def fill(self, blobs: Blobs) -> Blobs:
-        for batch in batches(blobs.missing):
-            blobs.fill(await self.blocks(batch))
-        return blobs
 
-    async def descriptions(self, keys: Iterable[str]) -> dict[str, Any]:
-        blobs = await self.fill(Blobs(self.manifest, keys))
-        return {key: plain_data.loads(data.tobytes()) for key, data in blobs.items()}
+class FileReader(RunReader):
+    """The constructor blocks. All methods raise CheckpointError if a file is missing or corrupted."""
+
+    def __init__(self, files: Storage, version: Version) -> None:
+        self._files, self._version = files, version
+        names = files.names(version.path) if VERSION.fullmatch(version.path) else []
+        self._firsts = sorted(int(one.removeprefix(SHARE)) for one in names if re.fullmatch(rf"{SHARE}\d+", one))
+        if MANIFEST not in names or 0 not in self._firsts:
+            raise self._lost(f"{SHARE}0" if MANIFEST in names else MANIFEST, "is missing")
+        if digest([data := files.read(f"{version.path}/{MANIFEST}")]).hex() != version.digest:
+            raise self._lost(MANIFEST, "is corrupted")
+        self.manifest = Manifest.of(unframed(memoryview(data), None))
+
+    def _lost(self, name: str, how: str) -> CheckpointError:
+        return CheckpointError(
+            f"step {self._version.step} cannot be read: {self._files.url}/{self._version.path}/{name} {how}",
+            "restore the file, or return to an older version with `paramserver model rollback`",
+        )
+
+    def _read(self, blocks: Sequence[int]) -> dict[int, Bytes]:
+        found, size = dict[int, Bytes](), self.manifest.block_bytes
+
+        def stretch(pair: tuple[int, int]) -> tuple[int, int]:
+            return self._firsts[bisect_right(self._firsts, pair[1]) - 1], pair[1] - pair[0]
+
+        for (first, _), pairs in groupby(enumerate(blocks), stretch):  # Read adjacent blocks of a file at once.
+            some, name = [block for _, block in pairs], f"{SHARE}{first}"
+            data = self._files.read(f"{self._version.path}/{name}", (some[0] - first) * size, len(some) * size)
+            if len(data) != len(some) * size:
+                raise self._lost(name, "is truncated, or the file after it is missing")
+            own = dict(zip(some, np.frombuffer(data, np.uint8).reshape(-1, size), strict=True))
+            for _ in self._corrupted(own):
+                raise self._lost(name, "is corrupted")
+            found |= own
+        return found
+
+    async def blocks(self, blocks: Sequence[int]) -> dict[int, Bytes]:
+        return await run_in_thread(partial(self._read, blocks))
 
 
-async def read_weights(to: PublishingContext, version: PublishedVersion) -> NamedTensors:
-    """Return the complete tensors of the run's first module, with the buffers of rank 0."""
-
-    async def read() -> NamedTensors:
-        reader = await RunReader.open(to, version.weights, version.digest)
-        if (name := reader.manifest.weights) is None:
-            raise InvalidArgument("the run has no weights", "pass a torch.nn.Module to Run")
-        keys = [objects[name] for objects in reader.manifest.objects]
-        found = await reader.descriptions(keys)
-        ranks = [found[key] for key in keys]
-        names = ranks[0]["state"].keys() - ranks[0]["facts"].get("unchanged", ())
-        parts = {path: distinct_parts(ranks, path) for path in ranks[0]["tensors"] if path in names}
-        blobs = await reader.fill(Blobs(reader.manifest, (part.blob for some in parts.values() for part in some)))
-        return await to.aside(partial(_joined, parts, blobs))
-
-    return await with_background(read(), hold(to, version.weights))
+async def read_weights(reader: RunReader) -> NamedTensors:
+    """Return the complete tensors of the run's first module, with the buffers of the first rank that has them."""
+    if (name := reader.manifest.weights) is None:
+        raise InvalidArgument("the run has no weights", "pass a torch.nn.Module to Run")
+    keys = [objects[name] for objects in reader.manifest.objects]
+    found = await reader.descriptions(keys)
+    check_stages(name, ranks := [found[key] for key in keys])
+    trained = [(rank, rank["state"].keys() - rank["facts"].get("unchanged", ())) for rank in ranks]
+    paths = dict.fromkeys(path for rank, names in trained for path in rank["tensors"] if path in names)
+    parts = {path: distinct_parts(ranks, path) for path in paths}
+    blobs = await reader.fill(Blobs(reader.manifest, (part.blob for some in parts.values() for part in some)))
+    return await run_in_thread(partial(_joined, parts, blobs))
 
 
 def _joined(tensors: Mapping[str, Sequence[StoredTensor]], blobs: Blobs) -> NamedTensors:
@@ -138,16 +205,12 @@ def _joined(tensors: Mapping[str, Sequence[StoredTensor]], blobs: Blobs) -> Name
     return contents
 
 
-async def read_bytes(to: PublishingContext, version: PublishedVersion) -> Bytes:
+async def read_bytes(reader: RunReader) -> Bytes:
     """Return all bytes of a version, for a backup."""
-
-    async def read() -> Bytes:
-        reader = await RunReader.open(to, version.weights, version.digest)
-        data, size, count = np.empty(version.size, np.uint8), reader.manifest.block_bytes, len(reader.manifest.digests)
-        for batch in batches(range(count)):
-            for block, contents in (await reader.blocks(batch)).items():
-                data[block * size : (block + 1) * size] = contents
-        data[count * size :] = np.frombuffer(reader.manifest.to_bytes(), np.uint8)
-        return data
-
-    return await with_background(read(), hold(to, version.weights))
+    manifest = reader.manifest
+    data, size, count = np.empty(manifest.size, np.uint8), manifest.block_bytes, len(manifest.digests)
+    for batch in batches(range(count)):
+        for block, contents in (await reader.blocks(batch)).items():
+            data[block * size : (block + 1) * size] = contents
+    data[count * size :] = np.frombuffer(manifest.to_bytes(), np.uint8)
+    return data

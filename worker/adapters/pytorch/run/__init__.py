@@ -10,7 +10,10 @@
 - `witness`: Checks that the first step after a restart sees what it saw before.
 - `wrapping`: Lets the Trainer and Lightning integrations find the boundary between two steps.
 - `capture`, `upload`: Copy a rank's share of the state, and send it.
-- `restore`, `file`: Read a version into a job, or into a file for plain PyTorch.
+- `local`, `slots`: Keep frequent copies in the launcher's memory.
+- `options`, `origins`, `milestones`: Where versions are kept, where a job begins, and which versions have names.
+- `restore`: Reads a version into a job.
+- `versions`, `file`, `saved`: Use versions outside a job, and convert them to and from files for plain PyTorch.
 
 `paramserver.worker.publish.runs` defines the stored bytes.
 """

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -19,6 +19,7 @@ from paramserver.worker.adapters.pytorch.common.fingerprint import fingerprints
 from paramserver.worker.adapters.pytorch.common.process_group import check_supported, is_sharded, local_part
 from paramserver.worker.adapters.pytorch.resume.nested import TENSOR, replace_tensors, tensors_in
 from paramserver.worker.adapters.pytorch.resume.objects import Stateful
+from paramserver.worker.adapters.pytorch.run.slots import Buffer
 from paramserver.worker.api import plain_data
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.device.arrays import bytes_of
@@ -28,6 +29,8 @@ from paramserver.worker.publish.runs.manifest import Division, StoredTensor
 
 K = TypeVar("K")
 Region = tuple[tuple[int, ...], tuple[int, ...]]
+Memory = Callable[[int, int, "torch.device | None"], "torch.Tensor | None"]
+"""Returns memory for a share, given its size, the largest rank's size, and the GPU. None skips the copy."""
 
 _KEPT = "nothing was stored, and the previous version is kept"
 
@@ -84,23 +87,33 @@ class Captured:
 
 
 class Copier:
-    """Owns the buffer for this rank's share."""
+    """Copies this rank's share."""
 
-    def __init__(self, group: WorkerGroup, objects: Mapping[str, Stateful]) -> None:
-        self._group, self._objects = group, objects
-        self._buffer = torch.empty(0, dtype=torch.uint8, device="cpu")
+    def __init__(self, group: WorkerGroup, objects: Mapping[str, Stateful], memory: Memory | None = None) -> None:
+        self._group, self._objects, buffer = group, objects, Buffer()
+        self._memory = memory or (lambda size, _, gpu: buffer.memory(size, gpu))
+        modules = {name: one for name, one in objects.items() if isinstance(one.target, torch.nn.Module)}
+        buffers = {(name, path): tensor for name, one in modules.items() for path, tensor in _untrained(one).items()}
+        self._exempt = set(_non_finite(buffers))
+        """The tensors that were not finite from the start, such as an attention mask."""
 
     @torch.no_grad()
-    def capture(self, step: int) -> Captured:
+    def capture(self, step: int) -> Captured | None:
         """Copy the share. All ranks must call this together, and all raise if the state of any rank is invalid."""
+        guarded: dict[str, tuple[str, str]] = {}
         blobs: dict[str, torch.Tensor] = {}
         for one in self._objects.values():
             one.agree(self._group)
-        reports = self._group.collect(lambda: self._report(step, blobs))
-        _check_replicas([one["replicas"] for one in reports], step)
+        reports = self._group.collect(lambda: self._report(blobs, guarded))
         division, rank = Division([one["sizes"] for one in reports]), self._group.index
+        # Of the ranks that hold a tensor, only the one that copies its beginning checks it.
+        own = (one.blob for one in division.pieces[rank] if not one.start and one.blob in guarded)
+        self._group.collect(lambda: _check_finite({guarded[blob]: blobs[blob] for blob in own}, step))
+        _check_replicas([one["replicas"] for one in reports], step)
         gpus = {one.device for one in blobs.values() if one.device.type == "cuda"}
-        share = self._memory(len(division.blocks[rank]) * division.block_bytes, next(iter(gpus), None))
+        sizes = [len(one) * division.block_bytes for one in division.blocks]
+        if (share := self._memory(sizes[rank], max(sizes), next(iter(gpus), None))) is None:
+            return None
         share[division.sizes[rank] :].zero_()
         for blob, start, size, offset in sorted(division.pieces[rank], key=lambda one: not blobs[one.blob].is_cpu):
             # A copy from a GPU is queued on the training stream, so the next step cannot overtake it.
@@ -118,18 +131,8 @@ class Copier:
                 _check_dense(name, path, tensor)
             plain_data.dumps((replace_tensors(state.values, lambda *_: None), state.facts), name, sys.maxsize)
 
-    def _memory(self, size: int, gpu: torch.device | None) -> torch.Tensor:
-        if size > len(self._buffer):
-            del self._buffer
-            if gpu is None:
-                self._buffer = torch.empty(size, dtype=torch.uint8, device="cpu")
-            else:
-                with torch.cuda.device(gpu):
-                    self._buffer = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
-        return self._buffer[:size]
-
-    def _report(self, step: int, blobs: dict[str, torch.Tensor]) -> dict[str, Any]:
-        """Fill `blobs`, and return what the other ranks need to know about them."""
+    def _report(self, blobs: dict[str, torch.Tensor], guarded: dict[str, tuple[str, str]]) -> dict[str, Any]:
+        """Fill `blobs`, and `guarded` with the place of each that must be finite. Return what other ranks need."""
         states = {name: one.get() for name, one in self._objects.items()}
         tensors = {(name, path): one for name in states for path, one in tensors_in(states[name].values).items()}
         for (name, path), tensor in tensors.items():
@@ -141,7 +144,10 @@ class Copier:
         objects, replicas = {}, {}
         for name, state in states.items():
             trained = self._objects[name].replicated(state)
-            _check_finite(name, trained, step)
+            kept_finite = isinstance(self._objects[name].target, torch.nn.Module | torch.optim.Optimizer)
+            for path in (*trained, *(parts[name] if kept_finite else ())):
+                if (name, path) not in self._exempt:
+                    guarded.setdefault(parts[name][path].blob, (name, path))
             for path in trained:
                 part = parts[name][path]
                 replicas[f"{path!r} of {name}\0{part.start}{part.size}"] = part.blob
@@ -162,14 +168,24 @@ def _check_dense(name: str, path: str, tensor: torch.Tensor) -> None:
     check_supported(path, tensor)
 
 
-def _check_finite(name: str, tensors: Mapping[str, torch.Tensor], step: int) -> None:
-    parts = {path: local_part(one) for path, one in tensors.items()}
-    real = {path: torch.view_as_real(one) if one.is_complex() else one for path, one in parts.items()}
+def _untrained(module: Stateful) -> dict[str, torch.Tensor]:
+    trained = module.replicated(state := module.get())
+    return {path: one for path, one in tensors_in(state.values).items() if path not in trained}
+
+
+@torch.no_grad()
+def _non_finite(tensors: Mapping[K, torch.Tensor]) -> list[K]:
+    parts = {key: local_part(one) for key, one in tensors.items() if one.layout is torch.strided and one.itemsize > 1}
+    real = {key: torch.view_as_real(one.resolve_conj()) if one.is_complex() else one for key, one in parts.items()}
     # A sum needs no temporary tensor. It can also overflow, so the elements of a suspect tensor are then checked.
-    for path, total in _on_host({path: one.sum(dtype=torch.float32)[None] for path, one in real.items()}).items():
-        if not math.isfinite(total) and not real[path].isfinite().all():
-            cause = f"{path!r} of {name} contains NaN or infinity after {step} steps"
-            raise NonFinite(cause, _KEPT, tensor=path, step=step)
+    sums = _on_host({key: one.sum(dtype=torch.float32)[None] for key, one in real.items() if one.is_floating_point()})
+    return [key for key, total in sums.items() if not math.isfinite(total) and not real[key].isfinite().all()]
+
+
+def _check_finite(tensors: Mapping[tuple[str, str], torch.Tensor], step: int) -> None:
+    for name, path in _non_finite(tensors):
+        cause = f"{path!r} of {name} contains NaN or infinity after {step} steps"
+        raise NonFinite(cause, _KEPT, tensor=path, step=step)
 
 
 def _check_replicas(ranks: Sequence[Mapping[str, str]], step: int) -> None:

@@ -1,7 +1,7 @@
 """What the ranks of a run do together: connect and restore, agree when to store a version, and finish.
 
 At each *boundary* between two iterations, the ranks vote in a small asynchronous all-reduce. They normally read its
-result one boundary later, so that no rank waits for it. The votes and the uploads use two gloo groups of their own, and
+result one boundary later, so that no rank waits for it. Votes, copies and uploads use gloo groups of their own, and
 therefore never interfere with the script's collective calls.
 """
 
@@ -13,6 +13,7 @@ import functools
 import logging
 import math
 import os
+import secrets
 import threading
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -26,17 +27,22 @@ from paramserver.model.versions import SEPARATOR
 from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient, once_free
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.adapters.pytorch.resume.probe import Probe
+from paramserver.worker.adapters.pytorch.run import origins
 from paramserver.worker.adapters.pytorch.run.capture import Captured, Copier
+from paramserver.worker.adapters.pytorch.run.local import LocalCopies
+from paramserver.worker.adapters.pytorch.run.milestones import Milestones
+from paramserver.worker.adapters.pytorch.run.options import Options
 from paramserver.worker.adapters.pytorch.run.pacing import Pacer
 from paramserver.worker.adapters.pytorch.run.restore import StoredState
 from paramserver.worker.adapters.pytorch.run.signals import SIGNALS, Notices
+from paramserver.worker.adapters.pytorch.run.slots import leave_note
 from paramserver.worker.adapters.pytorch.run.state import RunState
 from paramserver.worker.adapters.pytorch.run.upload import Upload
 from paramserver.worker.adapters.pytorch.run.witness import Witness
 from paramserver.worker.adapters.versions import require
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.run_identity import RESUME
-from paramserver.worker.environment import rank_from_environment
+from paramserver.worker.environment import LOCAL_RANK, rank_from_environment
 from paramserver.worker.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -46,8 +52,9 @@ from paramserver.worker.errors import (
     ResourceExhausted,
 )
 from paramserver.worker.publish.connection import calls_of, connection_of
+from paramserver.worker.publish.runs.history import KEEP
 from paramserver.worker.publish.runs.manifest import Manifest
-from paramserver.worker.publish.runs.reader import RunReader
+from paramserver.worker.publish.runs.storage import Storage
 from paramserver.worker.publish.runs.writer import RunWriter
 from paramserver.worker.types.spec import check_name
 
@@ -74,6 +81,7 @@ class Vote(NamedTuple):
     step: int = 0
     uploading: int = 0
     due: int = 0
+    local_due: int = 0
     urgent: int = 0
     sigusr1: int = 0
     sigterm: int = 0
@@ -91,6 +99,7 @@ class Job:
         every: int | None,
         timeout: float,
         accept_changes: bool = False,
+        options: Options = Options(),  # noqa: B008
     ) -> None:
         """Take over the run, and open its newest version as `stored`."""
         require("Run", "torch", oldest="2.9")
@@ -104,7 +113,10 @@ class Job:
         self._thread, self._checks = threading.current_thread(), True
         self._witness: Witness | None = None
         self.before_close: Callable[[], None] = lambda: None
-        self.group, self._votes = _groups({"name": name, "every": every}, timeout)
+        self._options, self.milestones = options, Milestones()
+        self.group, self._uploads, self._votes = _groups({"name": name, "every": every, "options": options}, timeout)
+        self._files: Storage | None = None
+        self._has_stored = False
         self.stored: StoredState | None = None
         self.flush_requested = False
         self.pause_s = 0.0
@@ -117,12 +129,11 @@ class Job:
         self._closing = contextlib.ExitStack()
         try:
             self.group.collect(lambda: self._connect(servers))
-            if newest := self.group.decide(self._take_over):
-                self.group.collect(lambda: self._open_version(*newest))
+            self._open_run()
         except BaseException:
             self.close()
             raise
-        self._durable = self._copied = self.first_step = self.stored.manifest.step if self.stored else 0
+        self._copied = self.first_step = self.stored.manifest.step if self.stored else 0
         self.position: dict[str, Any] = self.stored.manifest.position if self.stored else {}
         self.resized = self.stored is not None and len(self.stored.manifest.objects) != self.group.size
         atexit.register(self.close)
@@ -142,17 +153,54 @@ class Job:
             old.close()
         if _open.setdefault(self._key, self) is self:
             self._closing.callback(_open.pop, self._key)
-        self._writer = RunWriter(connection_of(self._client), self.name)
-        self._pacer = Pacer(len(self._client.nodes))
+        self._writer = RunWriter(connection_of(self._client), self.name, self._options.storage, self._options.keep)
 
-    def _take_over(self) -> tuple[int, bytes] | None:
-        newest = once_free(lambda: self._call(self._writer.start()))
-        self._closing.callback(lambda: calls_of(self._client).closed or self._call(self._writer.close(), RELEASE_S))
-        return None if newest is None else (newest.weights, newest.digest)
+    def _take_over(self) -> dict[str, Any]:
+        writer = self._writer
+        once_free(lambda: self._call(writer.start()))
+        self._closing.callback(lambda: calls_of(self._client).closed or self._call(writer.close(), RELEASE_S))
+        writer.choose_storage()
+        newest = writer.kept.versions[-1] if writer.kept.versions else None
+        return {
+            "files": writer.files and (writer.files.location, writer.files.directory, writer.new_path(0)),
+            "age_s": newest and max(0.0, time.time() - (newest.time or math.inf)),
+            "lineage": writer.lineage,
+            "job": secrets.token_hex(8),
+        }
 
-    def _open_version(self, model: int, digest: bytes) -> None:
-        reader = self._call(RunReader.open(connection_of(self._client), model, digest))
-        self.stored = StoredState(reader, self._call, self.group.index)
+    def _open_run(self) -> None:
+        """Open the newest local copy, or else the newest durable version, or else the version to start from."""
+        group, found = self.group, self.group.decide(self._take_over)
+        if found["files"]:
+            self._files = origins.shared_storage(group, *found["files"])
+        machines = group.size / int(os.environ.get("LOCAL_WORLD_SIZE", group.size))
+        self._pacer = Pacer(machines=machines) if self._files else Pacer(len(self._client.nodes))
+        self._token, self._age_s = found["job"], found["age_s"]
+        location = self._files.location if self._files else None
+        self._holding = self._closing.enter_context(contextlib.ExitStack())
+        open_version = functools.partial(origins.open_version, group, self._client, self._timeout, self._holding)
+        reader = None if self._age_s is None else open_version(self.name, location)
+        durable = reader.manifest if reader else None
+        self._durable = durable.step if durable else 0
+        self._size = durable.size if durable else 0
+        self._local = LocalCopies(group, self.name, self._token, found["lineage"], durable, wanted=self._every is None)
+        self._source, without = "", tuple[str, ...]()
+        if (copy := self._local.find()) is not None:
+            reader, self._source = copy, " from its local copy"
+        elif reader is None and (source := self._options.start_from) is not None:
+            reader, self._source, without = open_version(source, location), f" of {source}", self._options.without
+            self.accepts_changes = True
+
+        def open_state() -> None:
+            assert reader is not None
+            self.stored = StoredState(reader, self._call, group.index)
+            for name in without:
+                if self.stored.objects.pop(name, None) is None:
+                    known = ", ".join(one for one in self.stored.objects if not one.startswith("."))
+                    raise InvalidArgument(f"without={name!r}, but that version has no such object", f"it has {known}")
+
+        if reader is not None:
+            group.collect(open_state)
 
     def track(self, targets: Mapping[str, Any], extra: Mapping[str, Any] | None = None) -> None:
         """Create `state`, and download what is stored for it. The caller then restores it.
@@ -168,14 +216,18 @@ class Job:
         self._witness = Witness(state.networks, optimizers, self.group.index)
         for loader in state.loaders.values():
             loader.after_fetch = self._witness.fetched
-        self._copier = Copier(self.group, self.state.objects)
+        self._copier = Copier(self.group, self.state.objects, self._local.memory)
         if self.stored is not None:
             relay = self.group.decide(lambda: self.group.size > len(self._client.nodes))
             state.read(self.name, self.stored, self.group, relay, accept=self.accepts_changes)
             manifest, self.stored = self.stored.manifest, None
-            self._pacer.resumed(time.monotonic(), len(manifest.digests) * manifest.block_bytes, self.position["costs"])
+            self._holding.close()
+            self._local.prepare(state._device if state._device.type == "cuda" else None)
+            costs, pauses = self.position["costs"], self.position.get("pauses", ())
+            age_s = math.inf if self._age_s is None else self._age_s
+            self._pacer.resumed(time.monotonic(), self._size, costs, pauses, age_s)
             if self.group.leads:
-                log.warning("run %r resumes at step %d", self.name, manifest.step)
+                log.warning("run %r resumes at step %d%s", self.name, manifest.step, self._source)
 
     def resume(self) -> None:
         """Finish restoring, just before the first step. A later call does nothing."""
@@ -205,6 +257,7 @@ class Job:
         """
         assert self._witness is not None
         self._witness.step_ended()
+        self._local.step_ended()
         if self._checks:  # The first version may be hours away.
             self._checks = False
             self._copier.check()
@@ -221,24 +274,33 @@ class Job:
                 self._probe.reach(step)
         now = time.monotonic()
         self._pacer.step_ended(now)
-        votes, step_is_due = self._count(), self._every and step // self._every > self._copied // self._every
+        votes = self._count()
         if votes.step and not votes.uploading:
             self._collect_upload()
         if votes.urgent and not last and all_ready():
             self._store_and_wait(step, position, votes)
             return
-        if not last and (votes.due or step_is_due) and not (self.error and self._upload) and all_ready():
-            self._collect_upload()
-            self._store(step, position, watch=True)
-        urgent = last or self.flush_requested or bool(self.notices.received)
-        uploading = self._upload is not None and self._upload.is_alive()
-        due = self._every is None and self.group.leads and self._pacer.due(now)
-        self._cast(Vote(step, uploading, due, urgent, *(one in self.notices.received for one in SIGNALS)))
+        durable = self._is_due(step, votes) and not (self.error and self._upload)
+        # A restart must not pass a step that the script waits for, so that step gets no other copy.
+        awaited = self.flush_requested or bool(self.milestones.names)
+        if not last and (durable or votes.local_due) and all_ready() and not self.largest(awaited):
+            if durable:
+                self._collect_upload()
+            self._store(step, position, watch=True, durable=durable)
+        urgent = last or awaited or bool(self.notices.received)
+        uploading, slots = self._upload is not None and self._upload.is_alive(), self._local.slots
+        paces = self._every is None and self.group.leads
+        due = paces and self._pacer.due(now, local_copies=slots is not None)
+        local_due = paces and slots is not None and self._pacer.local_due(now)
+        self._cast(Vote(step, uploading, due, local_due, urgent, *(one in self.notices.received for one in SIGNALS)))
         # If every rank is in a hurry, all of them read this vote now. Otherwise, they act at the next boundary.
         if urgent and (votes := self._count()).urgent == self.group.size and all_ready():
-            self._store_and_wait(step, position, votes)
+            self._store_and_wait(step, position, votes, last=last)
         elif last:
             raise FailedPrecondition(f"only some ranks of run {self.name!r} ended at step {step}", _SAME_STEPS)
+
+    def _is_due(self, step: int, votes: Vote) -> bool:
+        return bool(votes.due or (self._every and step // self._every > self._copied // self._every))
 
     def _cast(self, vote: Vote) -> None:
         sums = torch.tensor(vote, dtype=torch.int64, device="cpu")
@@ -256,40 +318,115 @@ class Job:
             raise FailedPrecondition(f"the ranks of run {self.name!r} are not all at step {step}", _SAME_STEPS)
         return votes
 
-    def _store(self, step: int, position: Mapping[str, Any], *, watch: bool = False) -> None:
-        if step <= self._durable:
+    def _store(
+        self,
+        step: int,
+        position: Mapping[str, Any],
+        *,
+        watch: bool = False,
+        durable: bool = True,
+        milestone: tuple[Sequence[str], float | None] = ((), None),
+    ) -> None:
+        """Copy the state, and upload it if it is to be `durable`. `watch` means that training continues meanwhile."""
+        if step <= self._durable or not (durable or self._local.slots):
             return
+        self._local.wait()
         began = time.monotonic()
         share = self._copier.capture(step)
-        self._copied, self.pause_s, division = step, time.monotonic() - began, share.division
-        self._pacer.copied(began, self.pause_s, division.blocks[-1].stop * division.block_bytes)
-        position, weights = {**position, "costs": list(self._pacer.costs)}, next(iter(self.state.modules), None)
+        self.pause_s = time.monotonic() - began
+        self._pacer.paused(began, self.pause_s - self._local.reserve_s)
+        if share is None:
+            return
+        division, weights = share.division, next(iter(self.state.modules), None)
+        position = {
+            **position,
+            "costs": list(self._pacer.costs),
+            "pauses": list(self._pacer.pauses),
+            "job": self._token,
+        }
         manifest = Manifest(step, position, weights, share.objects, division.blobs, division.block_bytes, [])
-        self._begin(share, manifest, self._witness.watch() if watch and self._witness else None)
+        following = self._witness.watch() if watch and self._witness else None
+        if watch:  # A restart must repeat a step whose version the script was waiting for, in order to store it.
+            self._local.seal(share, manifest, following)
+        if durable:
+            self._copied = step
+            self._pacer.copied(began, self.pause_s, division.blocks[-1].stop * division.block_bytes)
+            self._begin(share, manifest, following, milestone)
 
-    def _begin(self, share: Captured, manifest: Manifest, following: Callable[[], Any] | None = None) -> None:
-        stall_s = min(STALL_S, self._timeout)
-        self._upload = Upload(self._client, self._writer, self.group, share, manifest, stall_s, following)
+    def _begin(
+        self,
+        share: Captured,
+        manifest: Manifest,
+        following: Callable[[], Any] | None,
+        milestone: tuple[Sequence[str], float | None],
+    ) -> None:
+        arguments = self._client, self._writer, self._uploads, share, manifest, min(STALL_S, self._timeout), following
+        self._upload = Upload(*arguments, files=self._files, milestone=milestone)
+        self._local.set_uploading(True)
         self._upload.start()
 
-    def _store_and_wait(self, step: int, position: Mapping[str, Any], votes: Vote) -> None:
+    def keep(self, step: int, *, in_loop: bool) -> None:
+        """Store the pending milestones at the next boundary, or give their names to the newest version now."""
+        if self._files is None:
+            self.milestones.clear()
+            raise FailedPrecondition(
+                f"run {self.name!r} is stored on the servers, which keep no milestones", "pass storage="
+            )
+        if in_loop:
+            self.milestones.forbid_steps(one.optimizer for one in self.state.optimizers.values())
+            return
+        names, metric = self.milestones.take(self.group, self._writer)
+        if step == self.first_step:  # A restart repeats the calls that follow the loops which it skips.
+            taken = self.group.decide(lambda: [name for one in self._writer.kept.versions for name in one.names])
+            names = [one for one in names if one not in taken]
+        if names and not 0 < step == self.durable_step:
+            raise FailedPrecondition(f"step {step} is not stored, so it cannot be kept", "call this within the loop")
+        self._name_newest(names, metric)
+
+    def _name_newest(self, names: Sequence[str], metric: float | None) -> None:
+        def change() -> None:
+            self._call(self._writer.name_newest(names, metric))
+            self._call(self._writer.unlisted())()
+
+        if names:
+            self.group.decide(change)
+
+    def _store_and_wait(self, step: int, position: Mapping[str, Any], votes: Vote, *, last: bool = False) -> None:
         requested, self.flush_requested, self._ballot = self.flush_requested, False, None
         deadline = time.monotonic() + self._timeout
         self._stop_watching()
+        ending = last or bool(votes.sigusr1 or votes.sigterm)
+        if ending:
+            self._note_unstored(step)
         self._collect_upload()
-        self._store(step, position)
+        only_offered = all(self.group.collect(lambda: bool(self.milestones.names) and not requested)) and not ending
+        names, metric = milestone = self.milestones.take(self.group, self._writer)
+        if step <= self._durable:
+            self._name_newest(names, metric)
+        elif names or not only_offered or self._probe is not None:
+            self._store(step, position, milestone=milestone)
+        else:  # The metric has not improved, so this is an ordinary step.
+            if (due := self._is_due(step, votes)) or votes.local_due:
+                self._store(step, position, watch=True, durable=due)
+            return
         while (upload := self._upload) is not None:
             self._collect_upload()
             if self.error and self.group.decide(lambda: time.monotonic() < deadline):
                 time.sleep(RETRY_S)
-                self._begin(upload.share, upload.manifest)
+                self._begin(upload.share, upload.manifest, None, milestone)
+        self._note_unstored(step if ending else 0)
         for number, count in zip(SIGNALS, (votes.sigusr1, votes.sigterm), strict=True):
             if count:
                 if self.group.leads:
                     log.warning("run %r received %s; step %d is stored", self.name, number.name, self._durable)
                 self.notices.deliver(number)
-        if requested and self.error:
+        if (requested or names) and self.error:
             raise self.error
+
+    def _note_unstored(self, step: int) -> None:
+        if not int(os.environ.get(LOCAL_RANK, 0)):
+            text = f"run {self.name!r} did not store its final step, {step}; its newest version is step {self._durable}"
+            leave_note(self.name, text if step > self._durable else None)
 
     def _stop_watching(self) -> None:
         if self._witness is not None:
@@ -309,15 +446,19 @@ class Job:
             return
         upload.join()
         self._durable, self._upload, error = self.durable_step, None, upload.error
+        self._local.set_uploading(False)
+        self._has_stored |= upload.stored
         self._pacer.uploaded(upload.seconds if upload.stored else None)
+        place = self._files.location if self._files else "the servers"
         if error is None:
             if self.error and self.group.leads:
-                log.warning("run %r has reached the servers again, and has stored step %d", self.name, self._durable)
+                log.warning("run %r has reached %s again, and has stored step %d", self.name, place, self._durable)
             self.error = None
             return
-        if isinstance(error, ResourceExhausted | InvalidArgument) and self._durable == self.first_step:
-            size = sum(upload.share.division.sizes)
-            cause = f"the servers cannot store run {self.name!r}, which needs room for twice {size:,} bytes"
+        if isinstance(error, ResourceExhausted | InvalidArgument) and not self._has_stored:
+            size, count = sum(upload.share.division.sizes), self._options.keep or (KEEP if self._files else 1)
+            times = "twice" if count == 1 else f"{count + 1} times"
+            cause = f"{place} cannot store run {self.name!r}, which needs room for {times} {size:,} bytes"
             raise type(error)(f"{cause}: {error.cause}", error.hint) from None
         if not isinstance(error, ParameterServerError) or isinstance(error, RankTaken | NotFound):
             raise error
@@ -338,6 +479,9 @@ class Job:
             self._closing.close()
         if upload is not None:
             upload.join(CLOSE_S)
+        if hasattr(self, "_local"):
+            self._local.close()
+        self.milestones.clear()
         self.notices.remove()
 
 
@@ -354,8 +498,8 @@ def _check_arguments(name: str, every: int | None, timeout: float) -> None:
         raise InvalidArgument(f"timeout={timeout!r}", "expected a positive number of seconds")
 
 
-def _groups(settings: Mapping[str, Any], timeout: float) -> tuple[TorchGroup, Any]:
-    """Return the group for captures and uploads, and the process group for votes, which a single rank lacks."""
+def _groups(settings: Mapping[str, Any], timeout: float) -> tuple[TorchGroup, TorchGroup, Any]:
+    """Return the groups for captures and for uploads, and the process group for votes, which a single rank lacks."""
     if not (dist.is_available() and dist.is_initialized()):
         if (ranks := rank_from_environment(None, None)[1]) > 1:
             raise FailedPrecondition(
@@ -366,6 +510,6 @@ def _groups(settings: Mapping[str, Any], timeout: float) -> tuple[TorchGroup, An
         if dist.get_backend() == "paramserver":
             raise InvalidArgument("Run does not work with the paramserver backend", "use nccl or gloo")
         TorchGroup(dist.group.WORLD).agree("Run", settings, timeout)
-        uploads, votes = (dist.new_group(backend="gloo", timeout=_GROUP_TIMEOUT) for _ in range(2))
-        return TorchGroup(uploads), votes
-    return TorchGroup(None), None
+        captures, uploads, votes = (dist.new_group(backend="gloo", timeout=_GROUP_TIMEOUT) for _ in range(3))
+        return TorchGroup(captures), TorchGroup(uploads), votes
+    return TorchGroup(None), TorchGroup(None), None

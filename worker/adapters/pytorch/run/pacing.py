@@ -5,13 +5,16 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
+from collections.abc import Sequence
 
 TIME_SHARE = 0.02
 """The share of the job's time that versions may cost."""
 TIME_SHARE_AFTER_RESTART = 0.05
 """The share just after a restart, because failures often come in series. It then falls back to `TIME_SHARE`."""
+LOCAL_PART = 0.9
+"""The part of that time that goes to local copies, if the job makes them."""
 BYTES_PER_DAY = 10**12
-"""The most bytes of versions that each server logs per day."""
+"""The most bytes of versions that each server logs per day, or that each machine writes to files."""
 REPLICAS = 3
 _DAY_S = 86_400
 _SAMPLES = 5
@@ -23,8 +26,12 @@ class Pacer:
     The upload's duration would be a poor measure, because most uploads barely slow a GPU down.
     """
 
-    def __init__(self, servers: int) -> None:
-        self._bytes_per_s = BYTES_PER_DAY / _DAY_S * max(1.0, servers / REPLICAS)
+    def __init__(self, servers: int = 0, machines: float = 1) -> None:
+        """`servers` is the number of servers if they store the versions. `machines` write them to files otherwise."""
+        self._bytes_per_s = BYTES_PER_DAY / _DAY_S * max(1.0, servers / REPLICAS if servers else machines)
+        self.pauses: deque[float] = deque(maxlen=_SAMPLES)
+        """How long the last copies interrupted training."""
+        self._paused_at = 0.0
         self._quiet: deque[float] = deque(maxlen=4 * _SAMPLES)
         """The durations of recent steps without an upload."""
         self._busy: list[float] | None = None
@@ -36,10 +43,13 @@ class Pacer:
         self._resumed_at: float | None = None
         self._settling: tuple[list[float], float] | None = None
 
-    def resumed(self, now: float, size: int, costs: list[float]) -> None:
-        """Continue with the measurements of the job that stored the restored version."""
-        self._copied_at, self._resumed_at, self._size = now, now, size
+    def resumed(
+        self, now: float, size: int, costs: list[float], pauses: Sequence[float] = (), age_s: float = 0
+    ) -> None:
+        """Continue with the measurements of the previous job, whose newest durable version is `age_s` old."""
+        self._copied_at, self._paused_at, self._resumed_at, self._size = now - age_s, now, now, size
         self.costs.extend(costs)
+        self.pauses.extend(pauses)
 
     def step_ended(self, now: float) -> None:
         if self._last is not None:
@@ -51,7 +61,13 @@ class Pacer:
             # An evaluation during the upload also lengthens a step, but a version cannot cost more than its duration.
             self.costs.append(min(max(delay, self._pause_s), self._pause_s + upload_s))
 
+    def paused(self, now: float, pause_s: float) -> None:
+        """Note any copy, whether or not it is uploaded."""
+        self._paused_at = now
+        self.pauses.append(pause_s)
+
     def copied(self, now: float, pause_s: float, size: int) -> None:
+        """Note a copy whose upload begins."""
         self._copied_at, self._pause_s, self._size, self._busy = now, pause_s, size, []
 
     def uploaded(self, seconds: float | None) -> None:
@@ -62,13 +78,29 @@ class Pacer:
             self._settling = self._busy, seconds
         self._busy = None
 
-    def due(self, now: float) -> bool:
+    def due(self, now: float, *, local_copies: bool = False) -> bool:
         if self._busy is not None or self._settling is not None:
             return False
         cost = statistics.median_low(self.costs) if self.costs else self._pause_s
-        interval = cost / TIME_SHARE
-        if self._resumed_at is not None:
-            # Young's formula gives the best interval. The time since the restart estimates the time between failures.
-            best = math.sqrt(2 * cost * (now - self._resumed_at))
-            interval = min(interval, max(best, cost / TIME_SHARE_AFTER_RESTART))
+        # With local copies, an upload waits for the next of them, and is charged only for what it adds.
+        if local_copies:
+            interval = self._interval(now, max(0.0, cost - self._pause())) / (1 - LOCAL_PART)
+            if not self.local_due(now):
+                return False
+        else:
+            interval = self._interval(now, cost)
         return now - self._copied_at >= max(interval, self._size / self._bytes_per_s)
+
+    def local_due(self, now: float) -> bool:
+        return now - self._paused_at >= self._interval(now, self._pause()) / LOCAL_PART
+
+    def _pause(self) -> float:
+        # The first copy competes with the job's start, so its pause would postpone the second for too long.
+        return statistics.median_low(self.pauses) / (4 if len(self.pauses) == 1 else 1) if self.pauses else 0.0
+
+    def _interval(self, now: float, cost: float) -> float:
+        if self._resumed_at is None:
+            return cost / TIME_SHARE
+        # Young's formula gives the best interval. The time since the restart estimates the time between failures.
+        best = math.sqrt(2 * cost * (now - self._resumed_at))
+        return min(cost / TIME_SHARE, max(best, cost / TIME_SHARE_AFTER_RESTART))

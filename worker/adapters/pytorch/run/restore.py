@@ -60,12 +60,15 @@ class StoredState:
         """Download the planned objects. With `relay`, blocks that all ranks need are downloaded only once."""
         wanted = (part.blob for tensors in plans.values() for plan in tensors.values() for part in plan.parts)
         blobs = Blobs(self.manifest, wanted)
-        if relay:
+        self._reader.exchange(blobs)
+        if relay and self._reader.relays:
             common = set.intersection(*group.collect(lambda: set(blobs.missing)))
             for batch in batches(common, max(BATCH_BLOCKS, group.size)):
                 self._relay(batch, blobs, group)
 
         def download() -> None:
+            if not self._reader.relays:
+                self._call(self._reader.fill(blobs))
             for batch in batches(blobs.missing):
                 blobs.fill(self._call(self._reader.blocks(batch)))
 

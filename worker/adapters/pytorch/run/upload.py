@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
@@ -17,14 +19,20 @@ from paramserver.worker.api.client import Client
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.errors import DeadlineExceeded
+from paramserver.worker.errors import DeadlineExceeded, ParameterServerError, ResourceExhausted
 from paramserver.worker.publish.connection import calls_of, connection_of
 from paramserver.worker.publish.runs.manifest import Manifest
+from paramserver.worker.publish.runs.storage import MANIFEST, SHARE, Storage
 from paramserver.worker.publish.runs.writer import RunWriter, send
 from paramserver.worker.publish.staging import Staging
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 
+log = logging.getLogger("paramserver")
+
 T = TypeVar("T")
+
+SENDERS_MAX = 32
+"""How many ranks send to the servers at once. A server admits 64 streams per identity, and a share can need two."""
 
 
 class Upload(threading.Thread):
@@ -43,12 +51,18 @@ class Upload(threading.Thread):
         manifest: Manifest,
         stall_s: float,
         following: Callable[[], Any] | None = None,
+        *,
+        files: Storage | None = None,
+        milestone: tuple[Sequence[str], float | None] = ((), None),
     ) -> None:
-        """`following` waits for what the next step has seen, which is stored with the version."""
+        """`following` waits for what the next step has seen, which is stored with the version.
+
+        Without `files`, the version goes to the servers. `milestone` has its names and its metric.
+        """
         super().__init__(name="paramserver-run", daemon=True)
         self._client, self._writer, self._group, self._stall_s = client, writer, group, stall_s
         self.share, self.manifest = share, manifest
-        self._following = following
+        self._following, self._files, self.milestone = following, files, milestone
         self.stored = False
         self.error: Exception | None = None
         self.seconds = 0.0
@@ -63,8 +77,11 @@ class Upload(threading.Thread):
             digests = [one for own in group.collect(self._digests) for one in own]
             if self._following is not None:
                 self.manifest.position["following"] = group.collect(self._following)
-            if target := group.decide(lambda: self._stage(digests)):
-                group.collect(lambda: self._call(self._send(*target, len(digests)), TIMEOUT_S_MAX))
+            if self._files is not None:
+                self._to_files(self._files, replace(self.manifest, digests=digests))
+            elif target := group.decide(lambda: self._stage(digests)):
+                for wave in range(-(-group.size // SENDERS_MAX)):
+                    group.collect(partial(self._send_in, wave, *target, len(digests)))
                 group.decide(self._commit)
             self.stored = True
         except Exception as error:
@@ -74,6 +91,41 @@ class Upload(threading.Thread):
             self._renewal._job.end()
             if not self.stored:
                 self._start(self._staging.give_up(), TIMEOUT_S_MAX).exception()
+
+    def _to_files(self, files: Storage, manifest: Manifest) -> None:
+        group, writer, blocks = self._group, self._writer, self.share.division.blocks
+
+        def prepare() -> str | None:
+            if self._call(writer.stored_step()) >= manifest.step:
+                return None  # An earlier attempt, whose response was lost, stored this step.
+            self._tidy()
+            self._call(writer.check_room(manifest.step, manifest.size, manifest.block_bytes))
+            return writer.new_path(manifest.step)
+
+        def write() -> None:
+            if own := blocks[group.index]:
+                files.write(f"{path}/{SHARE}{own.start}", self.share.data.data)
+            if group.leads:
+                files.write(f"{path}/{MANIFEST}", manifest.to_bytes())
+
+        if (path := group.decide(prepare)) is None:
+            return
+        try:
+            group.collect(write)
+            group.decide(lambda: self._call(writer.add(path, manifest, *self.milestone)))
+        except ResourceExhausted:
+            if group.leads:  # Do not leave the disk full.
+                self._tidy()
+            raise
+        self.stored = True
+        if group.leads:
+            self._tidy()
+
+    def _tidy(self) -> None:
+        try:
+            self._call(self._writer.unlisted())()
+        except ParameterServerError as error:  # The next version tries again.
+            log.warning("run %r could not delete its expired versions: %s", self._writer.name, error.cause)
 
     def _start(self, work: Coroutine[Any, Any, T], timeout: float) -> Future[T]:
         what = f"storing step {self.manifest.step}"
@@ -94,9 +146,14 @@ class Upload(threading.Thread):
             return None
         self._trailer = replace(self.manifest, digests=digests).to_bytes()
         size = len(digests) * block_bytes + len(self._trailer)
+        self._call(self._writer.check_room(step, size, block_bytes))
         self._staging = self._call(self._writer.stage(step, size, block_bytes))
         self._renewal = self._start(self._staging.keep(), TIMEOUT_S_MAX)
         return self._staging.model, self._staging.epoch
+
+    def _send_in(self, wave: int, model: int, epoch: int, blocks: int) -> None:
+        if self._group.index // SENDERS_MAX == wave:
+            self._call(self._send(model, epoch, blocks), TIMEOUT_S_MAX)
 
     async def _send(self, model: int, epoch: int, blocks: int) -> None:
         parts = [(self.share.division.blocks[self._group.index].start, self.share.data)]

@@ -1,0 +1,44 @@
+"""Connects a command to the servers through the client library, and converts that library's errors."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from paramserver.cli import codes, flags
+from paramserver.cli.codes import CommandError
+from paramserver.cli.text import SENTENCE_MAX, escape
+
+if TYPE_CHECKING:
+    from paramserver.worker.api.client import Client
+
+
+@contextlib.contextmanager
+def connected(values: flags.Values, timeout_s: float | None = None) -> Iterator[Client]:
+    """Yield a client that is connected to --servers, and convert its errors into a `CommandError`.
+
+    `timeout_s` is the client's default timeout for calls. It defaults to --timeout.
+    """
+    import paramserver
+
+    with told(), paramserver.connect(values["servers"], timeout=timeout_s or values["timeout"]) as client:
+        yield client
+
+
+@contextlib.contextmanager
+def told() -> Iterator[None]:
+    """Convert errors of the client library into a `CommandError` with the matching exit code."""
+    from paramserver.worker import errors
+
+    try:
+        yield
+    except errors.ParameterServerError as error:
+        code = codes.REFUSED
+        if isinstance(error, errors.InvalidArgument | errors.NotFound):
+            code = codes.USAGE
+        elif isinstance(error, errors.Unavailable | errors.DeadlineExceeded):
+            code = codes.UNREACHABLE
+        elif isinstance(error, errors.CheckpointError):
+            code = codes.CHECK_FAILED
+        raise CommandError(escape(error.cause, SENTENCE_MAX), escape(error.hint, SENTENCE_MAX), code=code) from None

@@ -1,0 +1,135 @@
+"""Decides which memory receives a copy of the state, and which local copy a restart may use (J13 local-copies)."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
+from paramserver.worker.adapters.pytorch.run.capture import Captured
+from paramserver.worker.adapters.pytorch.run.slots import Buffer, SlotReader, Slots
+from paramserver.worker.publish.runs.manifest import Manifest
+
+log = logging.getLogger("paramserver")
+
+
+class LocalCopies:
+    """The memory for this rank's share: the launcher's two slots if all ranks have them, and else a private buffer.
+
+    All ranks must create it together, and call `find` and `memory` together.
+
+    Args:
+        job: Identifies this start of the job. Its versions have this value in their position.
+        lineage: `RunWriter.lineage`.
+        durable: The newest durable version, if there is one.
+    """
+
+    def __init__(
+        self, group: TorchGroup, name: str, job: str, lineage: str, durable: Manifest | None, *, wanted: bool
+    ) -> None:
+        self._group, self._name, self._step = group, name, durable.step if durable else 0
+        self._origin = {"job": job, "lineage": lineage, "base": durable.position.get("job") if durable else None}
+        self._private, self._reserved, self._on_trial = Buffer(), 0, False
+        self.reserve_s = 0.0
+        """How long the last copy waited for new memory, which later copies do not need."""
+        self.slots: Slots | None = None
+        with contextlib.suppress(OSError):
+            self.slots = Slots() if wanted else None
+        if not all(group.collect(lambda: self.slots is not None)):
+            self.close()
+
+    def find(self) -> SlotReader | None:
+        """Open the newest local copy that continues the newest durable version."""
+
+        def usable(record: Mapping[str, Any]) -> bool:
+            # If a third job has stored a version meanwhile, the copy belongs to a branch that the run has left.
+            continues = self._origin["base"] in (record["job"], record["base"])
+            return (
+                continues and record["lineage"] == self._origin["lineage"] and record["manifest"]["step"] > self._step
+            )
+
+        reader = self.slots.find(self._group, usable) if self.slots else None
+        self._on_trial = reader is not None
+        return reader
+
+    def prepare(self, gpu: torch.device | None) -> None:
+        """Map the slots that an earlier process has filled, so that the first copy does not wait for that."""
+        if self.slots is not None and (size := self.slots.share_bytes):
+            self.slots.prepare(size, gpu)
+
+    def step_ended(self) -> None:
+        if self._on_trial and self.slots is not None:
+            self._on_trial = False
+            self.slots.mark(on_trial=False)
+
+    def wait(self) -> None:
+        """Wait until the last copy is complete. Call this before a capture, whose collective calls then prove it."""
+        if self.slots is not None:
+            self.slots.join()
+
+    def memory(self, size: int, largest: int, gpu: torch.device | None) -> torch.Tensor | None:
+        """Return memory for the next copy, or None if it has run out while an upload still reads from it."""
+        began = time.monotonic()
+        found = self._memory(size, largest, gpu)
+        self.reserve_s = time.monotonic() - began
+        return found
+
+    def _memory(self, size: int, largest: int, gpu: torch.device | None) -> torch.Tensor | None:
+        if (slots := self.slots) is None:
+            return self._private.memory(size, gpu)
+        buffer = slots.buffers[slots.next()]
+
+        def reserve() -> bool:
+            with contextlib.suppress(OSError):
+                return slots.has_room(largest) and buffer.memory(size, gpu) is not None
+            return False
+
+        if largest > self._reserved:
+            if not all(self._group.collect(reserve)):
+                if slots.uploading is not None:
+                    return None
+                if self._group.leads:
+                    message = "run %r has no memory for two local copies of %d MB per rank, so it makes none"
+                    log.warning(message, self._name, largest // 10**6)
+                self.slots = None
+                slots.close(free=True)
+                return self._private.memory(size, gpu)
+            self._reserved = largest
+            slots.prepare(size, gpu)
+        return buffer.memory(size, gpu)
+
+    def seal(self, share: Captured, manifest: Manifest, following: Callable[[], Any] | None) -> None:
+        """Make the last copy usable after a restart, once it has arrived."""
+        if self.slots is None:
+            return
+        rank, first = (self._group.index, self._group.size), share.division.blocks[self._group.index].start
+        position = dict(manifest.position)  # An upload adds to it.
+
+        def record() -> dict[str, Any]:
+            for event in share.events:
+                event.synchronize()
+            fields = {name: getattr(manifest, name) for name in manifest.__slots__} | {"position": position}
+            return self._origin | {
+                "manifest": fields,
+                "rank": rank,
+                "first": first,
+                "following": following and following(),
+            }
+
+        self.slots.seal(share.data.size, record)
+
+    def set_uploading(self, uploading: bool) -> None:
+        """Protect the last copy from being overwritten, or end that."""
+        if self.slots is not None:
+            self.slots.uploading = self.slots.newest if uploading else None
+
+    def close(self) -> None:
+        slots, self.slots = self.slots, None
+        if slots is not None:
+            slots.close()
+        self._private.close()

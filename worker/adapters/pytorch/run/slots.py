@@ -1,0 +1,246 @@
+"""Keeps copies of this rank's share in the launcher's memory, and finds them after a restart (J13 local-copies).
+
+Each rank has two *slots*, which it fills in turn. An upload reads from a slot too. A slot holds a header, the share,
+and a record with the manifest. The header is cleared first and written last, so a slot is complete or empty.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import mmap
+import os
+import re
+import struct
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
+from paramserver.worker.api import plain_data
+from paramserver.worker.environment import LOCAL_RANK, MEMORY
+from paramserver.worker.publish.contents import Bytes
+from paramserver.worker.publish.runs.manifest import Manifest
+from paramserver.worker.publish.runs.reader import BATCH_BLOCKS, Blobs, RunReader
+
+SLOTS = 2
+_HEADER = struct.Struct("<QQ?")
+"""The size of the share, the size of the record, and whether a restart from this copy has not completed a step yet."""
+_START = mmap.ALLOCATIONGRANULARITY
+_ROOM = 1 << 20
+"""Shares grow a little from version to version, for example with a list of losses."""
+
+
+def _paths() -> list[str]:
+    return [one for one in os.environ.get(MEMORY, "").split(",") if one]
+
+
+def leave_note(run: str, text: str | None) -> None:
+    """Set or remove the line that the launcher prints about this run when it exits."""
+    with contextlib.suppress(OSError, IndexError, ValueError):
+        notes = json.loads((path := Path(_paths()[0])).read_text() or "{}") | {run: text}
+        path.write_text(json.dumps({name: one for name, one in notes.items() if one}))
+
+
+def available_bytes() -> int:
+    """Return how much more memory this machine and this container can provide."""
+    found = [1024 * int(re.findall(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())[0])]
+    own = Path("/sys/fs/cgroup", Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip())
+    groups = [(one, "max", "current") for one in (own, *own.parents)]
+    for group, limit, used in [*groups, (Path("/sys/fs/cgroup/memory"), "limit_in_bytes", "usage_in_bytes")]:
+        with contextlib.suppress(OSError, ValueError):
+            cache = re.findall(r"(?m)^(?:in)?active_file (\d+)", (group / "memory.stat").read_text())
+            most, now = (int((group / f"memory.{name}").read_text()) for name in (limit, used))
+            found.append(most - now + sum(map(int, cache)))
+    return min(found)
+
+
+class Buffer:
+    """Host memory for a share: a part of the file `descriptor`, or private memory if that is -1."""
+
+    def __init__(self, descriptor: int = -1) -> None:
+        self.descriptor = descriptor
+        self._tensor = torch.empty(0, dtype=torch.uint8, device="cpu")
+        self._unlock: Callable[[], object] | None = None
+        self._turn = threading.Lock()
+
+    def memory(self, size: int, gpu: torch.device | None) -> torch.Tensor:
+        """Return `size` bytes, which are page-locked if they receive copies from `gpu`."""
+        with self._turn:
+            if size > len(self._tensor):
+                self._release()
+                self._tensor = self._allocate(size + _ROOM, gpu)
+            return self._tensor[:size]
+
+    def _allocate(self, size: int, gpu: torch.device | None) -> torch.Tensor:
+        shared = self.descriptor >= 0
+        if shared:
+            os.posix_fallocate(self.descriptor, 0, _START + size)  # Touching a page without room would be SIGBUS.
+        flags = (mmap.MAP_SHARED if shared else mmap.MAP_PRIVATE) | getattr(mmap, "MAP_POPULATE", 0)
+        tensor = torch.frombuffer(mmap.mmap(self.descriptor, size, flags, offset=_START * shared), dtype=torch.uint8)
+        if gpu is None:
+            return tensor
+        # PyTorch's own page-locked memory cannot be shared, and its size is rounded up to a power of two.
+        with torch.cuda.device(gpu), contextlib.suppress(AttributeError, AssertionError, RuntimeError):
+            runtime = torch.cuda.cudart()
+            if not int(runtime.cudaHostRegister(tensor.data_ptr(), size, 1)):
+                self._unlock = lambda: runtime.cudaHostUnregister(tensor.data_ptr())
+                return tensor
+            torch.zeros(1, device=gpu)  # CUDA reports the failure once more, from the next kernel.
+        with torch.cuda.device(gpu):
+            return tensor if shared else torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
+
+    def _release(self) -> None:
+        if self._unlock is not None:
+            self._unlock()
+        self._tensor, self._unlock = torch.empty(0, dtype=torch.uint8, device="cpu"), None
+
+    def close(self) -> None:
+        with self._turn:
+            self._release()
+
+
+class Slots:
+    """This rank's slots. Only one run at a time can have them."""
+
+    def __init__(self) -> None:
+        """Raises OSError if the launcher provides no slots, or if another run has them."""
+        self._files = contextlib.ExitStack()
+        with contextlib.ExitStack() as stack:
+            self._machine = [stack.enter_context(open(one, "r+b", buffering=0)).fileno() for one in _paths()[1:]]
+            first = SLOTS * int(os.environ.get(LOCAL_RANK, 0))
+            self.buffers = [Buffer(one) for one in self._machine[first : first + SLOTS]]
+            if not self.buffers:
+                raise FileNotFoundError
+            fcntl.flock(self.buffers[0].descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            stack.callback(fcntl.flock, self.buffers[0].descriptor, fcntl.LOCK_UN)  # Forked loaders share the lock.
+            self._files = stack.pop_all()
+        self.newest = 0
+        """The slot with the newest copy that is complete on all ranks."""
+        self.uploading: int | None = None
+        self.share_bytes = 0
+        """The size of this rank's share in the copy that `find` has opened."""
+        self._background: list[threading.Thread] = []
+
+    def has_room(self, size: int) -> bool:
+        needed = sum(max(0, size - os.fstat(one).st_size) for one in self._machine)
+        return needed <= _ROOM or needed < 0.8 * available_bytes()
+
+    def next(self) -> int:
+        """Empty a slot, and return its index. The other slot has a complete copy, or is being uploaded."""
+        self.join()
+        self.newest = 1 - (self.newest if self.uploading is None else self.uploading)
+        os.pwrite(self.buffers[self.newest].descriptor, bytes(_HEADER.size), 0)
+        return self.newest
+
+    def prepare(self, size: int, gpu: torch.device | None) -> None:
+        """Reserve both slots in the background, because the first write to a page is slow."""
+        self._start(lambda: [one.memory(size, gpu) for one in self.buffers])
+
+    def seal(self, size: int, record: Callable[[], Mapping[str, Any]]) -> None:
+        """Complete the newest slot in the background. `record` returns when the copy has finished."""
+        descriptor = self.buffers[self.newest].descriptor
+
+        def write() -> None:
+            text = json.dumps(record()).encode()
+            if os.pwrite(descriptor, text, _START + size) == len(text):
+                os.pwrite(descriptor, _HEADER.pack(size, len(text), False), 0)
+
+        self._start(write)
+
+    def _start(self, work: Callable[[], object]) -> None:
+        def run() -> None:
+            with contextlib.suppress(OSError):  # The next copy reports a lack of memory.
+                work()
+
+        self._background.append(threading.Thread(target=run, name="paramserver-run-slots", daemon=True))
+        self._background[-1].start()
+
+    @property
+    def busy(self) -> bool:
+        return any(one.is_alive() for one in self._background)
+
+    def join(self) -> None:
+        while self._background:
+            self._background.pop().join()
+
+    def find(self, group: TorchGroup, usable: Callable[[Mapping[str, Any]], bool]) -> SlotReader | None:
+        """Open the newest usable copy that is complete on all ranks. All ranks must call this together."""
+        records = {one: record for one in self._machine if (record := _record(one)) and usable(record)}
+        own = {(one["manifest"]["step"], one["job"]): at for at, buffer in enumerate(self.buffers)
+               if (one := records.get(buffer.descriptor)) and one["rank"] == (group.index, group.size)}  # fmt: skip
+        if not (common := set.intersection(*group.collect(lambda: set(own)))):
+            return None
+        self.newest = own[max(common)]
+        same = {at: one for at, one in records.items() if (one["manifest"]["step"], one["job"]) == max(common)}
+        following = group.collect(lambda: same[self.buffers[self.newest].descriptor]["following"])
+        self.share_bytes = same[self.buffers[self.newest].descriptor]["size"]
+        self.mark(on_trial=True)
+        return SlotReader(same, following, group)
+
+    def mark(self, *, on_trial: bool) -> None:
+        """While a copy is on trial, no restart uses this rank's slots, because the copy may have caused the failure."""
+        for one in self.buffers:
+            os.pwrite(one.descriptor, bytes([on_trial]), _HEADER.size - 1)
+
+    def close(self, *, free: bool = False) -> None:
+        self.join()
+        for one in self.buffers:
+            one.close()
+            if free:
+                os.ftruncate(one.descriptor, 0)
+        self._files.close()
+
+
+def _record(descriptor: int) -> dict[str, Any] | None:
+    with contextlib.suppress(struct.error, ValueError):
+        size, length, on_trial = _HEADER.unpack(os.pread(descriptor, _HEADER.size, 0))
+        record = json.loads(os.pread(descriptor, length, _START + size))
+        return None if on_trial else record | {"size": size, "rank": tuple(record["rank"])}
+    return None
+
+
+class SlotReader(RunReader):
+    """Reads the shares of this machine from its slots. `exchange` gets the blocks of other machines."""
+
+    relays = False
+
+    def __init__(self, records: Mapping[int, Mapping[str, Any]], following: list[Any], group: TorchGroup) -> None:
+        self._group, self._blocks, self._own = group, dict[int, Bytes](), range(0)
+        for descriptor, record in records.items():
+            self.manifest = Manifest.of(record["manifest"])
+            if size := record["size"]:
+                data = np.frombuffer(mmap.mmap(descriptor, size, offset=_START, access=mmap.ACCESS_READ), np.uint8)
+                self._blocks.update(enumerate(data.reshape(-1, self.manifest.block_bytes), record["first"]))
+            if record["rank"][0] == group.index:
+                self._own = range(record["first"], record["first"] + size // self.manifest.block_bytes)
+        if all(one is not None for one in following):
+            self.manifest.position["following"] = following
+        described = Blobs(self.manifest, (key for objects in self.manifest.objects for key in objects.values()))
+        self.exchange(described)
+        described.fill({block: self._blocks[block] for block in described.missing})
+        self._described = described
+
+    async def blocks(self, blocks: Sequence[int]) -> dict[int, Bytes]:
+        return {block: self._blocks[block] for block in blocks}
+
+    async def descriptions(self, keys: Iterable[str]) -> dict[str, Any]:
+        return {key: plain_data.loads(self._described[key].tobytes()) for key in keys}
+
+    def exchange(self, blobs: Blobs) -> None:
+        group, size = self._group, self.manifest.block_bytes
+        wanted = set().union(*group.collect(lambda: blobs.missing.keys() - self._blocks.keys()))
+        owned = group.collect(lambda: sorted(wanted.intersection(self._own))) if wanted else [[]]
+        count = max(1, BATCH_BLOCKS // group.size)
+        for at in range(0, max(map(len, owned)), count):
+            own = np.empty((count, size), np.uint8)
+            for row, block in enumerate(owned[group.index][at : at + count]):
+                own[row] = self._blocks[block]
+            for blocks, rows in zip(owned, group._from_all(torch.from_numpy(own)), strict=True):
+                received = zip(blocks[at : at + count], rows.numpy(), strict=False)
+                blobs.fill({block: data for block, data in received if block in blobs.missing})
