@@ -251,3 +251,10 @@ def test_a_stream_that_is_cut_into_epochs_continues_through_its_state_dict(serve
     result, _ = fit(RunCallback(name, servers=servers), **job)
     assert min(loaded) == 21  # Five steps have used two batches of two samples each.
     torch.testing.assert_close(result, fit(**job)[0], rtol=0, atol=0)
+
+
+def test_a_fit_starts_from_an_older_version_in_files(servers, name, tmp_path):
+    expected, all_samples = fit(RunCallback(name, servers=servers, every=4, storage=tmp_path, keep=3))
+    result, samples = fit(RunCallback(f"{name}-fork", servers=servers, start_from=f"{name}@4"))
+    torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=0)
+    assert (0 < samples < all_samples, len(list(tmp_path.glob("*/*/manifest")))) == (True, 3)

@@ -253,3 +253,12 @@ def test_a_trainer_with_a_larger_batch_trains_on_the_rest_of_its_epoch(servers, 
         job(4)
     job(4, accept_changes=True)
     assert (len(seen), set(seen)) == (42, set(range(40)))
+
+
+def test_a_trainer_starts_from_an_older_version_in_files(servers, tmp_path):
+    name, trainer, fork = uuid.uuid4().hex, new_trainer(tmp_path), new_trainer(tmp_path)
+    train(trainer, name, servers=servers, every=4, storage=tmp_path / "runs", keep=3)
+    fork.add_callback(steps := Steps(None))
+    train(fork, f"{name}-fork", servers=servers, start_from=f"{name}@4")
+    assert (steps.count, digest(fork.model.parameters())) == (5, digest(trainer.model.parameters()))
+    assert len(list(tmp_path.glob("runs/*/*/manifest"))) == 3

@@ -24,6 +24,7 @@ from paramserver.worker.adapters.pytorch.resume.objects import State
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state, set_random_state
 from paramserver.worker.adapters.pytorch.run import changes
 from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
+from paramserver.worker.adapters.pytorch.run.options import separate
 from paramserver.worker.adapters.pytorch.run.state import ACCEPT
 from paramserver.worker.adapters.pytorch.run.wrapping import wrapped_method
 from paramserver.worker.api.client import Client
@@ -52,6 +53,10 @@ class RunCallback(pl.Callback):
         servers: str | Sequence[str] | Client | None = None,
         timeout: float = TIMEOUT_S,
         accept_changes: bool = False,
+        storage: Any = None,
+        keep: Any = None,
+        start_from: Any = None,
+        without: Any = None,
         **objects: Any,
     ) -> None:
         """Create the callback. `fit` connects, and raises the errors of `paramserver.torch.Run`.
@@ -62,9 +67,14 @@ class RunCallback(pl.Callback):
             servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`.
             timeout: Seconds to wait for the servers.
             accept_changes: Continue a stored run although the script has other settings, data or objects.
+            storage: The directory or URL for the versions, as for `Run`.
+            keep: How many versions to keep, as for `Run`.
+            start_from: The version or saved file with which a new run begins, as for `Run`.
+            without: The objects that are not taken from `start_from`.
             **objects: State that Lightning does not know about, as for `Run`.
         """
-        self._arguments, self._objects = (name, servers, every, timeout, accept_changes), objects
+        options, objects = separate(objects, storage=storage, keep=keep, start_from=start_from, without=without)
+        self._arguments, self._objects = (name, servers, every, timeout, accept_changes, options), objects
         self._tuned = False
         self._fit: _Fit | None = None
 

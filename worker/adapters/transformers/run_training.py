@@ -21,6 +21,7 @@ from transformers.trainer_callback import ExportableState
 
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
 from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
+from paramserver.worker.adapters.pytorch.run.options import separate
 from paramserver.worker.adapters.pytorch.run.wrapping import wrapped_method
 from paramserver.worker.adapters.transformers.data_place import DataPlace
 from paramserver.worker.api.client import Client
@@ -38,6 +39,10 @@ def train(
     servers: str | Sequence[str] | Client | None = None,
     timeout: float = TIMEOUT_S,
     accept_changes: bool = False,
+    storage: Any = None,
+    keep: Any = None,
+    start_from: Any = None,
+    without: Any = None,
     **objects: Any,
 ) -> Any:
     """Call `trainer.train()`, resuming from the servers and storing the state there in the background.
@@ -50,6 +55,10 @@ def train(
         servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`.
         timeout: Seconds to wait for the servers.
         accept_changes: Continue a stored run although the script has other settings, data or objects.
+        storage: The directory or URL for the versions, as for `Run`.
+        keep: How many versions to keep, as for `Run`.
+        start_from: The version or saved file with which a new run begins, as for `Run`.
+        without: The objects that are not taken from `start_from`.
         **objects: State that the Trainer does not know about, as for `Run`.
 
     Returns:
@@ -64,8 +73,9 @@ def train(
             raise InvalidArgument(f"paramserver.transformers.train does not support {setting}", "remove that setting")
     if trainer.is_fsdp_enabled and hasattr(trainer.model, "peft_config"):
         raise InvalidArgument("paramserver.transformers.train does not support PEFT with FSDP", "use DDP")
+    options, objects = separate(objects, storage=storage, keep=keep, start_from=start_from, without=without)
     with contextlib.ExitStack() as stack:
-        job = stack.enter_context(contextlib.closing(Job(name, servers, every, timeout, accept_changes)))
+        job = stack.enter_context(contextlib.closing(Job(name, servers, every, timeout, accept_changes, options)))
         callback = _RunCallback(trainer, job, objects)
         stack.callback(callback.loading.close)
         if job.stored is not None:

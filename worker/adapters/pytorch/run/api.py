@@ -7,6 +7,7 @@ from typing import Any
 
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
 from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
+from paramserver.worker.adapters.pytorch.run.options import separate
 from paramserver.worker.adapters.pytorch.run.progress import Progress
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
@@ -34,6 +35,10 @@ class Run:
         servers: str | Sequence[str] | Client | None = None,
         timeout: float = TIMEOUT_S,
         accept_changes: bool = False,
+        storage: Any = None,
+        keep: Any = None,
+        start_from: Any = None,
+        without: Any = None,
         **objects: Any,
     ) -> None:
         """Open the run, and restore the objects if it has a stored version.
@@ -45,6 +50,12 @@ class Run:
             servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`, which `paramserver launch` sets.
             timeout: Seconds to wait for the servers at the start, and for a version that must be stored.
             accept_changes: Continue a stored run although the script has other settings, data or objects.
+            storage: A directory or an fsspec URL for the versions, which all ranks can reach, or "servers". None
+                leaves an existing run where it is. A new run then uses `PARAMSERVER_STORAGE`, or else the servers.
+            keep: The number of versions to keep, without milestones. None keeps 5 in files, and 1 on the servers.
+            start_from: What a run without a version begins with: "RUN", "RUN@STEP", "RUN@MILESTONE", or the path of a
+                file or directory from `paramserver model save`. The script's changed settings apply.
+            without: The name or names of the objects that are not taken from `start_from`, such as "optimizer".
             **objects: Modules, optimizers, data loaders and their wrappers, other objects with `state_dict()` and
                 `load_state_dict()`, tensors, random number generators, containers, and home-made objects, whose
                 attributes are stored. Readers receive the weights of the first module. None is ignored.
@@ -56,9 +67,10 @@ class Run:
             Unavailable: The servers are unreachable, so it is unknown whether the run exists.
             DeadlineExceeded: The servers did not respond in time.
         """
+        options, objects = separate(objects, storage=storage, keep=keep, start_from=start_from, without=without)
         if all(one is None for one in objects.values()):
             raise InvalidArgument("Run was given nothing to store", "pass objects, such as net=net")
-        self._job = job = Job(name, servers, every, timeout, accept_changes)
+        self._job = job = Job(name, servers, every, timeout, accept_changes, options)
         try:
             job.track(objects)
             job.state.restore_objects()
@@ -171,6 +183,33 @@ class Run:
                 f"the loop was left within an iteration, and only step {self.durable_step} is stored",
                 "call flush() in the last complete iteration, and break at the start of the next one",
             )
+
+    def keep(self, name: str) -> None:
+        """Keep the state at the end of this iteration as a milestone, which does not expire.
+
+        Call this on every rank, after the iteration's optimizer step or after the loop. Training waits for the upload.
+
+        Args:
+            name: The milestone's name. An older version with this name loses it.
+
+        Raises:
+            FailedPrecondition: The run is stored on the servers, or the current step cannot be stored.
+        """
+        self._job.milestones.add(name)
+        self._job.keep(self.step, in_loop=self._progress.phase == "looping")
+
+    def keep_best(self, value: float, mode: str = "min") -> None:
+        """Like `keep("best")`, but only if the metric is finite and better than that of the current best version.
+
+        Args:
+            value: The metric. Rank 0's value counts.
+            mode: "min" if lower values are better, or "max".
+
+        Raises:
+            FailedPrecondition: The same causes as for `keep`.
+        """
+        self._job.milestones.add_metric(value, mode)
+        self._job.keep(self.step, in_loop=self._progress.phase == "looping")
 
     def close(self) -> None:
         """Release the run's name and disconnect, without storing anything. This also happens when the process exits.

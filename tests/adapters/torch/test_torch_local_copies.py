@@ -1,0 +1,77 @@
+"""Jobs under the launcher are killed, and resume from local copies or from files. Results equal plain PyTorch's."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from paramserver.lab.cluster import PARAMSERVER, Cluster, wait_for
+from paramserver.torch import Versions
+
+ENVIRONMENT = {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[3])}
+
+
+@pytest.fixture
+def cluster():
+    with Cluster(1) as one:
+        yield one
+
+
+@pytest.fixture
+def launch(cluster, tmp_path):
+    def start(flags, *arguments):
+        command = [*PARAMSERVER, "launch", "--restart-together", "--max-restarts", "9", *flags.split(), "--"]
+        command += [sys.executable, "-m", "tests.adapters.torch.copies_job", str(tmp_path), *arguments]
+        places = {"PARAMSERVER_SERVERS": cluster.endpoints, "PARAMSERVER_STORAGE": str(tmp_path / "store")}
+        return cluster.start_child(f"launcher-{next(numbers)}", command, ENVIRONMENT | places)
+
+    numbers = iter(range(9))
+    return start
+
+
+def finished(tmp_path, *launchers):
+    """Check the result, and return the first step and the durable step of each start."""
+    for launcher in launchers:
+        assert launcher.wait(280) == 0, launcher.output()
+        assert "did not store" not in launcher.output()
+        assert "differs from the same step" not in launcher.output()
+    for outcome in (json.loads(one.read_text()) for one in [tmp_path / "rank0", *tmp_path.glob("rank[1-9]")]):
+        assert outcome["result"] == outcome["expected"]
+    return [tuple(json.loads(line)) for line in (tmp_path / "starts0").read_text().splitlines()]
+
+
+@pytest.mark.timeout(300)
+def test_kills_during_an_upload_a_commit_and_a_deletion_leave_only_listed_files(tmp_path, launch, cluster):
+    job = launch("-n 2", "ddp", "share written", "manifest written", "committed", "deleted")
+    assert finished(tmp_path, job) == [(0, 0), (3, 2), (5, 2), (8, 8), (10, 8)]
+    with Versions("job", servers=cluster.endpoints) as versions:
+        assert [one.name for one in tmp_path.glob("store/*/[0-9]*")] == [one.path for one in versions.list()]
+
+
+@pytest.mark.cuda
+@pytest.mark.timeout(300)
+def test_a_restart_uses_a_local_copy_unless_it_is_torn_suspect_or_rolled_back(tmp_path, launch):
+    """One rank empties its slot, a restart fails in its first step, and the run is rolled back."""
+    cold = " --cold-restarts" * ("PARAMSERVER_TEST_CUDA" in os.environ)  # A standby would import torch too early.
+    job = launch(f"-n 2{cold}", "fsdp", "step", "slot emptied", "first step", "rolled back")
+    assert finished(tmp_path, job) == [(0, 0), (3, 2), (5, 2), (2, 2), (2, 2)]
+
+
+@pytest.mark.timeout(300)
+def test_two_machines_exchange_their_copies_and_use_the_files_after_losing_one(tmp_path, launch):
+    arguments = "ddp", "step", "step", "host lost"
+    first, second = (launch(f"--nnodes 2 --node-rank {rank}", *arguments) for rank in range(2))
+    wait_for(lambda: (tmp_path / "lose").exists() or not first.running, "the third start", 280)
+    second.kill()
+    assert finished(tmp_path, first, launch("--nnodes 2 --node-rank 1", *arguments)) == [(0, 0), (3, 2), (5, 2), (2, 2)]
+
+
+def test_one_process_continues_without_room_and_its_launcher_reports_an_unstored_end(tmp_path, launch):
+    job = launch("--max-restarts 1", "", "no room", "final")
+    assert job.wait(110) == 1
+    assert job.output().count("has no memory for two local copies") == 2
+    assert job.output().splitlines()[-1].endswith("did not store its final step, 15; its newest version is step 2")
