@@ -59,6 +59,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "lora": lambda: lora.table(stored("lora")),
     "recipe": lambda: recipe.page(stored("recipe")),
     "run-speed": lambda: run.speed(stored("run")),
+    "run-large": lambda: run.large(stored("run_size")),
     "run-versions": lambda: run.versions(stored("run")),
     "modes-throughput": lambda: modes.throughput(stored("modes")),
     "modes-tables": lambda: modes.tables(stored("modes")),

@@ -9,9 +9,9 @@ from importlib import metadata
 from pathlib import Path
 
 from benchmarks.common import machine, results
-from benchmarks.run import speed, state_size
+from benchmarks.run import run_size, speed, state_size
 
-ROWS = {"gpt": speed.gpt, "hosts": speed.on_hosts, "size": state_size.measure}
+ROWS = {"gpt": speed.gpt, "hosts": speed.on_hosts, "size": state_size.measure} | run_size.ROWS
 STORED = Path(__file__).resolve().parents[1] / "results" / "run.json"
 
 
@@ -19,15 +19,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.run", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=ROWS, default=list(ROWS), help="the rows to run (default: all)")
     parser.add_argument("--rounds", nargs="+", type=int, default=[0, 1, 2], help="the rounds to run (default: 0 1 2)")
-    parser.add_argument("--out", type=Path, default=STORED, help="the file to merge the results into")
+    parser.add_argument("--out", type=Path, help="the file to merge the results into (default: the stored results)")
     arguments = parser.parse_args()
-    rows = json.loads(arguments.out.read_text())["rows"] if arguments.out.exists() else {}
     context = {"machine": machine.machine(), "versions": machine.versions() | {"torch": metadata.version("torch")}}
     for name in arguments.only:
+        out = arguments.out or (STORED.with_stem("run_size") if name in run_size.ROWS else STORED)
+        rows = json.loads(out.read_text())["rows"] if out.exists() else {}
         for number in arguments.rounds:
             print(f"running {name}, round {number}", file=sys.stderr, flush=True)
             rows.setdefault(name, {})[str(number)] = result = ROWS[name](number)
-            results.save({"command": "python -m benchmarks.run", **context, "rows": rows}, str(arguments.out))
+            results.save({"command": "python -m benchmarks.run", **context, "rows": rows}, str(out))
             print(json.dumps(result), flush=True)
 
 

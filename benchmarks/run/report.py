@@ -59,3 +59,20 @@ def versions(result: dict[str, Any]) -> str:
     return "\n".join(
         [*grid(["Job", "Lag of the stored version (worst)", "Pause for a copy (worst)"], cells), "", large]
     )
+
+
+def large(result: dict[str, Any]) -> str:
+    cells = []
+    for one in (
+        one for name, rounds in result["rows"].items() if name.startswith("run_size") for one in rounds.values()
+    ):
+        system = f"`async_save` every {one['every']} steps" if one["every"] else "`Run`"
+        kills = f"{fmean(one['kill_s']):.1f} s ({max(one['kill_s']):.1f} s) of {len(one['kill_s'])}"
+        cells.append([f"{one['megabytes']:,} MB", system, f"{one['speed']:.3f} over {one['steps']} steps", kills])
+        if one["every"]:
+            cells[-1] += [""] * 3
+        else:
+            cells[-1] += [f"{one[key] / 1e9:.2f} GB" for key in ("servers_bytes", "copies_bytes")]
+            cells[-1].append(f"{one['sigterm_s']:.1f} s ({one['write_s']:.1f} s)")
+    header = ["State", "System", "Speed", "Cost of a kill (worst)", "Servers", "Local copies", "SIGTERM (plain write)"]
+    return "\n".join([*grid(header, cells), "", source(result)])
