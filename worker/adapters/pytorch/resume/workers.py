@@ -31,6 +31,7 @@ from paramserver.worker.api import plain_data
 log = logging.getLogger("paramserver")
 
 _set_class = vars(object)["__class__"].__set__  # Accelerate's loaders replace `__class__` with a property.
+_LOADER: Any = DataLoader
 _INTERCEPTED = "_paramserver_intercepted"
 
 
@@ -245,13 +246,13 @@ class OtherWorkers(Stateful):
         """For each kind of loader, the generator's state at its first two starts."""
         self._waiting: dict[str, torch.Tensor] = {}
         if not self._open:
-            OtherWorkers._original, DataLoader.__iter__ = DataLoader.__iter__, _iterate_other  # type: ignore[method-assign]
+            OtherWorkers._original, _LOADER.__iter__ = _LOADER.__iter__, _iterate_other
         self._open.append(self)
 
     def close(self) -> None:
         self._open.remove(self)
         if not self._open and DataLoader.__iter__ is _iterate_other:
-            DataLoader.__iter__ = OtherWorkers._original  # type: ignore[method-assign]
+            _LOADER.__iter__ = OtherWorkers._original
 
     def get(self) -> State:
         return State(None, self._seeds)

@@ -222,9 +222,9 @@ class RunState:
         for name, one in self.objects.items():
             if name in self._loaded and name not in self.loaders and name not in (GRADIENTS, RANDOM):
                 one.set(self._loaded.pop(name))
-        for one in (one for one in self._changes if one.name in self._plain and isinstance(one.key, tuple)):
-            groups = self._inner(one.name, torch.optim.Optimizer)[0].param_groups
-            changes.set_groups(State({"param_groups": groups}), [one], None)
+        for change in (own for own in self._changes if own.name in self._plain and isinstance(own.key, tuple)):
+            groups = self._inner(change.name, torch.optim.Optimizer)[0].param_groups
+            changes.set_groups(State({"param_groups": groups}), [change], None)
         changes.trained.update(self.gradients.optimizers)
 
     def _apply_changes(self) -> None:
