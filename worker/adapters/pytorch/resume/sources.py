@@ -49,7 +49,7 @@ def _parameters(function: Any) -> Any:
 
 
 def is_hugging_face(source: Any) -> bool:
-    """Such a stream begins each pass anew, and applies a loaded state to every later pass of the same epoch."""
+    """Such a stream starts each pass again, and applies a loaded state to every later pass of the same epoch."""
     return isinstance(source, IterableDataset) and hasattr(source, "_starting_state_dict")
 
 
@@ -179,7 +179,7 @@ class Sources:
 
 
 def _leave_pass(source: Any) -> None:
-    """Some streams begin each pass where the last one ended. Others begin anew, except directly after a load.
+    """Some streams begin each pass where the last one ended. Others start again, except directly after a load.
 
     Both would continue the loaded pass, so find out whether a second iterator continues the first. If it does not, use
     up the loaded position.
