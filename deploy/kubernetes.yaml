@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 7ba3ff528a5a95f83fb5cc70370d5009fffb9f02b2b51b83d0b685ad92332c4a
+# chart: 200ff5885a2a83abd43b5b956604adcc33657ab1d1873488b5dac1e21fb1bca6
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.

@@ -87,7 +87,7 @@ def test_a_forked_worker_sees_the_same_process_as_a_cold_one(tmp_path, command):
 import os, signal, sys, traceback, library, helper
 open("runs", "a").write("x")
 result = [library.RANK, library.ARGV, sys.argv, sys.orig_argv, sys.path, __name__, __file__, os.getcwd()]
-PER_LAUNCH = "PARAMSERVER_LAUNCH", "PARAMSERVER_WORKER_MARK"
+PER_LAUNCH = "PARAMSERVER_LAUNCH", "PARAMSERVER_WORKER_MARK", "PARAMSERVER_MEMORY"
 result += [{name: value for name, value in os.environ.items() if name not in PER_LAUNCH}]
 result += [len(traceback.extract_stack()), sorted(os.listdir("/proc/self/fd")), os.getsid(0) == os.getpid()]
 result += [[str(signal.getsignal(sig)) for sig in range(1, 32)], list(signal.pthread_sigmask(signal.SIG_BLOCK, ()))]
