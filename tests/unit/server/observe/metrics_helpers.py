@@ -6,6 +6,7 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+from paramserver.model.run_versions import RUN_LAYOUT, Label, tensor_name
 from paramserver.model.spec import Mode
 from paramserver.server.catalogue.state import Member, RoundRecord
 from paramserver.server.observe.disk_space import DiskSpace, Space
@@ -66,7 +67,11 @@ def full_scrape() -> str:
         RoundRecord(4, 5, (Member(0, 1, 1), Member(2, 1, 1)), late=(1,)),
     )
     model: Any = SimpleNamespace(model=7, spec=SimpleNamespace(name="mine"), rounds=rounds, published=())
-    collector._catalogue = lambda: [model]
+    label = SimpleNamespace(name=tensor_name([Label(step=5, size=100, time=1_800_000_000)], 1))
+    stored = SimpleNamespace(model=10, spec=SimpleNamespace(name="run@5", tensors=[label]), rounds=(), published=())
+    version, lease = SimpleNamespace(layout=RUN_LAYOUT, weights=10), SimpleNamespace(held=True)
+    run = SimpleNamespace(model=9, spec=SimpleNamespace(name="run"), rounds=(), published=[version], leases=[lease])
+    collector._catalogue = lambda: [model, run, stored]
     collector._gauges = lambda: dict.fromkeys(GAUGES, 1.0)
     collector._disk.seen = Space(1, 1, 1, 1)
     return asyncio.run(collector.text()).decode()
