@@ -73,6 +73,7 @@ nav:
       - tutorial.md
       - guide/run.md
       - guide/run-resume.md
+      - guide/run-failures.md
       - guide/versions.md
       - guide/from-ddp.md
       - guide/quickstart.md
