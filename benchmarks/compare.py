@@ -69,12 +69,27 @@ def _recommender() -> float:
     return step_ms("collection", "26")
 
 
+def _restart() -> float:
+    import runpy
+
+    measure = runpy.run_path(str(Path(__file__).with_name("restart.py")))["measure"]  # Older commits lack this file.
+    return 1e3 * median(measure()["stalls_s"])
+
+
+def _small_step() -> float:
+    from benchmarks import small_step
+
+    return float(small_step.measure()["steps_ms"]["paramserver"][0])
+
+
 BENCHMARKS: dict[str, Callable[[], float]] = {
     "training": partial(_recipe, on_hosts=False),
     "hosts": partial(_recipe, on_hosts=True),
     "slow-links": partial(_local_update, shared=False),
     "shared-hosts": partial(_local_update, shared=True),
     "recommender": _recommender,
+    "small-step": _small_step,
+    "restart": _restart,
     "failover": partial(_stall, "kill_leader", 5, "kill_leader"),
     "transfer": partial(_stall, "transfer_storm", 3, "transfer"),
 }

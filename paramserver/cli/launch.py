@@ -49,7 +49,8 @@ environment of each worker:
   PARAMSERVER_RANK, PARAMSERVER_RANKS        the rank, from 0, and the number of workers
   PARAMSERVER_LAUNCH                         identifies this launch for init_process_group("paramserver")
   PARAMSERVER_STORAGE, PARAMSERVER_MEMORY    where a Run keeps its versions (DIR/runs) and its local copies
-  RANK, WORLD_SIZE                           the same, under torchrun's names
+  PARAMSERVER_GRACE_S, PARAMSERVER_PULSE     for a Run: --grace, and where it reports its steps to --watchdog
+  RANK, WORLD_SIZE                           the rank and the number of workers, under torchrun's names
   LOCAL_RANK, LOCAL_WORLD_SIZE               the same, on this machine
   GROUP_RANK, GROUP_WORLD_SIZE               with several machines: --node-rank and --nnodes
   TORCHELASTIC_RESTART_COUNT                 how often this rank has been restarted
@@ -84,8 +85,8 @@ FLAGS = (
          "of the model: set MASTER_ADDR, and restart them together"),
     Flag("--restart-together", "the workers of all machines form one torch.distributed group, as under torchrun: set "
          "MASTER_ADDR, and restart all of them when any fails"),
-    Flag("--watchdog", "print the Python stack of a rank that the others have waited for this long, and restart it "
-         "[off]", flags.number(1, 86_400), metavar="SECONDS"),
+    Flag("--watchdog", "print the Python stack of a rank that the others have waited for this long, or whose Run has "
+         "taken no step for this long, and restart it [off]", flags.number(1, 86_400), metavar="SECONDS"),
     *machines.FLAGS,
 )  # fmt: skip
 REMOTE_FLAGS = (flags.SERVERS, *flags.TLS)
@@ -157,7 +158,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
             master_port=stack.enter_context(ReservedPorts(1)).numbers[0] if values["process_group"] else None,
             run_id=place.job_id if values["restart_together"] else None,
             warm=not values["cold_restarts"],
-            watchdog=values["watchdog"] is not None,
+            watchdog_s=values["watchdog"],
             memory=memory.paths,
             storage=os.path.abspath(os.path.join(local, "runs")) if local and not place.hosts else "",
         )
@@ -171,10 +172,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
         coordinator = None
         if plan.run_id is not None and place.node_rank == 0:
             coordinator = stack.enter_context(closing(Coordinator(plan, place.join_timeout_s)))
-        if place.nodes > 1 or place.hosts or plan.watchdog:
-            agent = stack.enter_context(
-                AgentLink(replace(plan, launch=launch), place, values["watchdog"], say, coordinator)
-            )
+        polled_s = plan.watchdog_s if plan.run_id is None else None  # The servers do not see the steps of a `Run`.
+        if place.nodes > 1 or place.hosts or polled_s:
+            agent = stack.enter_context(AgentLink(replace(plan, launch=launch), place, polled_s, say, coordinator))
             launch = agent.join(check) or launch
             services.append(agent)
         try:

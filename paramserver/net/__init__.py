@@ -6,5 +6,6 @@
 - `flow`: shares a network link fairly among connections.
 - `tls`, `tls_socket`, `tls_chain`, `tls_problems`: certificates, encrypted sockets and handshake diagnoses.
 - `identity`, `one_cluster`: checks that a call reaches the intended cluster.
+- `interfaces`: finds the network interface that leads to another machine.
 - `zones`: validates zone labels.
 """

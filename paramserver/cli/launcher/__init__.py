@@ -4,7 +4,8 @@
 
 - `plan` describes the job and each worker's environment. `machines` and `gpus` supply its node rank and GPU count.
 - `job` is the main loop, which restarts failed workers and forwards signals.
-- `together` is the main loop with --restart-together. It follows the orders of the `coordinator` on node rank 0.
+- `together` is the main loop with --restart-together. It follows the orders of the `coordinator` on node rank 0,
+  and its watchdog reads `pulses`.
 - `workers` starts one worker and forwards its output. `guard` kills the workers if the launcher is killed.
 - `standby` and `hook` restart a worker quickly, from a spare process that has already imported its libraries.
 - `servers` runs three servers on this machine, and `host_server` runs one server per machine. Both use `children` to

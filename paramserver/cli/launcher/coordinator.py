@@ -62,6 +62,12 @@ class Connection:
             self.lost = True
             return []
 
+    def peer(self) -> str:
+        """Return the address of the other end, or "" if it is in this process or gone."""
+        with contextlib.suppress(OSError, IndexError):
+            return str(self._stream.getpeername()[0]).removeprefix("::ffff:")
+        return ""
+
     def close(self) -> None:
         self._selector.unregister(self._stream)
         self._stream.close()
@@ -117,6 +123,10 @@ class Coordinator:
         for stream in (self._listener, self._store, *(one._stream for one in self._connections)):
             if stream is not None:
                 stream.close()
+
+    def peers(self) -> list[str]:
+        """Return the addresses of the other launchers."""
+        return [one.peer() for one, node_rank in self._connections.items() if node_rank]
 
     def serve(self) -> None:
         """Handle all new connections and messages, without blocking."""

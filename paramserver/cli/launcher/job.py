@@ -122,7 +122,7 @@ class Job:
                     resource.prlimit(pid, resource.RLIMIT_CORE, (0, 0))
             tree.send(members, signal.SIGABRT)
             tree.send(members, signal.SIGCONT)
-            hung.kill_at_s = now_s + STACK_S
+            hung.kill_at_s, hung.aborted = now_s + STACK_S, True
 
     # --- the event loop
 
@@ -402,7 +402,7 @@ class Job:
                 f"warning: ranks {', '.join(unused)} exited without using their session files. Unless the script "
                 "passes its own servers or session file, it did not connect: each rank trained alone, probably on the "
                 "same batches. Use paramserver.transformers.Trainer, paramserver.lightning.ParamServerStrategy or "
-                "paramserver.torch.DistributedOptimizer"
+                "paramserver.torch.DistributedOptimizer, or keep DDP with paramserver.torch.Run and --restart-together"
             )
 
 

@@ -100,11 +100,6 @@ def read(values: flags.Values, problems: list[str]) -> MachineRole:
         )
     if values["restart_together"] and values["process_group"]:
         problems.append("--restart-together conflicts with --process-group, which forms one group per machine")
-    if values["restart_together"] and values["watchdog"]:
-        problems.append(
-            "--restart-together conflicts with --watchdog, because the servers do not see these workers' steps; pass "
-            "timeout= to init_process_group, so that a hang fails and restarts the job"
-        )
     if alone and nodes > 1:
         problems.append("--local-servers on several machines needs --hosts, so that the machines share one cluster")
     if len(hosts) > nodes:

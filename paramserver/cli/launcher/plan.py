@@ -40,7 +40,7 @@ class JobPlan:
     run_id: str | None = None
     """The job's name, if the workers of all machines form one process group and restart together."""
     warm: bool = True
-    watchdog: bool = False
+    watchdog_s: float | None = None
     memory: str = ""
     """The paths of the launcher's `WorkerMemory`."""
     storage: str = ""
@@ -72,6 +72,7 @@ class JobPlan:
             "LOCAL_WORLD_SIZE": self.workers,
             "TORCHELASTIC_RESTART_COUNT": restarts,
             "TORCHELASTIC_MAX_RESTARTS": self.max_restarts,
+            "PARAMSERVER_GRACE_S": self.grace_s,
         }
         if self.nodes > 1 or self.master_port is not None or self.run_id is not None:
             told |= {"GROUP_RANK": self.node_rank, "GROUP_WORLD_SIZE": self.nodes}
@@ -81,7 +82,7 @@ class JobPlan:
             told |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": self.master_port}
         elif self.launch:
             told["PARAMSERVER_LAUNCH"] = self.launch
-        if self.watchdog:
+        if self.watchdog_s is not None:
             told["PYTHONFAULTHANDLER"] = 1  # makes Python print its stacks on SIGABRT
         usual = {"PYTHONUNBUFFERED": "1"}  # so that output lines arrive as soon as they are printed
         if self.memory:

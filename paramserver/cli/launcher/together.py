@@ -6,19 +6,24 @@ incarnation left. An incarnation is one run of all workers.
 
 from __future__ import annotations
 
+import os
 import signal
 import socket
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any, BinaryIO
 
 from paramserver.cli import codes
+from paramserver.cli.launcher import pulses
 from paramserver.cli.launcher.coordinator import Connection, Coordinator
 from paramserver.cli.launcher.job import ChildService, Job
 from paramserver.cli.launcher.plan import JobPlan
 from paramserver.cli.launcher.workers import Worker, how_it_ended
+from paramserver.net.interfaces import GLOO_INTERFACE, address_towards, gloo_settings
 
 CONNECT_S = 2.0
+DOUBT_S = 60.0
 
 
 class JobTogether(Job):
@@ -52,6 +57,13 @@ class JobTogether(Job):
         self._cause = ""
         """The reason for the next restart."""
         self._problem = ""
+        self._pulses: dict[int, pulses.Pulse] = {}
+        self._doubted = False
+        self._name_is_reachable = plan.nodes > 1 and bool(address_towards([socket.gethostname()]))
+
+    def _start_all(self, directory: Path) -> None:
+        self._directory = directory
+        super()._start_all(directory)
 
     def _start_workers(self) -> None:
         self._advance()
@@ -90,6 +102,7 @@ class JobTogether(Job):
     def _advance(self) -> None:
         if self.code is None:
             self._connect()
+            self._watch(self._plan.watchdog_s)
         if self.code is None and not self._workers:
             self._report(*(("finished",) if self._running else ("ready", self._incarnation, self._restarts)))
         if self._coordinator is not None:
@@ -100,6 +113,17 @@ class JobTogether(Job):
                     self._obey(*order)
             if self._connection.lost:
                 self._disconnect()
+
+    def _watch(self, limit_s: float | None) -> None:
+        """Abort the workers that have taken no step for `limit_s` seconds."""
+        if limit_s is None:
+            return
+        for local, worker in self._workers.items():
+            if (silent_s := (pulse := self._pulses[local]).silent_s()) >= limit_s and worker.code is None:
+                self.abort_hung(local, 0.0, f"it has taken no step for {silent_s:.0f} s")
+            elif not (pulse.seen or self._doubted) and time.monotonic() - worker.started_s > max(limit_s, DOUBT_S):
+                self._doubted = True
+                self._say(f"warning: --watchdog does not cover rank {worker.rank} until it enters the loop of a Run")
 
     def _report(self, *message: object) -> None:
         if self._connection is not None and not self._reported:
@@ -128,8 +152,12 @@ class JobTogether(Job):
     def _start_incarnation(self, incarnation: int, restarts: int, port: int) -> None:
         assert self._located is not None
         self._incarnation, self._restarts = incarnation, restarts
+        variables = {"MASTER_ADDR": self._located[0], "MASTER_PORT": str(port), **self._interface()}
         for local, starter in enumerate(self._starters):
-            starter.prepare(incarnation, {"MASTER_ADDR": self._located[0], "MASTER_PORT": str(port)})
+            if self._plan.watchdog_s is not None:
+                self._pulses[local] = pulses.Pulse(self._directory / f"pulse-{local}")
+                variables = variables | {pulses.VARIABLE: str(self._pulses[local].path)}
+            starter.prepare(incarnation, variables)
             self._start(local)
             if self._coordinator is not None:
                 self._coordinator.start_the_others()
@@ -140,10 +168,19 @@ class JobTogether(Job):
         warm = " (warm)" * all(starter.warm for starter in self._starters)
         self._say(f"{self._cause}, process{'es' * (self._plan.workers > 1)} {pids}{warm}")
 
+    def _interface(self) -> dict[str, str]:
+        """Return the variable that the script's own gloo groups need if this machine's name resolves to loopback."""
+        assert self._connection is not None
+        if self._plan.nodes == 1 or GLOO_INTERFACE in os.environ or self._name_is_reachable:
+            return {}
+        return gloo_settings(self._coordinator.peers() if self._coordinator else [self._connection.peer()])
+
     def _kill_workers(self) -> None:
         """Kill the workers. After a recent preemption warning, let them store their state within the grace period."""
+        # Another machine's watchdog may have been a moment faster, and the rank that hangs may be on this one.
+        self._watch(self._plan.watchdog_s and 0.8 * self._plan.watchdog_s)
         now_s = time.monotonic()
-        for worker in self._workers.values():
+        for worker in (one for one in self._workers.values() if not one.aborted):
             worker.kill_at_s = now_s if worker.warned_s is None else worker.warned_s + self._plan.grace_s
             if worker.kill_at_s <= now_s:
                 worker.process.signal(signal.SIGKILL)

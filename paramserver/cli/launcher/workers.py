@@ -148,7 +148,7 @@ class Worker:
         self.code: int | None = None
         """The exit status, once the process has exited. Its descendants may still be running."""
         self.kill_at_s: float | None = None
-        self.asked_to_stop = self.killed = False
+        self.asked_to_stop = self.killed = self.aborted = False
         self.warned_s: float | None = None
         """The monotonic time at which the launcher last forwarded a preemption warning (SIGUSR1 or SIGUSR2)."""
         self.pipes: dict[int, LineForwarder] = {}

@@ -435,17 +435,20 @@ def test_closing_a_run_stops_the_workers_of_its_stateful_loader(servers, name):
     assert [worker.is_alive() for worker in workers] == [False, False]
 
 
-def test_a_signal_for_all_processes_lets_the_loaders_workers_finish_the_step(servers, name):
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_a_signal_for_all_processes_lets_the_loaders_workers_finish_the_step(servers, name, method):
     """SIGTERM reaches the trainer and its loader worker. The loader keeps working, and the job stores the step and
     exits.
     """
-    job, before = Training(num_workers=1, prefetch_factor=1), set(multiprocessing.active_children())
+    job = Training(num_workers=1, prefetch_factor=1, multiprocessing_context=method)
+    before = set(multiprocessing.active_children())
 
     def signal_all_and_read_on(run):
         for _ in run.steps(9):
             job.step(next(batches := iter(job.loader)))
             (worker,) = set(multiprocessing.active_children()) - before
-            subprocess.run(["sh", "-c", f"kill {worker.pid} {os.getpid()}"], check=True)
+            parent = Path(f"/proc/{worker.pid}/stat").read_text().rpartition(")")[2].split()[1]  # or the fork server
+            subprocess.run(["sh", "-c", f"kill {worker.pid} {parent} {os.getpid()}"], check=True)
             assert len(list(batches)) == 4
 
     with job.run(name, servers) as run, pytest.raises(SystemExit, match="143"):

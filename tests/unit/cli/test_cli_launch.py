@@ -103,6 +103,7 @@ def test_worker_gets_paramserver_and_torchrun_variables() -> None:
         "LOCAL_WORLD_SIZE": "4",
         "TORCHELASTIC_RESTART_COUNT": "1",
         "TORCHELASTIC_MAX_RESTARTS": "3",
+        "PARAMSERVER_GRACE_S": "10.0",
         "PYTHONUNBUFFERED": "1",
         "OMP_NUM_THREADS": "1",
     }

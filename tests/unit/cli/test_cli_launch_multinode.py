@@ -70,7 +70,6 @@ def test_job_layout_comes_from_flags_or_the_scheduler(read, args, environment, e
         (("--hosts", "127.0.0.1", "--no-tls", *SERVERS), "--hosts needs --local-servers"),
         (("--hosts", "gpu[1-4]", *SERVERS), "scontrol show hostnames"),
         (("--restart-together", "--process-group", *SERVERS), "conflicts with --process-group"),
-        (("--restart-together", "--watchdog", "60", *SERVERS), "conflicts with --watchdog"),
         (("--no-tls", *SERVERS), "--no-tls needs --hosts"),
         ((*HOSTS, "--node-rank", "0", "--nnodes", "2", "--no-tls"), "--hosts lists 3 hosts, but --nnodes is 2"),
         ((*HOSTS, "--node-rank", "0"), "--hosts needs the same secret on every machine"),

@@ -174,7 +174,7 @@ class _Fit:
     def start(self) -> None:
         self._step = self._trainer.global_step
         self._job.state.restore_loaders()
-        self._job.notices.install()
+        self._job.enter_loop()
         if not self._mid_epoch:
             self._job.resume()
 

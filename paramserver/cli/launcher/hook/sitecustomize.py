@@ -20,8 +20,6 @@ import sys
 VARIABLE = "PARAMSERVER_HOOK"
 RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
 MESSAGE_BYTES = 1 << 16
-YIELD_FACTOR = 4
-"""A standby sleeps this many times as long as it has had to wait for a CPU."""
 _PR_SET_PDEATHSIG, _SIGKILL = 1, 9
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _bootstrap = sys.modules["_frozen_importlib"]
@@ -158,8 +156,6 @@ class Imports:
         self._handlers, self._own_handlers = _handlers(), set[str]()
         """The result of `_handlers` after the last import, and the keys that the script has changed."""
         self._seen = set(sys.modules)
-        self.pause = lambda: None
-        """A standby calls this before it loads each module."""
         self._used: set = set()
         """The random number generators that the script has seeded or used."""
         words = sys.orig_argv
@@ -245,8 +241,6 @@ class Imports:
                 raise UserCode(name)
             self._user_module = name
             return None
-        if self.in_standby:
-            self.pause()
         if self._inside or self._stopped or self.in_standby:
             return None
         self._own_handlers |= _differing(self._handlers, _handlers())
@@ -338,14 +332,6 @@ def _open_output(record: str, stream: int) -> int:
     return os.open(output_file(record, os.getpid(), stream), os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
 
 
-def _waited_for_cpu_s() -> float:
-    try:
-        with open("/proc/self/schedstat", "rb") as file:
-            return int(file.read().split()[1]) / 1e9
-    except OSError:
-        return 0.0
-
-
 class Standby:
     """Imports the libraries that the launcher names, and then waits to become a worker or to fork one."""
 
@@ -363,22 +349,6 @@ class Standby:
         for stream, file in self._output.items():
             os.dup2(file, stream)
         self._descriptors = len(os.listdir("/proc/self/fd"))
-        self._waited_s = _waited_for_cpu_s()
-        imports.pause = self._yield_cpu
-
-    def _yield_cpu(self) -> None:
-        """Leave a contended CPU to the workers, until the launcher needs this process.
-
-        `nice` cannot do this, because an unprivileged process could not regain its priority when it becomes a worker.
-        """
-        if (waited_s := _waited_for_cpu_s() - self._waited_s) < 0.01:
-            return
-        self._control.settimeout(min(1.0, YIELD_FACTOR * waited_s))
-        try:
-            self._control.recv(1, sys.modules["_socket"].MSG_PEEK)
-        except OSError:
-            self._waited_s += waited_s
-        self._control.settimeout(None)
 
     def wait(self) -> None:
         """Serve the launcher's requests. This returns only in the process that must run the script."""

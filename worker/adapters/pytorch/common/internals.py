@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from functools import partial
 from types import FrameType
 from typing import Any, TypeVar
@@ -218,6 +219,21 @@ def report_overflow(scaler: Any, optimizer: torch.optim.Optimizer) -> None:
 
 def store_of(group: Any) -> Any:
     return torch.distributed.distributed_c10d._get_process_group_store(group)
+
+
+def store_host(group: Any) -> str:
+    """Return the host of the group's key-value store, or "" if the store is not a TCP server."""
+    store = store_of(group)
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    return getattr(store, "host", "")
+
+
+def timeout_of(group: Any) -> timedelta:
+    """Return the timeout that `init_process_group` has given the group, or PyTorch's default if it is unknown."""
+    backends = (group._get_backend(device) for device in group._device_types)
+    found = (getattr(getattr(one, "options", None), "_timeout", None) for one in backends)
+    return max(filter(None, found), default=timedelta(minutes=30))
 
 
 def device_types(group: Any) -> set[str]:

@@ -2,7 +2,8 @@
 
 - `api`, `progress`: The public class, and how it follows the script's loops.
 - `job`: What all ranks do together at the start, between two iterations and at the end.
-- `pacing`, `signals`: Decide when a version is due.
+- `groups`: Creates the process groups that they use for that.
+- `pacing`, `signals`, `loader_shield`: Decide when a version is due, and let a step finish after a signal.
 - `state`: Holds the script's objects, and restores them in the right order.
 - `modules`, `frozen`, `optimizers`, `gradients`, `buckets`: Get and set the state of modules and optimizers.
 - `repetition`: Repeats and undoes the beginning of a resumed epoch.

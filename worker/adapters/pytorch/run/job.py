@@ -17,7 +17,6 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from datetime import timedelta
 from typing import Any, NamedTuple, TypeVar
 
 import torch
@@ -25,16 +24,16 @@ import torch.distributed as dist
 
 from paramserver.model.versions import SEPARATOR
 from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient, once_free
-from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.adapters.pytorch.resume.probe import Probe
-from paramserver.worker.adapters.pytorch.run import origins
+from paramserver.worker.adapters.pytorch.run import groups, origins
 from paramserver.worker.adapters.pytorch.run.capture import Captured, Copier
+from paramserver.worker.adapters.pytorch.run.loader_shield import SIGNALS
 from paramserver.worker.adapters.pytorch.run.local import LocalCopies
 from paramserver.worker.adapters.pytorch.run.milestones import Milestones
 from paramserver.worker.adapters.pytorch.run.options import Options
 from paramserver.worker.adapters.pytorch.run.pacing import Pacer
 from paramserver.worker.adapters.pytorch.run.restore import StoredState
-from paramserver.worker.adapters.pytorch.run.signals import SIGNALS, Notices
+from paramserver.worker.adapters.pytorch.run.signals import Notices
 from paramserver.worker.adapters.pytorch.run.slots import leave_note
 from paramserver.worker.adapters.pytorch.run.state import RunState
 from paramserver.worker.adapters.pytorch.run.upload import Upload
@@ -42,7 +41,7 @@ from paramserver.worker.adapters.pytorch.run.witness import Witness
 from paramserver.worker.adapters.versions import require
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.run_identity import RESUME
-from paramserver.worker.environment import LOCAL_RANK, rank_from_environment
+from paramserver.worker.environment import GRACE, LOCAL_RANK, PULSE
 from paramserver.worker.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -69,8 +68,6 @@ CLOSE_S = 2.0
 RELEASE_S = 10.0
 """How long `close` tries to release the lease, which expires after about the same time."""
 RETRY_S = 0.5
-_GROUP_TIMEOUT = timedelta(days=1)
-"""A rank may evaluate for hours while the others wait. Detecting hangs is left to the script's own process group."""
 _open: dict[tuple[str, frozenset[str]], Job] = {}
 """The jobs of this process, by their name and their servers."""
 
@@ -114,7 +111,10 @@ class Job:
         self._witness: Witness | None = None
         self.before_close: Callable[[], None] = lambda: None
         self._options, self.milestones = options, Milestones()
-        self.group, self._uploads, self._votes = _groups({"name": name, "every": every, "options": options}, timeout)
+        settings = {"name": name, "every": every, "options": options}
+        self.group, self._uploads, self._votes = groups.create(settings, servers, timeout)
+        self._grace_s = float(os.environ.get(GRACE, math.inf))
+        self._pulse: int | None = None
         self._files: Storage | None = None
         self._has_stored = False
         self.stored: StoredState | None = None
@@ -237,12 +237,30 @@ class Job:
             rates = self.expects_rates and not self.state.changed
             self._witness.expect(self.first_step, following[self.group.index], rates=rates)
 
+    def enter_loop(self) -> None:
+        """Delay signals until a boundary, and report the steps to the launcher's watchdog."""
+        self.notices.install()
+        if self._pulse is None and (path := os.environ.get(PULSE)):
+            self._pulse = os.open(path, os.O_WRONLY)
+        self.pulse()
+
+    def pulse(self) -> None:
+        if self._pulse is not None:
+            os.pwrite(self._pulse, time.monotonic_ns().to_bytes(8), 0)
+
+    def leave_loop(self) -> None:
+        if (pulse := self._pulse) is not None:
+            self._pulse = None
+            os.ftruncate(pulse, 0)
+            os.close(pulse)
+        self.notices.remove()
+
     def largest(self, number: int) -> int:
         """Return the largest number that any rank passes."""
         if self._votes is None:
             return number
         value = torch.tensor([number], dtype=torch.int64, device="cpu")
-        dist.all_reduce(value, dist.ReduceOp.MAX, self._votes)
+        self._await(self._votes.allreduce(value, dist.ReduceOp.MAX))
         return int(value)
 
     @property
@@ -256,6 +274,7 @@ class Job:
         If any rank is not `ready`, the version waits for a later boundary.
         """
         assert self._witness is not None
+        self.pulse()
         self._witness.step_ended()
         self._local.step_ended()
         if self._checks:  # The first version may be hours away.
@@ -302,6 +321,13 @@ class Job:
     def _is_due(self, step: int, votes: Vote) -> bool:
         return bool(votes.due or (self._every and step // self._every > self._copied // self._every))
 
+    def _await(self, work: Any) -> None:
+        try:
+            work.wait()
+        except RuntimeError as error:  # Scripts may catch PyTorch's type.
+            cause = "has exited, or has not ended its step within the timeout of init_process_group"
+            raise type(error)(f"another rank of run {self.name!r} {cause}. PyTorch reported: {error}") from error
+
     def _cast(self, vote: Vote) -> None:
         sums = torch.tensor(vote, dtype=torch.int64, device="cpu")
         self._ballot = None if self._votes is None else self._votes.allreduce([sums]), sums, vote.step
@@ -312,7 +338,7 @@ class Job:
             return Vote()
         work, sums, step = self._ballot
         if work is not None:
-            work.wait()
+            self._await(work)
         votes = Vote(*sums.tolist())
         if votes.step != step * self.group.size:
             raise FailedPrecondition(f"the ranks of run {self.name!r} are not all at step {step}", _SAME_STEPS)
@@ -375,6 +401,7 @@ class Job:
         if in_loop:
             self.milestones.forbid_steps(one.optimizer for one in self.state.optimizers.values())
             return
+        self.largest(0)  # Wait for the other ranks' scripts only as long as their own collective calls would.
         names, metric = self.milestones.take(self.group, self._writer)
         if step == self.first_step:  # A restart repeats the calls that follow the loops which it skips.
             taken = self.group.decide(lambda: [name for one in self._writer.kept.versions for name in one.names])
@@ -454,6 +481,7 @@ class Job:
             if self.error and self.group.leads:
                 log.warning("run %r has reached %s again, and has stored step %d", self.name, place, self._durable)
             self.error = None
+            self._check_grace(upload.seconds)
             return
         if isinstance(error, ResourceExhausted | InvalidArgument) and not self._has_stored:
             size, count = sum(upload.share.division.sizes), self._options.keep or (KEEP if self._files else 1)
@@ -466,6 +494,13 @@ class Job:
         if self.group.leads:
             message = "run %r could not store step %d, so a restart would resume at step %d: %s"
             log.warning(message, self.name, upload.manifest.step, self._durable, error.cause)
+
+    def _check_grace(self, upload_s: float) -> None:
+        if (needed_s := self._pacer.stop_s(upload_s)) > self._grace_s and self.group.leads:
+            message = "run %r needs about %.1f s to end a step and store it, but is killed %g s after SIGTERM; "
+            message += "raise --grace and the scheduler's grace period to %d s"
+            log.warning(message, self.name, needed_s, self._grace_s, math.ceil(2 * needed_s))
+            self._grace_s = math.inf
 
     def close(self) -> None:
         """Release the run and disconnect. This stores nothing, but gives the current upload a moment to finish."""
@@ -482,7 +517,7 @@ class Job:
         if hasattr(self, "_local"):
             self._local.close()
         self.milestones.clear()
-        self.notices.remove()
+        self.leave_loop()
 
 
 _SAME_STEPS = "every rank must run the same number of iterations, and step its optimizer in the same ones"
@@ -496,20 +531,3 @@ def _check_arguments(name: str, every: int | None, timeout: float) -> None:
         raise InvalidArgument(f"every={every!r}", "expected a positive number of steps, or None")
     if not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
         raise InvalidArgument(f"timeout={timeout!r}", "expected a positive number of seconds")
-
-
-def _groups(settings: Mapping[str, Any], timeout: float) -> tuple[TorchGroup, TorchGroup, Any]:
-    """Return the groups for captures and for uploads, and the process group for votes, which a single rank lacks."""
-    if not (dist.is_available() and dist.is_initialized()):
-        if (ranks := rank_from_environment(None, None)[1]) > 1:
-            raise FailedPrecondition(
-                f"the job has {ranks} ranks, but no process group",
-                "call torch.distributed.init_process_group before Run, and launch with --restart-together",
-            )
-    elif dist.get_world_size() > 1:
-        if dist.get_backend() == "paramserver":
-            raise InvalidArgument("Run does not work with the paramserver backend", "use nccl or gloo")
-        TorchGroup(dist.group.WORLD).agree("Run", settings, timeout)
-        captures, uploads, votes = (dist.new_group(backend="gloo", timeout=_GROUP_TIMEOUT) for _ in range(3))
-        return TorchGroup(captures), TorchGroup(uploads), votes
-    return TorchGroup(None), TorchGroup(None), None

@@ -78,6 +78,10 @@ class Pacer:
             self._settling = self._busy, seconds
         self._busy = None
 
+    def stop_s(self, upload_s: float) -> float:
+        """Estimate the time from a signal until its step is stored, from the duration of an upload."""
+        return (statistics.median_low(self._quiet) if self._quiet else 0.0) + self._pause() + upload_s
+
     def due(self, now: float, *, local_copies: bool = False) -> bool:
         if self._busy is not None or self._settling is not None:
             return False

@@ -195,7 +195,7 @@ class Progress:
             self._sets_rates, self._rates = self._rates != self._current_rates(), None
             job.expects_rates = not self._sets_rates or job.position.get("sets_rates", False)
         self._enter_stage(((self.epoch or 0) + self._mid_epoch / 2 if epochs else self.step) - count)
-        job.notices.install()
+        job.enter_loop()
         self.phase, self._thread, ended = "looping", threading.current_thread(), "left"
         self._ready_at, self._waited, self.stepped = time.monotonic(), 0, False
         try:
@@ -204,7 +204,7 @@ class Progress:
         finally:
             self.phase, self._current = ended if self.phase == "looping" else self.phase, None
             self._obstacle = ""
-            job.notices.remove()
+            job.leave_loop()
             if self.phase == "left" and job.durable_step < self.step + self.stepped and job.group.leads:
                 message = "run %r left its loop early, which stores nothing; step %d is stored"
                 log.warning(message, job.name, job.durable_step)
@@ -235,6 +235,7 @@ class Progress:
     # --- steps
 
     def _after_step(self) -> None:
+        self._job.pulse()  # Some loops have no boundary within an epoch.
         if self.phase == "looping" and not self._marks:
             self.stepped = True
             self._others.clear()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import multiprocessing
 import multiprocessing.util
 import os
 import signal
@@ -10,7 +9,7 @@ import threading
 from types import FrameType
 from typing import Any
 
-SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
+from paramserver.worker.adapters.pytorch.run.loader_shield import SIGNALS, shield_while_alive
 
 
 class Notices:
@@ -21,6 +20,7 @@ class Notices:
         self._previous: dict[int, Any] = {}
         self._pid = os.getpid()
         multiprocessing.util.register_after_fork(self, Notices._in_child)
+        shield_while_alive(self)
 
     def install(self) -> None:
         for number in SIGNALS if threading.current_thread() is threading.main_thread() else ():
@@ -54,16 +54,5 @@ class Notices:
                 signal.raise_signal(number)
 
     def _in_child(self) -> None:
-        """Keep a DataLoader's worker alive when a scheduler signals all processes, so that the step can finish."""
         self.received.clear()
         self.remove()
-        target = getattr(multiprocessing.current_process(), "_target", None)
-        if getattr(target, "__name__", "") != "_worker_loop" or not hasattr(signal, "sigwaitinfo"):
-            return
-        if signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS):  # Another run may have done this.
-            threading.Thread(target=self._exit_when_parent_asks, daemon=True).start()
-
-    def _exit_when_parent_asks(self) -> None:
-        while signal.sigwaitinfo(SIGNALS).si_pid != self._pid:
-            pass
-        os._exit(0)
