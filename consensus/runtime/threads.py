@@ -358,7 +358,7 @@ class NamedThreads:
     def _begin(self, name: str) -> queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]:
         """Start a thread and return its job queue. Raises `RuntimeError` if the thread cannot be started."""
         jobs: queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None] = queue.SimpleQueue()
-        thread = threading.Thread(target=self._serve, args=(name, jobs), name=f"lane-{name}", daemon=True)
+        thread = threading.Thread(target=self._serve, args=(name, jobs), name=f"work-{name}", daemon=True)
         thread.start()
         self._queues[name], self._threads[name] = jobs, thread
         return jobs

@@ -352,7 +352,7 @@ def test_jobs_run_in_order_on_named_thread_and_complete_on_loop() -> None:
             threads.run(thread, lambda number=number: (number, threading.current_thread().name), done)
         await asyncio.wait_for(finished.wait(), 30)
         assert sorted(started) == ["apply", "sum"]
-        assert [number for number, name, _ in results if name == "lane-apply"] == list(range(1, 20, 2))
+        assert [number for number, name, _ in results if name == "work-apply"] == list(range(1, 20, 2))
         assert {where for _, _, where in results} == {threading.current_thread().name}
         assert threads.close()
 
