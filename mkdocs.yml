@@ -66,21 +66,14 @@ not_in_nav: |
 
 # tools/docs_hooks.py adds the pages under repository/, which are files outside docs/.
 nav:
-  - Getting started:
+  - Start:
       - Home: README.md
-      - when-to-use.md
       - Overview and installation: repository/README.md
-      - tutorial.md
-      - guide/run.md
-      - guide/run-resume.md
-      - guide/run-failures.md
-      - guide/versions.md
-      - guide/from-ddp.md
-      - guide/quickstart.md
-      - examples.md
-  - Concepts:
+      - Choose a mode: when-to-use.md
       - concepts.md
+      - examples.md
       - faults.md
+      - stability.md
       - Benchmarks:
           - benchmarks.md
           - benchmarks/run.md
@@ -93,36 +86,51 @@ nav:
           - benchmarks/push-pull.md
           - benchmarks/network.md
           - benchmarks/protocols.md
-  - Guides:
-      - Frameworks:
-          - guide/pytorch.md
-          - guide/collectives.md
-          - guide/optimizers.md
-          - guide/slow-links.md
+  - Keep your DDP job:
+      - Tutorial: tutorial-run.md
+      - Your script:
+          - DDP or FSDP2: guide/run.md
           - guide/transformers.md
-          - guide/accelerate.md
           - guide/lightning.md
-          - guide/keras.md
-          - guide/jax.md
-          - guide/gpus.md
+          - guide/accelerate.md
+      - Your run:
+          - guide/run-resume.md
+          - Failures and preemption: guide/run-failures.md
+          - guide/versions.md
+  - Train through the servers:
+      - Tutorial: tutorial.md
+      - NumPy, CuPy and JAX:
+          - guide/quickstart.md
           - guide/client.md
-          - guide/libraries.md
-      - Training:
-          - guide/launch.md
-          - guide/resuming.md
-          - guide/machines.md
-          - guide/checkpoints.md
           - guide/learning-rate.md
           - guide/partial-gradients.md
+          - guide/jax.md
+          - models.md
+      - PyTorch:
+          - Replace DDP: guide/from-ddp.md
+          - DistributedOptimizer: guide/pytorch.md
+          - guide/collectives.md
+          - guide/optimizers.md
           - guide/frozen.md
-          - guide/precision.md
-          - guide/asynchronous.md
-          - guide/diloco.md
+          - guide/slow-links.md
+      - Embedding tables:
           - guide/tables.md
           - guide/tables-pytorch.md
-          - guide/locks.md
+      - Training:
+          - guide/asynchronous.md
+          - guide/diloco.md
+          - guide/keras.md
           - guide/federated.md
-          - models.md
+          - guide/precision.md
+          - guide/checkpoints.md
+          - guide/resuming.md
+  - Both modes:
+      - Jobs:
+          - guide/launch.md
+          - guide/machines.md
+          - guide/gpus.md
+          - guide/libraries.md
+          - guide/locks.md
       - Inference:
           - guide/publish.md
           - guide/serving.md
