@@ -22,6 +22,8 @@ ROOT = Path(__file__).resolve().parents[1]
 PROJECT, LOCK = ROOT / "pyproject.toml", ROOT / "environments.lock"
 GROUPS = tomllib.loads(PROJECT.read_text())["dependency-groups"]
 ENVIRONMENTS = [name for name in GROUPS if not name.startswith("with-") and not name.endswith("-no-deps")]
+OF_A_TORCH_BUILD = ("cuda-", "nvidia-", "triton")
+"""Each build of PyTorch requires other versions of these packages, so its environments do not lock them."""
 
 
 def requirements(group: str) -> list[str]:
@@ -71,6 +73,8 @@ def lock(*, upgrade: bool) -> None:
             output.write_text("\n".join(previous.get(group, ())))
             subprocess.run([*command, "-o", output], input=_pip_requirements(group), text=True, check=True, cwd=ROOT)
             pins = [line for line in output.read_text().splitlines() if line[:1].isalnum()]
+            if any(one.startswith("torch==") for one in pins):
+                pins = [one for one in pins if not one.startswith(OF_A_TORCH_BUILD)]
             text += f"\n{group} = {json.dumps(pins, indent=4)}\n"
     LOCK.write_text(text)
 

@@ -33,3 +33,9 @@ def test_every_requirement_is_locked_to_a_version_in_its_range(group):
 
 def test_lock_file_names_no_host_or_path():
     assert "/" not in environments.LOCK.read_text()
+
+
+def test_environments_with_pytorch_allow_each_of_its_builds():
+    for pins in environments.locked().values():
+        if any(one.startswith("torch==") for one in pins):
+            assert [one for one in pins if "cuda" in one or "triton" in one or "nvidia" in one or "+" in one] == []
