@@ -15,14 +15,17 @@ from collections.abc import Mapping
 from pathlib import Path
 
 DRIVER = Path("/proc/driver/nvidia/gpus")
-"""This directory has one subdirectory per GPU. In a container, it lists only the GPUs that the container may use."""
+"""This directory has one subdirectory per GPU. In a container, it may list all GPUs of the host."""
+DEVICES = Path("/dev")
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 def visible(environment: Mapping[str, str] = os.environ, driver: Path = DRIVER) -> int:
     """Return the number of GPUs that CUDA would find, or 0 if there is no driver."""
     try:
-        there = sum(1 for _ in driver.iterdir())
+        # A container lacks the device files of other containers' GPUs, and Slurm's cgroups deny access to them.
+        usable = sum(os.access(one, os.R_OK | os.W_OK) for one in DEVICES.glob("nvidia[0-9]*"))
+        there = min(usable, sum(1 for _ in driver.iterdir()))
     except OSError:
         return 0
     chosen = environment.get(VISIBLE)
@@ -39,9 +42,9 @@ def visible(environment: Mapping[str, str] = os.environ, driver: Path = DRIVER) 
 
 
 def count(kind: str) -> int:
-    """Return the number of devices for torchrun's "auto", "gpu" or "xpu". Without NVIDIA's driver, ask PyTorch."""
-    if kind != "xpu" and DRIVER.exists():
-        return visible()
+    """Return the number of devices for torchrun's "auto", "gpu" or "xpu". Without an NVIDIA GPU, ask PyTorch."""
+    if kind != "xpu" and (found := visible()):
+        return found
     modules = {"auto": ("cuda", "xpu"), "gpu": ("cuda",), "xpu": ("xpu",)}[kind]
     code = f"import torch; print({' or '.join(f'torch.{one}.device_count()' for one in modules)})"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, check=False)

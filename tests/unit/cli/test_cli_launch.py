@@ -134,16 +134,19 @@ def test_ranks_come_from_the_launcher_torchrun_or_the_caller() -> None:
         rank_from_environment(None, None, {"RANK": "x"})
 
 
-def test_gpus_are_counted_like_cuda_and_mapped_to_ranks(tmp_path: Path) -> None:
-    """On a mock machine with four GPUs, the count follows CUDA_VISIBLE_DEVICES. The startup line describes which
-    rank uses which GPU.
+def test_gpus_are_counted_like_cuda_and_mapped_to_ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a mock container with four of eight GPUs, the count follows CUDA_VISIBLE_DEVICES. The startup line describes
+    which rank uses which GPU.
     """
     assert gpus.visible({}, tmp_path / "none") == 0
-    for number in range(4):
-        (tmp_path / f"0000:{number}").mkdir()
+    monkeypatch.setattr(gpus, "DEVICES", tmp_path)
+    for name in ("nvidia1", "nvidia2", "nvidia5", "nvidia7", "nvidiactl", "nvidia-uvm"):
+        (tmp_path / name).touch()
+    for number in range(8):
+        (tmp_path / "driver" / f"0000:{number}").mkdir(parents=True)
     for chosen, count in ((None, 4), ("", 0), ("-1", 0), ("2,0", 2), ("1,9,0", 1), ("GPU-1a,GPU-2b", 2), ("MIG-3", 1)):
         environment = {} if chosen is None else {"CUDA_VISIBLE_DEVICES": chosen}
-        assert gpus.visible(environment, tmp_path) == count, chosen
+        assert gpus.visible(environment, tmp_path / "driver") == count, chosen
     assert gpus.line(8, 0) is None
     assert gpus.line(1, 8) == "local rank 0 uses GPU 0 of 8"
     assert gpus.line(8, 8) == "local ranks 0 to 7 use GPUs 0 to 7 of 8"
