@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import dis
 import functools
 import inspect
@@ -42,6 +43,12 @@ def loop_frame() -> FrameType | None:
 @functools.lru_cache(maxsize=32)
 def instructions(code: CodeType) -> list[dis.Instruction]:
     return list(dis.get_instructions(code))
+
+
+def position(frame: FrameType) -> int:
+    """Return the offset of the current instruction. In Python 3.12, `f_lasti` may point into its inline cache."""
+    code = instructions(frame.f_code)
+    return code[bisect.bisect_right(code, frame.f_lasti, key=lambda one: one.offset) - 1].offset
 
 
 @functools.lru_cache(maxsize=256)

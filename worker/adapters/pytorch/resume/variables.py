@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.adapters.pytorch.resume.frames import Loop, instructions, loop_frame, loops_around
+from paramserver.worker.adapters.pytorch.resume.frames import Loop, instructions, loop_frame, loops_around, position
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
 from paramserver.worker.adapters.pytorch.resume.objects import ObjectState
 from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, has_state_dict, is_home_made
@@ -72,7 +72,7 @@ class LostVariables:
 
     def check(self, passed: Iterable[Any]) -> None:
         """Examine the loop that is beginning an iteration. `passed` has the objects that a restart restores."""
-        if (frame := loop_frame()) is None or self._visits[key := (frame.f_code, frame.f_lasti)] > _VISITS:
+        if (frame := loop_frame()) is None or self._visits[key := (frame.f_code, position(frame))] > _VISITS:
             return
         self._visits[key] += 1
         try:
@@ -82,7 +82,7 @@ class LostVariables:
             log.debug("the variables of the loop in line %d could not be examined", frame.f_lineno, exc_info=True)
 
     def _examine(self, frame: FrameType, loops: list[Loop], passed: Iterable[Any]) -> None:
-        key = frame.f_code, frame.f_lasti
+        key = frame.f_code, position(frame)
         variables, stored = {**frame.f_globals, **frame.f_locals}, set(map(id, contents(passed, depth=4)))
         accesses = _accesses(frame, loops[-1])
         accesses += (within := _in_helpers(frame, variables, accesses))
