@@ -20,7 +20,8 @@ def _device_index(text: str) -> int:
 
 DESCRIPTION = (
     "Train a small PyTorch model on a GPU with a temporary local server. Check that every step gives the exact result "
-    "of SGD while the GPU lags behind the host, and that backward() does not wait for the GPU."
+    "of SGD while the GPU lags behind the host, that backward() does not wait for the GPU, and that Run resumes "
+    "exactly."
 )
 EPILOG = "example:\n  paramserver check-gpu --device cuda:1\n"
 FLAGS = (

@@ -3,20 +3,25 @@
 If the adapter forgets to synchronize with the device, the results are wrong only while the device lags behind the host.
 Each test case therefore keeps the device busy. In each step, it stores copies of the gradients and weights on the
 device. It checks them against plain SGD only after the last step, because an earlier check would let the device catch
-up.
+up. The last case does the same for `Run`: it resumes from a version that was copied while the device was busy.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import logging
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import torch
 
 from paramserver.lab.cluster import Cluster
 from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer
+from paramserver.worker.adapters.pytorch.run.api import Run
+from paramserver.worker.adapters.pytorch.run.slots import Buffer
+from paramserver.worker.adapters.versions import release
 from paramserver.worker.errors import ParameterServerError
 
 STEPS = 4
@@ -45,17 +50,60 @@ CASES = (
 
 def check(device: torch.device) -> Iterator[tuple[str, str]]:
     """Yield the name of each case and its problem, which is empty if it passed. Raises ProcessError."""
+    cases: dict[str, Callable[..., str]] = {case.name: functools.partial(_run, case) for case in CASES}
+    if release(torch.__version__) >= (2, 9):
+        cases["Run"] = _resume
     with Cluster(1) as cluster:
-        for number, case in enumerate(CASES):
+        for number, (name, run) in enumerate(cases.items()):
             try:
-                with torch.cuda.stream(torch.cuda.Stream(device) if case.own_stream else None):
-                    problem = _run(case, device, name=f"check{number}", servers=cluster.endpoints)
+                problem = run(device, name=f"check{number}", servers=cluster.endpoints)
             except (RuntimeError, ParameterServerError) as error:
                 problem = f"{type(error).__name__}: {error}"
-            yield case.name, problem
+            yield name, problem
+
+
+def _resume(device: torch.device, **place: Any) -> str:
+    with contextlib.closing(Buffer()) as buffer:
+        buffer.memory(1, device)
+        if not buffer.locked:
+            return "CUDA cannot page-lock host memory, so each copy of the state would stall training"
+    logging.disable(logging.WARNING)  # The run would warn about the interruption, which is intended.
+    try:
+        expected, found = (_train(device, first, **place) for first in (0, STEPS - 1))
+    finally:
+        logging.disable(logging.NOTSET)
+    if found is None or expected is None:
+        return f"the run did not resume at step {STEPS - 1}"
+    differs = (name for name in expected if not torch.equal(found[name], expected[name]))
+    return next((f"parameter {name!r} differs after a restart" for name in differs), "")
+
+
+def _train(device: torch.device, first: int, **place: Any) -> dict[str, torch.Tensor] | None:
+    """Train from step `first`, and return the weights. The last step overlaps the copy of the one before it."""
+    torch.manual_seed(first)
+    net = torch.nn.Sequential(torch.nn.Linear(WIDTH, WIDTH), torch.nn.Dropout(), torch.nn.Linear(WIDTH, 1)).to(device)
+    optimizer = torch.optim.AdamW(net.parameters())
+    with Run(net=net, optimizer=optimizer, every=STEPS - 1, storage="servers", timeout=120, **place) as run:
+        if run.step != first:
+            return None
+        for step in run.steps(STEPS + 1):
+            optimizer.zero_grad()
+            net(torch.randn(4, WIDTH, device=device)).square().sum().backward()
+            with torch.cuda.device(device):
+                torch.cuda._sleep(BUSY_CYCLES)
+            optimizer.step()
+            if step == STEPS - 1:
+                run.flush()  # This waits for the upload. The current step is not stored, because the loop is left.
+                break
+    return {name: one.detach() for name, one in net.named_parameters()}
 
 
 def _run(case: Case, device: torch.device, **place: Any) -> str:
+    with torch.cuda.stream(torch.cuda.Stream(device) if case.own_stream else None):
+        return _compare_with_sgd(case, device, **place)
+
+
+def _compare_with_sgd(case: Case, device: torch.device, **place: Any) -> str:
     torch.manual_seed(0)
     net = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS))).to(device, case.dtype)
     expected = {name: one.detach().to("cpu", torch.float32) for name, one in net.named_parameters()}

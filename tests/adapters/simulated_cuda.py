@@ -142,6 +142,7 @@ def _install_cuda():
     sizes = {"total_memory": 1 << 34, "multi_processor_count": 1}
     properties = types.SimpleNamespace(name="simulated", major=8, minor=0, **sizes)
     cuda.get_device_properties = lambda device=None: properties
+    cuda.cudart = lambda: types.SimpleNamespace(cudaHostRegister=lambda *_: 0, cudaHostUnregister=lambda _: 0)
     cuda.is_current_stream_capturing = lambda: False
     _default_streams.extend(map(Stream, range(DEVICES)))
     cuda.Stream, cuda.Event, cuda.stream = Stream, Event, _using

@@ -14,6 +14,8 @@ from paramserver.lab import gpu_check
 from paramserver.lightning import ParamServerStrategy
 from paramserver.worker.adapters.pytorch.common import fingerprint, staging
 from paramserver.worker.adapters.pytorch.common.fingerprint import differing, fingerprints
+from paramserver.worker.adapters.pytorch.run import capture
+from paramserver.worker.device.arrays import bytes_of
 from tests.adapters.cuda.stream_recorder import Recorder
 from tests.adapters.devices import DEVICE
 from tests.adapters.torch.ranks import Job, Net, assert_close, assert_equal, loss_of, step_once
@@ -159,13 +161,15 @@ def test_lightning_broadcasts_keep_tensors_on_the_device(servers, caplog):
 
 @pytest.mark.parametrize("broken", [False, True])
 def test_check_gpu_detects_incomplete_copies(monkeypatch, capsys, broken):
-    """`check-gpu` exits with 0 normally. If downloads return zeros, every case fails and it exits with 1."""
+    """`check-gpu` exits with 0 normally. If downloads return zeros, every case fails, and it exits with 1."""
     monkeypatch.setattr(gpu_check, "WIDTH", 64)
     monkeypatch.setattr(staging, "BUCKET_BYTES", 40_000)
     if broken:  # The host reads a bucket before its copy has arrived.
         monkeypatch.setattr(staging._Download, "wait", lambda self: [tensor.zero_() for tensor in self.values.values()])
+        monkeypatch.setattr(capture, "bytes_of", lambda one: bytes_of(one * 0 if one.is_cuda else one))
     assert main(["check-gpu", "--device", DEVICE, "--json"]) == broken
-    problems = json.loads(capsys.readouterr().out)["cases"].values()
+    *problems, of_run = json.loads(capsys.readouterr().out)["cases"].values()
+    assert of_run == ("parameter '0.weight' differs after a restart" if broken else "")
     assert ["differs from the result of SGD" in problem for problem in problems] == [broken] * len(gpu_check.CASES)
 
 

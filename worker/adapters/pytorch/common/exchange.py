@@ -30,6 +30,7 @@ from paramserver.worker.adapters.pytorch.common.process_group import (
     assembled,
     is_sharded,
     local_part,
+    region,
     set_local_part,
 )
 from paramserver.worker.shares.share import Share
@@ -214,12 +215,8 @@ def _rows_held(tensor: torch.Tensor) -> tuple[int, int] | None:
     """Return the start and stop of the flat range that this process holds, or None if it is not contiguous."""
     if not is_sharded(tensor) or not tensor.dim():
         return 0, tensor.numel()
-    mesh, start, stop = tensor.device_mesh, 0, tensor.shape[0]
-    for placement, parts, part in zip(tensor.placements, mesh.shape, mesh.get_coordinate(), strict=True):
-        if placement.is_shard():
-            if placement.dim:
-                return None
-            size = -(-(stop - start) // parts)
-            start, stop = min(start + part * size, stop), min(start + (part + 1) * size, stop)
+    if any(getattr(one, "dim", 0) for one in tensor.placements):
+        return None
+    start, size = region(tensor.shape, tensor.device_mesh, tensor.placements)
     row = tensor.numel() // tensor.shape[0]
-    return start * row, stop * row
+    return start[0] * row, (start[0] + size[0]) * row

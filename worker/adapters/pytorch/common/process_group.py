@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import math
 import os
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, TypeAlias, TypeGuard
 
@@ -56,13 +57,47 @@ def check_supported(name: str, tensor: torch.Tensor) -> None:
     if not is_sharded(tensor):
         check_plain(name, tensor)
         return
-    for placement in tensor.placements:
-        if type(placement).__name__ not in ("Shard", "Replicate"):
-            raise InvalidArgument(
-                f"tensor {name!r} has the DTensor placement {placement!r}, which is not supported",
-                "expected Shard and Replicate only, as fully_shard creates them",
-            )
+    if _cuts(tensor.device_mesh, tensor.placements) is None:
+        kinds = ", ".join(map(repr, tensor.placements))
+        raise InvalidArgument(
+            f"tensor {name!r} has the DTensor placement {kinds}, which is not supported",
+            "each process must hold one contiguous range of each dimension, with final values instead of partial sums; "
+            "redistribute the tensor to Shard or Replicate",
+        )
     check_plain(name, local_part(tensor))
+
+
+def _cuts(mesh: Any, placements: Sequence[Any]) -> dict[int, list[int]] | None:
+    """Return the mesh axes that cut each tensor dimension, in the order of their cuts. None means unsupported.
+
+    The order is normally that of the mesh. FSDP2 cuts what tensor parallelism has already cut on a later axis, which it
+    expresses as a `_StridedShard` whose `split_factor` is the number of pieces that exist before its cut.
+    """
+    cuts: dict[int, list[int]] = {}
+    for axis, one in reversed(list(enumerate(placements))):
+        if type(one).__name__ in ("Shard", "_StridedShard"):
+            later = cuts.setdefault(one.dim, [])
+            pieces = [math.prod(mesh.shape[other] for other in later[:count]) for count in range(len(later) + 1)]
+            if (factor := getattr(one, "split_factor", 1)) not in pieces:
+                return None
+            later.insert(pieces.index(factor), axis)
+        elif type(one).__name__ != "Replicate":
+            return None
+    return cuts
+
+
+def region(
+    shape: Sequence[int], mesh: Any = None, placements: Sequence[Any] = ()
+) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Return the first index and the shape of this process's part of a tensor. Without a mesh, that is all of it."""
+    start, size, cuts = [0] * len(shape), list(shape), _cuts(mesh, placements)
+    assert cuts is not None, "check_supported rejects these placements"
+    for dim, axes in cuts.items():
+        for axis in axes:
+            chunk = -(-size[dim] // mesh.shape[axis])
+            skipped = min(chunk * mesh.get_coordinate()[axis], size[dim])
+            start[dim], size[dim] = start[dim] + skipped, min(chunk, size[dim] - skipped)
+    return tuple(start), tuple(size)
 
 
 def reshard(module: torch.nn.Module) -> None:
@@ -284,19 +319,9 @@ def sharded_like(tensor: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
 def set_local_part(tensor: torch.Tensor, values: torch.Tensor) -> None:
     """Copy this process's shard of the complete `values` into the tensor."""
     if is_sharded(tensor):
-        mesh = tensor.device_mesh
-        for placement, parts, part in zip(tensor.placements, mesh.shape, mesh.get_coordinate(), strict=True):
-            if placement.is_shard():
-                values = _chunk(values, placement.dim, parts, part)
+        start, size = region(tensor.shape, tensor.device_mesh, tensor.placements)
+        values = values[tuple(slice(first, first + count) for first, count in zip(start, size, strict=True))]
     # Write a buffer through `.data`, which leaves its version counter unchanged. Otherwise, a pending backward pass
     # that has saved the buffer would raise an error.
     target = local_part(tensor)
     (target if isinstance(tensor, torch.nn.Parameter) else target.data).copy_(values)
-
-
-def _chunk(values: torch.Tensor, dim: int, parts: int, part: int) -> torch.Tensor:
-    """Return chunk number `part`, as `torch.chunk` would split it. Parts beyond the last chunk are empty."""
-    length = values.shape[dim]
-    size = -(-length // parts)
-    start = min(part * size, length)
-    return values.narrow(dim, start, min(size, length - start))

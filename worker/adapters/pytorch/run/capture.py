@@ -16,10 +16,9 @@ import torch
 
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.common.fingerprint import fingerprints
-from paramserver.worker.adapters.pytorch.common.process_group import check_supported, is_sharded, local_part
+from paramserver.worker.adapters.pytorch.common.process_group import check_supported, is_sharded, local_part, region
 from paramserver.worker.adapters.pytorch.resume.nested import TENSOR, replace_tensors, tensors_in
 from paramserver.worker.adapters.pytorch.resume.objects import Stateful
-from paramserver.worker.adapters.pytorch.run.slots import Buffer
 from paramserver.worker.api import plain_data
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.device.arrays import bytes_of
@@ -28,7 +27,6 @@ from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.manifest import Division, StoredTensor
 
 K = TypeVar("K")
-Region = tuple[tuple[int, ...], tuple[int, ...]]
 Memory = Callable[[int, int, "torch.device | None"], "torch.Tensor | None"]
 """Returns memory for a share, given its size, the largest rank's size, and the GPU. None skips the copy."""
 
@@ -54,23 +52,12 @@ def blob_keys(tensors: Mapping[K, torch.Tensor]) -> dict[K, str]:
 
 
 def sharded_dims(tensor: Any) -> tuple[int | None, ...]:
-    return tuple(one.dim if one.is_shard() else None for one in tensor.placements)
-
-
-def region(shape: Sequence[int], mesh: Any = None, dims: Sequence[int | None] = ()) -> Region:
-    """Return the first index and the shape of this rank's part of a tensor. Without a mesh, that is all of it."""
-    start, size = [0] * len(shape), list(shape)
-    for axis, dim in enumerate(dims):
-        if dim is not None:
-            chunk = -(-size[dim] // mesh.shape[axis])
-            skipped = min(chunk * mesh.get_coordinate()[axis], size[dim])
-            start[dim], size[dim] = start[dim] + skipped, min(chunk, size[dim] - skipped)
-    return tuple(start), tuple(size)
+    return tuple(getattr(one, "dim", None) for one in tensor.placements)
 
 
 def _described(tensor: Any, blob: str) -> StoredTensor:
     part, dims = local_part(tensor), sharded_dims(tensor) if is_sharded(tensor) else None
-    start, size = region(tensor.shape, tensor.device_mesh, dims) if dims else region(tensor.shape)
+    start, size = region(tensor.shape, tensor.device_mesh, tensor.placements) if dims else region(tensor.shape)
     strides = None if part.is_contiguous() else torch.empty_like(part, device="meta").stride()
     dtype = str(tensor.dtype).removeprefix("torch.")
     return StoredTensor(blob, dtype, tuple(tensor.shape), start, size, strides, dims, part.is_cpu)
@@ -89,9 +76,8 @@ class Captured:
 class Copier:
     """Copies this rank's share."""
 
-    def __init__(self, group: WorkerGroup, objects: Mapping[str, Stateful], memory: Memory | None = None) -> None:
-        self._group, self._objects, buffer = group, objects, Buffer()
-        self._memory = memory or (lambda size, _, gpu: buffer.memory(size, gpu))
+    def __init__(self, group: WorkerGroup, objects: Mapping[str, Stateful], memory: Memory) -> None:
+        self._group, self._objects, self._memory = group, objects, memory
         modules = {name: one for name, one in objects.items() if isinstance(one.target, torch.nn.Module)}
         buffers = {(name, path): tensor for name, one in modules.items() for path, tensor in _untrained(one).items()}
         self._exempt = set(_non_finite(buffers))
@@ -165,7 +151,21 @@ class Copier:
 def _check_dense(name: str, path: str, tensor: torch.Tensor) -> None:
     if tensor.layout is not torch.strided or tensor.is_quantized:
         raise InvalidArgument(f"{path!r} of {name} is sparse or quantized", "Run stores only dense tensors")
+    check_layout(path, tensor)
+
+
+def check_layout(path: str, tensor: torch.Tensor) -> None:
+    """Raise InvalidArgument unless it is known which elements of the tensor this rank holds."""
     check_supported(path, tensor)
+    if not is_sharded(tensor):
+        return
+    if tensor.device_mesh.get_coordinate() is None:
+        cause = f"tensor {path!r} is a DTensor on a mesh that does not include this rank"
+        raise InvalidArgument(cause, "pass Run only the layers that this rank holds")
+    part, (_, size) = local_part(tensor), region(tensor.shape, tensor.device_mesh, tensor.placements)
+    if part.shape != size and (part.numel() or all(size)):
+        cause = f"this rank's shard of {path!r} has the shape {tuple(part.shape)}, but its placements imply {size}"
+        raise InvalidArgument(cause, "split the tensor as torch.chunk does, for example with distribute_tensor")
 
 
 def _untrained(module: Stateful) -> dict[str, torch.Tensor]:

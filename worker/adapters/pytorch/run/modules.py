@@ -9,16 +9,10 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from paramserver.worker.adapters.pytorch.common.process_group import (
-    assembled,
-    check_supported,
-    is_sharded,
-    reshard,
-    wrappers_around,
-)
+from paramserver.worker.adapters.pytorch.common.process_group import assembled, is_sharded, reshard, wrappers_around
 from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
 from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
-from paramserver.worker.adapters.pytorch.run.capture import blob_keys
+from paramserver.worker.adapters.pytorch.run.capture import blob_keys, check_layout
 from paramserver.worker.adapters.pytorch.run.frozen import worth_storing
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import InvalidArgument
@@ -31,7 +25,9 @@ _UNSUPPORTED = {
     "DiLoCo": "it already stores every round, so use either it or Run",
     "ZeroRedundancyOptimizer": "shard the optimizer with FSDP2's fully_shard",
 }
-_WRAPPERS = ("DistributedDataParallel", "OptimizedModule", "CheckpointWrapper")
+_WRAPPERS = ("DistributedDataParallel", "OptimizedModule", "ActivationWrapper")
+_WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
+"""The attributes under which the wrappers other than DDP keep their module."""
 
 
 def check_kind(name: str, target: Any) -> None:
@@ -54,7 +50,7 @@ class ModuleState(Stateful):
         self.module = self.target = module
         state = self._state_dict()
         for name, tensor in tensors_in(state).items():
-            check_supported(name, tensor)
+            check_layout(name, tensor)
         self.parameters = self._parameters(state)
         frozen = {name: state[name] for name, one in self.parameters.items() if not one.requires_grad}
         self._initial = blob_keys(frozen)
@@ -71,11 +67,12 @@ class ModuleState(Stateful):
             return self._initial[name]
         return blob_keys({name: (assembled(tensor) if is_sharded(tensor) else tensor).cpu()})[name]
 
+    @torch.no_grad()
     def _state_dict(self) -> dict[str, Any]:
-        from torch.distributed.checkpoint.state_dict import get_model_state_dict  # This import is slow.
-
+        """PyTorch's `get_model_state_dict` is not used, because it fails on keys that are not attributes."""
         reshard(self.module)
-        return get_model_state_dict(self.module) if self.module.state_dict() else {}
+        items = self.module.state_dict().items()
+        return {self._plain(name): one for name, one in items if not (torch.is_tensor(one) and one.is_meta)}
 
     def _parameters(self, state: Mapping[str, Any]) -> dict[str, torch.nn.Parameter]:
         """Return the parameters under their names in `state`, which lack the prefixes of wrappers."""
@@ -85,7 +82,7 @@ class ModuleState(Stateful):
     def _plain(self, name: str) -> str:
         owner, words = self.module, []
         for word in filter(None, name.split(".")):
-            if not _is_wrapper(owner):
+            if word not in _WRAPPED and not (word == "module" and isinstance(owner, DistributedDataParallel)):
                 words.append(word)
             owner = getattr(owner, word, owner)
         return ".".join(words)
@@ -162,16 +159,24 @@ class ModuleState(Stateful):
                     return f"the frozen parameter {name!r} is too large to be stored, and has other values than before"
         return None
 
-    def set(self, state: State) -> None:
-        from torch.distributed.checkpoint.state_dict import StateDictOptions, set_model_state_dict
+    @torch.no_grad()
+    def _load(self, state: State) -> None:
+        reshard(self.module)
+        own, before = self.module.state_dict(), state.facts.get("metadata")
+        keys = {self._plain(key): key for key in own}
+        values: Any = OrderedDict((keys.get(name, name), one) for name, one in state.values.items())
+        # bitsandbytes' 8-bit layers reject their scales after the first forward pass, and omitted weights need none.
+        for key in [key for key in own if key in values and key.rpartition(".")[2] == "SCB"]:
+            weight = f"{key.removesuffix('SCB')}weight"
+            if (weight in own and weight not in values) or torch.equal(values[key].cpu(), own[key].cpu()):
+                del values[key]
+        now = self._metadata()
+        values._metadata = now if before is None else {key: before.get(self._plain(key), {"version": 1}) for key in now}
+        self.module.load_state_dict(values, strict=False)
 
+    def set(self, state: State) -> None:
         if state.values:
-            values: Any = OrderedDict(state.values)
-            now, before = self._metadata(), state.facts.get("metadata")
-            values._metadata = (
-                now if before is None else {key: before.get(self._plain(key), {"version": 1}) for key in now}
-            )
-            set_model_state_dict(self.module, values, options=StateDictOptions(strict=False))
+            self._load(state)
         if small := self._small.intersection(state.facts.get("unchanged", ()), self._initial):
             self._initial |= blob_keys({name: self.parameters[name].detach() for name in small})
         # The script may have changed these flags in an iteration that it does not repeat.

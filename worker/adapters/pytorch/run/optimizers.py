@@ -76,10 +76,27 @@ class OptimizerState(Stateful):
         # The script may have added groups in an iteration that it does not repeat.
         for names in state.facts["groups"][len(self.optimizer.param_groups) :]:
             self.optimizer.add_param_group({"params": [self._known[name] for name in names]})
-        self.optimizer.load_state_dict(state.values)
-        # `load_state_dict` casts the state to the parameter's type, which would round float32 master weights.
-        for index, parameter in enumerate(self._parameters()):
-            for key, value in state.values.get("state", {}).get(index, {}).items():
+        # `load_state_dict` casts the state to the parameter's type, which would round float32 master weights. PyTorch's
+        # own method gets empty tensors in their place, so that the device does not hold both types at once.
+        stock = type(self.optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict
+        moments = state.values.get("state", {})
+        owners = {index: one for index, one in enumerate(self._parameters()) if index in moments}
+        empty = {
+            index: {key: torch.empty(0) for key, value in moments[index].items() if _is_cast(value, one)}
+            for index, one in owners.items()
+            if stock
+        }
+        lean = {index: own | empty[index] if empty.get(index) else own for index, own in moments.items()}
+        self.optimizer.load_state_dict(state.values | {"state": lean} if any(empty.values()) else state.values)
+        for index, parameter in owners.items():
+            for key, value in moments[index].items():
                 loaded = self.optimizer.state[parameter].get(key)
-                if torch.is_tensor(value) and torch.is_tensor(loaded) and loaded.dtype != value.dtype:
+                if key in empty.get(index, ()):
+                    self.optimizer.state[parameter][key] = value
+                elif torch.is_tensor(value) and torch.is_tensor(loaded) and loaded.dtype != value.dtype:
                     self.optimizer.state[parameter][key] = value.to(local_part(loaded).device)
+
+
+def _is_cast(value: Any, parameter: torch.Tensor) -> bool:
+    large = torch.is_tensor(value) and value.ndim and value.device == parameter.device
+    return bool(large and value.dtype != parameter.dtype)

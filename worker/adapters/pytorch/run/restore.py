@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 
-from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, is_sharded, local_part
+from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, is_sharded, local_part, region
 from paramserver.worker.adapters.pytorch.resume.nested import replace_tensors
 from paramserver.worker.adapters.pytorch.resume.objects import State
-from paramserver.worker.adapters.pytorch.run.capture import region, sharded_dims
+from paramserver.worker.adapters.pytorch.run.capture import sharded_dims
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.publish.runs.manifest import StoredTensor, distinct_parts, overlap
 from paramserver.worker.publish.runs.reader import BATCH_BLOCKS, Blobs, RunReader, batches
@@ -32,12 +32,16 @@ class StoredState:
         """The description of each object."""
 
     def plan(
-        self, name: str, templates: Mapping[str, torch.Tensor], device: torch.device | None
+        self,
+        name: str,
+        templates: Mapping[str, torch.Tensor],
+        device: torch.device | None,
+        copied: Collection[str] = (),
     ) -> dict[str, TensorPlan]:
         """Choose the stored parts for each tensor of an object.
 
         A tensor from an accelerator that has no template goes to `device`. If that is None, all tensors are complete
-        and on the CPU.
+        and on the CPU. The object copies the tensors at the paths `copied` into its own, so they stay on the CPU.
         """
         plans = {}
         for path, fields in self.objects[name]["tensors"].items():
@@ -47,7 +51,7 @@ class StoredState:
                     f"{path!r} of {name} is a DTensor that the object does not have yet, so its mesh is unknown",
                     "create the tensor before Run",
                 )
-            plan = plans[path] = TensorPlan(own, templates.get(path), device)
+            plan = plans[path] = TensorPlan(own, templates.get(path), device, copied=path in copied)
             if (own.start, own.size) != (plan.start, plan.size) and own.size != own.shape:
                 keys = [objects[name] for objects in self.manifest.objects]
                 if missing := set(keys) - self._descriptions.keys():
@@ -100,15 +104,20 @@ class StoredState:
 class TensorPlan:
     """The region of a tensor that this rank needs, and the stored parts that cover it."""
 
-    def __init__(self, stored: StoredTensor, template: torch.Tensor | None, device: torch.device | None) -> None:
-        self._stored, self.parts = stored, [stored]
+    def __init__(
+        self, stored: StoredTensor, template: Any, device: torch.device | None, *, copied: bool = False
+    ) -> None:
+        self._stored, self.parts, self._target = stored, [stored], template if copied else None
         self._mesh: Any = None
-        self._dims: Sequence[int | None] = ()
+        self._placements: Sequence[Any] = ()
         if is_sharded(template):
-            self._mesh = template.device_mesh
-            self._dims = sharded_dims(template) if template.shape == stored.shape else stored.sharded_dims or ()
-        self.start, self.size = region(stored.shape, self._mesh, self._dims)
-        self._device = device if template is None else local_part(template).device
+            from torch.distributed.tensor import Replicate, Shard
+
+            self._mesh, self._placements = template.device_mesh, template.placements
+            if template.shape != stored.shape and sharded_dims(template) != stored.sharded_dims:
+                self._placements = [Replicate() if dim is None else Shard(dim) for dim in stored.sharded_dims or ()]
+        self.start, self.size = region(stored.shape, self._mesh, self._placements)
+        self._device = None if copied else device if template is None else local_part(template).device
 
     def build(self, blobs: Blobs, taken: set[str]) -> torch.Tensor:
         """Create the tensor. Only the first tensor of each blob uses the blob's memory, which `taken` records."""
@@ -130,12 +139,14 @@ class TensorPlan:
                     tensor[places[1]] = values(part)[places[0]]
         if self._device is not None and not stored.on_cpu:
             tensor = tensor.to(self._device)
-        return self._distributed(tensor) if self._dims else tensor
+        return self._distributed(tensor) if self._placements else tensor
 
     def _distributed(self, part: torch.Tensor) -> torch.Tensor:
-        from torch.distributed.tensor import DTensor, Replicate, Shard
+        from torch.distributed.tensor import DTensor
 
-        placements = [Replicate() if dim is None else Shard(dim) for dim in self._dims]
-        complete = torch.empty(self._stored.shape, device="meta")
-        tensor = DTensor.from_local(part, self._mesh, placements, shape=complete.shape, stride=complete.stride())
+        if self._target is not None:
+            local_part(tensor := torch.empty_like(self._target, device="cpu")).copy_(part)
+            return tensor
+        whole = torch.empty(self._stored.shape, device="meta")
+        tensor = DTensor.from_local(part, self._mesh, self._placements, shape=whole.shape, stride=whole.stride())
         return tensor.to(self._device)  # `from_local` moves an offloaded shard to the mesh's device.

@@ -81,19 +81,23 @@ class Buffer:
         shared = self.descriptor >= 0
         if shared:
             os.posix_fallocate(self.descriptor, 0, _START + size)  # Touching a page without room would be SIGBUS.
-        flags = (mmap.MAP_SHARED if shared else mmap.MAP_PRIVATE) | getattr(mmap, "MAP_POPULATE", 0)
+        # A fork would copy private memory that is page-locked, or detach it from the GPU.
+        flags = (mmap.MAP_SHARED if shared or gpu else mmap.MAP_PRIVATE) | getattr(mmap, "MAP_POPULATE", 0)
         tensor = torch.frombuffer(mmap.mmap(self.descriptor, size, flags, offset=_START * shared), dtype=torch.uint8)
-        if gpu is None:
-            return tensor
-        # PyTorch's own page-locked memory cannot be shared, and its size is rounded up to a power of two.
-        with torch.cuda.device(gpu), contextlib.suppress(AttributeError, AssertionError, RuntimeError):
-            runtime = torch.cuda.cudart()
-            if not int(runtime.cudaHostRegister(tensor.data_ptr(), size, 1)):
-                self._unlock = lambda: runtime.cudaHostUnregister(tensor.data_ptr())
-                return tensor
-            torch.zeros(1, device=gpu)  # CUDA reports the failure once more, from the next kernel.
-        with torch.cuda.device(gpu):
-            return tensor if shared else torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
+        if gpu is not None:
+            # PyTorch's own page-locked memory cannot be shared, and its size is rounded up to a power of two.
+            with torch.cuda.device(gpu), contextlib.suppress(AttributeError, AssertionError, RuntimeError):
+                runtime = torch.cuda.cudart()
+                if int(runtime.cudaHostRegister(tensor.data_ptr(), size, 1)):
+                    torch.zeros(1, device=gpu)  # CUDA reports the failure once more, from the next kernel.
+                else:
+                    self._unlock = lambda: runtime.cudaHostUnregister(tensor.data_ptr())
+        return tensor
+
+    @property
+    def locked(self) -> bool:
+        """Whether the memory is page-locked. Otherwise, the host waits for each copy from a GPU."""
+        return self._unlock is not None
 
     def _release(self) -> None:
         if self._unlock is not None:

@@ -167,7 +167,8 @@ class RunState:
                 ):
                     changed(cause, allowed=not description["facts"]["pass"])
                 if not (one.per_rank and group.index >= ranks) and not (name == GRADIENTS and resized):
-                    plans[name] = stored.plan(name, one.templates(description), self._device)
+                    copied = self.modules[name].parameters if name in self.modules else ()
+                    plans[name] = stored.plan(name, one.templates(description), self._device, copied)
             for change in self._changes:
                 if self._is_setting(change):  # A script may scale its rate by the number of ranks.
                     changed(change, allowed=resized or (change.name in self._plain and change.extends))
