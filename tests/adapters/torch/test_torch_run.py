@@ -418,6 +418,26 @@ def test_versions_are_more_frequent_for_a_while_after_a_restart(since_restart_s,
     assert [pacer.due(since_restart_s + interval_s + offset) for offset in (-1, 1)] == [False, True]
 
 
+@pytest.mark.parametrize("queue_s", [0, 86_400])
+@pytest.mark.parametrize("length_s", [1000, 1700, 3500, 7000])
+def test_allocations_that_are_shorter_than_the_interval_keep_half_of_their_work(length_s, queue_s):
+    """The write limit allows a version every two hours. Each allocation is killed earlier, without a warning."""
+    size, age_s = pacing.BYTES_PER_DAY // 12, 0
+    for _ in range(5):
+        pacer, versions = pacing.Pacer(servers=3), [0]
+        pacer.stores_early = True
+        pacer.resumed(0, size, costs=[1.0], age_s=age_s)
+        for now in range(1, length_s):
+            pacer.step_ended(now)
+            if pacer.due(now):
+                versions.append(now)
+                pacer.copied(now, 1.0, size)
+                pacer.uploaded(1.0)
+        assert versions[-1] >= length_s / 2
+        assert len(versions[1:]) <= 1 + pacing.EARLY_VERSIONS
+        age_s = length_s - versions[-1] + queue_s
+
+
 def test_a_version_in_format_1_is_restored(servers, name):
     data, values = np.fromfile(Path(__file__).parents[2] / "compat" / "run-1.bin", np.uint8), {}
     expected = checksum.digest([data.data[-manifest_size(data.data) :]])

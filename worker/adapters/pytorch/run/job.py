@@ -190,6 +190,7 @@ class Job:
         elif reader is None and (source := self._options.start_from) is not None:
             reader, self._source, without = open_version(source, location), f" of {source}", self._options.without
             self.accepts_changes = True
+        self._pacer.stores_early = copy is None
 
         def open_state() -> None:
             assert reader is not None

@@ -15,6 +15,11 @@ LOCAL_PART = 0.9
 """The part of that time that goes to local copies, if the job makes them."""
 BYTES_PER_DAY = 10**12
 """The most bytes of versions that each server logs per day, or that each machine writes to files."""
+EARLY_VERSIONS = 3
+"""A job that resumes from a durable version stores this many extra ones, at 1/8, 1/4 and 1/2 of the interval.
+
+Its allocation may be shorter than the interval, and may end without a warning. It then keeps about half of its work.
+"""
 REPLICAS = 3
 _DAY_S = 86_400
 _SAMPLES = 5
@@ -41,6 +46,8 @@ class Pacer:
         self._copied_at = self._pause_s = 0.0
         self._size = 0
         self._resumed_at: float | None = None
+        self.stores_early = False
+        """Whether the resumed job stores `EARLY_VERSIONS`."""
         self._settling: tuple[list[float], float] | None = None
 
     def resumed(
@@ -93,7 +100,12 @@ class Pacer:
                 return False
         else:
             interval = self._interval(now, cost)
-        return now - self._copied_at >= max(interval, self._size / self._bytes_per_s)
+        interval = max(interval, self._size / self._bytes_per_s)
+        if self.stores_early and self._resumed_at is not None:
+            stored_s = max(0.0, self._copied_at - self._resumed_at)
+            if now - self._resumed_at >= stored_s + max(stored_s, interval / 2**EARLY_VERSIONS):
+                return True
+        return now - self._copied_at >= interval
 
     def local_due(self, now: float) -> bool:
         return now - self._paused_at >= self._interval(now, self._pause()) / LOCAL_PART
