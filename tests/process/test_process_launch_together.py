@@ -7,11 +7,13 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import sys
 
 import pytest
 
 import paramserver
+from paramserver.cli.launcher.rendezvous import DEPARTURE_S
 from paramserver.lab.cluster import Cluster, wait_for
 from paramserver.processes.ports import ReservedPorts
 from paramserver.worker.cluster.locks import list_locks
@@ -229,6 +231,25 @@ def test_hosts_survive_the_loss_of_each_launcher(machines):
     machines.finish(0, 1, 2)
     assert [launcher.wait() for launcher in launchers] == [0, 0, 0]
     assert "the launcher of node rank 0 was lost: restart 2 of 3" in launchers[1].output
+
+
+@pytest.mark.slow
+def test_a_stopped_host_keeps_its_server_only_for_hosts_that_stop_too(machines):
+    """Two of three launchers are stopped. Both stay while one's worker saves, and then leave the third behind."""
+    hosts = ",".join(f"127.0.0.1:{port}" for port in machines.enter_context(ReservedPorts(3)).numbers)
+    flags = "--hosts", hosts, "--local-servers", "disk", "--grace", 1000
+    launchers = [machines.launch(*flags, "--node-rank", node_rank) for node_rank in range(3)]
+    for rank, launcher in enumerate(launchers):
+        started(launcher, rank)
+    (slow_save := machines.directory / "slow-save-1").touch()
+    for launcher in launchers[:2]:
+        launcher.process.terminate()
+    launchers[0].expect("saved")
+    with pytest.raises(subprocess.TimeoutExpired):
+        launchers[0].process.wait(DEPARTURE_S + 1)
+    slow_save.unlink()
+    assert [launcher.wait() for launcher in launchers[:2]] == [143, 143]
+    assert launchers[2].process.poll() is None
 
 
 def test_the_coordinator_ignores_connections_without_its_token(machines, cluster, node, request):

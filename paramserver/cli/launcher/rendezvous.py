@@ -27,7 +27,7 @@ import contextlib
 import os
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 
@@ -165,7 +165,8 @@ class Rendezvous:
         """Release the locks. If the launchers run the servers, also wait while other machines need this one's server.
 
         If this machine's workers have `finished`, that wait lasts until the other machines' workers finish too. If they
-        have not, it lasts at most `grace_s` seconds.
+        have not, it lasts at most `grace_s` seconds. With --restart-together, the other launchers wait for this machine
+        to return, so it waits only for those that are stopping too.
         """
         serves = self._settings.colocated
         if finished:
@@ -173,13 +174,16 @@ class Rendezvous:
                 self._client.barrier(self._left, parties=1, step=self.launch)
         if finished and serves:
             self._await_the_others()
-        end_s = time.monotonic() + (DEPARTURE_S if finished else grace_s)
+        departure_s = time.monotonic() + DEPARTURE_S
+        end_s = departure_s if finished else time.monotonic() + grace_s
         for lock in filter(None, (self._address_lock, self._launch_lock, self._lock)):
             with contextlib.suppress(LockLost):
                 lock.release()
         while serves and time.monotonic() < end_s:
             with contextlib.suppress(ParameterServerError):
-                if not self._holders():
+                if not (holders := self._holders()):
+                    return
+                if self._settings.together and time.monotonic() > departure_s and not self._any_stopping(holders):
                     return
             if not finished and not self._majority_is_up():
                 return
@@ -255,6 +259,10 @@ class Rendezvous:
                 launcher, _, flags = escape(lock.queue[0].client, 200).partition(" with ")
                 holders[int(number)] = Holder(launcher, flags, lock.queue[0].token, lock.queue[0].ends_in_ms)
         return holders
+
+    def _any_stopping(self, node_ranks: Iterable[int]) -> bool:
+        held = {one.name for one in self._locks().locks if one.queue}
+        return any(f"{self._settings.job_id}.launch-{self.launch}.{one}" not in held for one in node_ranks)
 
     def _is_alive(self, node_rank: int, holder: Holder) -> bool:
         """Wait until a lock holder has renewed its lease `RENEWALS` times. Return False if it loses the lock."""
