@@ -24,7 +24,6 @@ TIMEOUT_S = 600.0
 LAUNCH_FLAGS = ("--max-restarts", "100", "--grace", "1")
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
-    "GLOO_SOCKET_IFNAME": "lo",
     "HF_HUB_OFFLINE": "1",
     "PYTHONDONTWRITEBYTECODE": "",  # otherwise every restart would compile its imports again
     "PYTHONPATH": str(Path(__file__).resolve().parents[2]),
@@ -106,8 +105,8 @@ def started(settings: Settings, hosts: Hosts | None = None, *, tls: bool = False
         options, environment = list(LAUNCH_FLAGS), dict(ENVIRONMENT)
         if settings.system in ("run", "dcp"):
             options.append("--restart-together")
-            environment["GLOO_SOCKET_IFNAME"] = "lo" if hosts is None else INTERFACE
         if settings.system == "ddp":
+            environment["GLOO_SOCKET_IFNAME"] = "lo"
             commands = [_torchrun(hosts, directory, script, settings.workers)]
         elif hosts is not None:
             commands = _on_hosts(hosts, directory, script, options, tls=tls)

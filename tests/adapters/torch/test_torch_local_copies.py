@@ -12,7 +12,7 @@ import pytest
 from paramserver.lab.cluster import PARAMSERVER, Cluster, wait_for
 from paramserver.torch import Versions
 
-ENVIRONMENT = {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[3])}
+ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[3])}
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ KILLS = {
     "ddp": [*itertools.product(STAGES, VICTIMS), ("sent", "everything")],
     "fsdp": [*zip(STAGES, reversed(VICTIMS), strict=True), ("sent", "everything")],
 }
-ENVIRONMENT = {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[3])}
+ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[3])}
 
 
 def kill(pids):

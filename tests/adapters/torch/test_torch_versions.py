@@ -455,8 +455,7 @@ def test_the_stages_of_a_pipeline_are_saved_as_one_model(one_server, name, tmp_p
     """The file's module and optimizer fit the complete model, and the stages resume from the file."""
     (tmp_path / "job.py").write_text(PIPELINE)
     launch = [*PARAMSERVER, "launch", "--restart-together", "-n", "2", "--max-restarts", "0", "--servers", one_server]
-    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
-    subprocess.run([*launch, "--", sys.executable, "job.py", name], cwd=tmp_path, env=environment, check=True)
+    subprocess.run([*launch, "--", sys.executable, "job.py", name], cwd=tmp_path, check=True)
     saved, net = torch.load(tmp_path / "saved.pt"), nn.Sequential(nn.Linear(2, 1), nn.Linear(2, 2))
     net.load_state_dict(saved["net"])
     (optimizer := torch.optim.Adam(net.parameters())).load_state_dict(saved["optimizer"])
