@@ -112,7 +112,7 @@ test-gpu: $(if $(GPU_PYTHON),,$(call env,gpu)) ## Test the CuPy code on a real G
 test-versions: kernels ## Test the oldest and newest frameworks, installed with pip, conda and uv
 	@tools/test_versions.sh $(ARGS)
 
-test-deploy: install ## Test the Helm chart, alerts, Slurm script and image with the real tools
+test-deploy: install $(call env,torch) ## Test the Helm chart, alerts, Slurm script and image with the real tools
 	@tools/test_deploy.sh $(ARGS)
 
 test-sanitizers: install ## Fuzz the C extension under AddressSanitizer and UndefinedBehaviorSanitizer; needs GCC

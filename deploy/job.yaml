@@ -1,4 +1,5 @@
 # A complete training job on four pods, each with a launcher, a server and its workers. It needs no other cluster.
+# It restarts single workers, as DistributedOptimizer and the plain client allow. For a script with Run, use run.yaml.
 #   kubectl create secret generic train --from-literal=secret="$(openssl rand -hex 32)"
 #   kubectl apply -f deploy/job.yaml
 # A pod that is lost is replaced under the same name, and its server is rebuilt from the others. The job survives the

@@ -1,8 +1,10 @@
 #!/bin/bash
 # Runs one training run as one Slurm job, with a launcher on each machine and a server on the first three:
-#   sbatch deploy/slurm/train.sbatch python train.py
-# A worker that fails is restarted and reclaims its rank. The servers store their data in DATA, which must be on a file
-# system that all machines share. Submit the job again to resume the run, even on other machines.
+#   sbatch deploy/slurm/train.sbatch --restart-together -- python train.py    # DDP or FSDP2 with Run
+#   sbatch deploy/slurm/train.sbatch python train.py                          # DistributedOptimizer or the plain client
+# Arguments before -- are flags of `paramserver launch`. The servers' data and a Run's versions are stored in DATA, which
+# must be on a file system that all machines share. Requeue or submit the job again to resume, even on other machines.
+# A Run stores its step at a warning, 300 s before the time limit. If it needs longer, raise both --signal and --grace.
 # A new cluster gets enough data groups for 12 servers; set PARAMSERVER_GROW_TO for another number.
 # For Paxos instead of Raft, set PARAMSERVER_PROTOCOL=paxos at every submission.
 #SBATCH --job-name=paramserver
@@ -10,7 +12,11 @@
 #SBATCH --ntasks-per-node=1
 #SBATCH --cpus-per-task=8
 #SBATCH --time=24:00:00
+#SBATCH --signal=B:USR1@300
+#SBATCH --requeue
+#SBATCH --open-mode=append
 set -euo pipefail
+trap : USR1
 DATA=${DATA:-$PWD/paramserver-data}
 PORT=${PORT:-7101}
 WORKERS=${WORKERS:-2} # per machine; they divide its CPUs among themselves
@@ -33,11 +39,22 @@ mkdir -p "$DATA"
 [ -s "$DATA/secret" ] || head -c 32 /dev/urandom | base64 > "$DATA/secret"
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$((CPUS / WORKERS))}
 
+# Slurm warns only this shell, which forwards the warning to a --restart-together job. It would kill other workers.
+[[ ${1-} == -* ]] || set -- -- "$@"
+words=" $*" grace=20
+if [[ "${words%% -- *} " == *" --restart-together "* ]]; then
+    grace=300
+    export PARAMSERVER_STORAGE=${PARAMSERVER_STORAGE:-$(realpath "$DATA")/runs}
+    trap 'kill -USR1 $! || true' USR1
+fi
+
 # The step names its CPUs, because whether srun inherits --cpus-per-task depends on the Slurm version.
 # WaitTime must not end the job while a launcher keeps its server running for the others.
 # Slurm never restarts a task, so a failed launcher ends the step at once instead of leaving the others to wait.
 # When the job is cancelled, this shell must outlive the step, so that the workers and servers can shut down.
 trap : TERM
 srun --ntasks="$SLURM_NNODES" --ntasks-per-node=1 --cpus-per-task="$CPUS" --wait=0 --kill-on-bad-exit=1 \
-    paramserver launch -n "$WORKERS" --max-restarts $((4 * WORKERS)) --grace 20 \
-    --hosts "${hosts[*]}" --local-servers "$DATA" --secret-file "$DATA/secret" -- "$@"
+    paramserver launch -n "$WORKERS" --max-restarts $((4 * WORKERS)) --grace $grace \
+    --hosts "${hosts[*]}" --local-servers "$DATA" --secret-file "$DATA/secret" "$@" &
+while kill -0 $! 2> /dev/null; do wait $! || true; done # Each signal interrupts the wait.
+wait $!

@@ -12,6 +12,7 @@ import pytest
 
 from paramserver.lab.cluster import wait_for
 from tests.adapters.deploy.daemons import DEPLOY, Daemons, daemons
+from tests.adapters.deploy.runs import HeldRun
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -33,7 +34,10 @@ SelectTypeParameters=CR_CPU
 MpiDefault=none
 MailProg=/bin/true
 MessageTimeout=60
-PartitionName=all Nodes=ALL Default=YES State=UP
+PreemptType=preempt/partition_prio
+PreemptMode=REQUEUE
+PartitionName=all Nodes=ALL Default=YES State=UP GraceTime=20
+PartitionName=urgent Nodes=ALL State=UP PriorityTier=2
 """
 SETTINGS = {
     "PARAMSERVER_SEGMENT_BYTES": str(4 << 20),
@@ -114,6 +118,56 @@ def test_a_cancelled_run_resumes_on_other_machines(slurm: Daemons, tmp_path: Pat
     results = [json.loads(line) for line in re.findall(r"^\[\d\] (\{.*)", second.output(), re.MULTILINE)]
     assert [result["first_step"] for result in results] == [5] * 3, results
     second.assert_clean_stop()
+
+
+def test_a_warning_does_not_disturb_workers_that_restart_alone(slurm: Daemons, tmp_path: Path) -> None:
+    command = f"echo waiting; until [ -e {tmp_path}/end ]; do sleep 0.2; done"
+    job = Job(slurm, tmp_path, "sh", "-c", command, "--restart-together", WORKERS="1")
+    wait_for(lambda: job.output().count("] waiting") == 3, "the workers", 240, 0.5)
+    slurm.run("scancel", "--batch", "--signal=USR1", job.id)
+    (tmp_path / "end").touch()
+    assert (job.ended(), "SIGUSR1" in job.output()) == ("COMPLETED", False), job.output()
+
+
+@pytest.mark.timeout(900)
+def test_a_run_continues_after_a_warning_a_requeue_a_preemption_and_a_kill(slurm: Daemons, tmp_path: Path) -> None:
+    """Every allocation is shorter than the interval between versions. The result is bit-identical."""
+    run = HeldRun(tmp_path, holds=(4, 7, 10, 33))
+    command = "--restart-together", "--", *run.command
+    job = Job(slurm, tmp_path / "data", *command, WORKERS="1")
+
+    run.await_hold(4, job.output)
+    slurm.run("scontrol", "update", f"JobId={job.id}", "TimeLimit=5")  # Slurm now sends the warning.
+    run.await_hold(7, job.output)
+    assert "received SIGUSR1; step 4 is stored" in job.output()
+    slurm.run("scontrol", "update", f"JobId={job.id}", "TimeLimit=60")
+
+    def start_again(step: int) -> None:
+        """Wait until the job is requeued, and skip Slurm's delay of two minutes."""
+        wait_for(lambda: slurm.run("squeue", "-h", "-j", job.id, "-o", "%T") == "PENDING\n", "the requeue", 120, 0.5)
+        assert f"received SIGTERM; step {step} is stored" in job.output()
+        slurm.run("scontrol", "update", f"JobId={job.id}", "StartTime=now")
+
+    slurm.run("scontrol", "requeue", job.id)
+    start_again(7)
+
+    run.await_hold(10, job.output)
+    slurm.run("sbatch", "--partition=urgent", "--nodelist=n1", "--cpus-per-task=8", "--wrap=true")
+    start_again(10)
+
+    stored = run.await_hold(33, job.output)
+    assert run.starts(job.output()) == [0, 7, 10]
+    assert stored >= (10 + 33) / 2
+    (step,) = re.findall(r"^\d+\.\d+$", slurm.run("squeue", "-h", "--steps", "-j", job.id, "-o", "%i"), re.MULTILINE)
+    slurm.run("scancel", "--signal=KILL", step)
+    assert job.ended() == "FAILED"
+
+    run.release(33)
+    last = Job(slurm, tmp_path / "data", *command, nodes="n[2-4]", WORKERS="1")
+    assert last.ended() == "COMPLETED", last.output()
+    assert run.starts(last.output()) == [stored]
+    run.assert_bit_identical(last.output())
+    assert list((tmp_path / "data" / "runs").iterdir())
 
 
 def test_failed_launcher_fails_the_job(slurm: Daemons, tmp_path: Path) -> None:

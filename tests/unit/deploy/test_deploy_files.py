@@ -15,6 +15,7 @@ import yaml
 
 from paramserver.cli import launch
 from paramserver.cli.entry import run
+from paramserver.processes.child import TERMINATE_TIMEOUT_S
 from tests.unit.server.observe.metrics_helpers import full_scrape
 from tools import chart
 
@@ -51,20 +52,24 @@ def test_manifest_matches_the_kubernetes_schema(one: dict[str, Any]) -> None:
     kubernetes_validate.validate(one, KUBERNETES, strict=True)
 
 
-def test_the_job_is_valid_and_its_launcher_lists_its_pods(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`job.yaml` matches the Kubernetes schema, and its launch command parses to one host address per pod."""
-    service, budget, job = yaml.safe_load_all((DEPLOY / "job.yaml").read_text())
-    for manifest in (service, budget, job):
+@pytest.mark.parametrize("name", ["job.yaml", "run.yaml"])
+def test_the_job_is_valid_and_its_launcher_lists_its_pods(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The file matches the Kubernetes schema. Its launcher has one host per pod, and stops within the grace period."""
+    manifests = {one["kind"]: one for one in yaml.safe_load_all((DEPLOY / name).read_text())}
+    for manifest in manifests.values():
         kubernetes_validate.validate(manifest, KUBERNETES, strict=True)
+    job = manifests["Job"]
     pod, count = job["spec"]["template"]["spec"], job["spec"]["completions"]
-    assert (pod["subdomain"], budget["spec"]["minAvailable"]) == (service["metadata"]["name"], count - 1)
+    assert pod["subdomain"] == manifests["Service"]["metadata"]["name"]
     captured = []
-    monkeypatch.setattr(launch, "run", lambda values, problems: captured.extend((values["hosts"], problems)) or 0)
+    monkeypatch.setattr(launch, "run", lambda *arguments: captured.extend(arguments) or 0)
     run(pod["containers"][0]["command"][1:])
-    assert captured == [
-        tuple(f"{job['metadata']['name']}-{index}.{pod['subdomain']}:7101" for index in range(count)),
-        [],
-    ]
+    values, problems = captured
+    hosts = tuple(f"{job['metadata']['name']}-{index}.{pod['subdomain']}:7101" for index in range(count))
+    assert (values["hosts"], problems, bool(values["restart_together"])) == (hosts, [], name == "run.yaml")
+    assert values["grace"] + TERMINATE_TIMEOUT_S < pod["terminationGracePeriodSeconds"]
+    if name == "job.yaml":
+        assert manifests["PodDisruptionBudget"]["spec"]["minAvailable"] == count - 1
 
 
 def test_dashboard_alerts_and_manual_match_the_exported_metrics() -> None:
