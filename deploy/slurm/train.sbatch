@@ -57,4 +57,8 @@ srun --ntasks="$SLURM_NNODES" --ntasks-per-node=1 --cpus-per-task="$CPUS" --wait
     paramserver launch -n "$WORKERS" --max-restarts $((4 * WORKERS)) --grace $grace \
     --hosts "${hosts[*]}" --local-servers "$DATA" --secret-file "$DATA/secret" "$@" &
 while kill -0 $! 2> /dev/null; do wait $! || true; done # Each signal interrupts the wait.
-wait $!
+wait $! && exit || code=$?
+
+# A preempted job that exits within its grace time counts as failed, so wait until Slurm requeues or cancels it.
+while [[ $(scontrol show job "$SLURM_JOB_ID") == *JobState=RUNNING*PreemptTime=[0-9]* ]]; do sleep 5 || true; done
+exit $code

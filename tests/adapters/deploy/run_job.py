@@ -53,7 +53,6 @@ def end_step(run, hold):
 def simulate_time():
     """Make the write limit allow one version in `INTERVAL_STEPS` steps."""
     job.time = types.SimpleNamespace(**vars(time), skipped_s=0)
-    os.environ.pop("PARAMSERVER_GRACE_S")  # The run would warn that such steps exceed the grace period.
     job.time.monotonic = lambda: time.monotonic() + job.time.skipped_s
     due = pacing.Pacer.due
 

@@ -36,7 +36,7 @@ MailProg=/bin/true
 MessageTimeout=60
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
-PartitionName=all Nodes=ALL Default=YES State=UP GraceTime=20
+PartitionName=all Nodes=ALL Default=YES State=UP GraceTime=15
 PartitionName=urgent Nodes=ALL State=UP PriorityTier=2
 """
 SETTINGS = {
