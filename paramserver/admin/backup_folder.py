@@ -26,6 +26,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
+from paramserver.common.atomic_files import NEW, sync, write_atomically
 from paramserver.common.listing import listed
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.wire.block_runs import Runs
@@ -38,8 +39,6 @@ KIND = "paramserver backup"
 VERSION = 1
 MANIFEST, UNFINISHED = "manifest.json", "unfinished.json"
 MANIFEST_BYTES_MAX = 1 << 30
-NEW = ".new"
-"""The suffix of a file that is still being written."""
 READ_BYTES = 4 << 20
 _OURS = re.compile(r"\.?(model-\d+\.npz|weights-[0-9a-f]+\.safetensors|run-[0-9a-f]+\.bin|unfinished\.json)(\..+)?")
 _FILE = re.compile(r"model-\d+\.npz|weights-[0-9a-f]+\.safetensors|run-[0-9a-f]+\.bin")
@@ -208,20 +207,13 @@ class BackupWriter:
         self.put(replace(self.manifest, finished=_now()))
         with _writing(self.folder / MANIFEST):
             (self.folder / UNFINISHED).rename(self.folder / MANIFEST)
-            _sync(self.folder)
+            sync(self.folder)
         return self.manifest
 
     def write(self, name: str, contents: bytes | memoryview) -> StoredFile:
         """Write a file atomically and durably. Raises `BackupError`."""
-        path = self.folder / name
-        new = path.with_name(name + NEW)
-        with _writing(path):
-            with open(new, "wb", opener=_for_the_owner) as file:
-                file.write(contents)
-                file.flush()
-                os.fsync(file.fileno())
-            new.replace(path)
-            _sync(self.folder)
+        with _writing(self.folder / name):
+            write_atomically(self.folder / name, contents, mode=0o600)
         return self.stored(name)
 
     def stored(self, name: str) -> StoredFile:
@@ -279,10 +271,6 @@ def open_new(folder: Path) -> BackupWriter:
     except BaseException:
         os.close(lock)
         raise
-
-
-def _for_the_owner(path: str, flags: int) -> int:
-    return os.open(path, flags, 0o600)
 
 
 def _lock(number: int, shown: str) -> None:
@@ -427,14 +415,6 @@ def _sha256(path: Path, progress: Callable[[int], None] = lambda _: None) -> str
             done += len(part)
             progress(done)
     return found.hexdigest()
-
-
-def _sync(folder: Path) -> None:
-    number = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(number)
-    finally:
-        os.close(number)
 
 
 def _now() -> str:

@@ -16,9 +16,9 @@ Invariants:
 from __future__ import annotations
 
 import hashlib
-import os
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TypeAlias
@@ -28,6 +28,8 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from paramserver.common.atomic_files import write_atomically
 
 CA_DAYS = 3650
 CA_NAME = "paramserver CA"
@@ -42,6 +44,7 @@ LAST_YEAR = timedelta(days=365)
 
 Valid: TypeAlias = tuple[datetime, int]
 """The start of a certificate's validity, and its length in days."""
+_write = partial(write_atomically, mode=0o644)
 
 
 def create(
@@ -196,16 +199,8 @@ def _key(path: Path) -> ec.EllipticCurvePrivateKey:
     text = made.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    _write(path, text, mode=0o600)
+    write_atomically(path, text, mode=0o600)
     return made
-
-
-def _write(path: Path, content: bytes, mode: int = 0o644) -> None:
-    beside = path.with_name(f"{path.name}.new")
-    beside.unlink(missing_ok=True)
-    with open(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-        file.write(content)
-    beside.replace(path)
 
 
 def _builder(name: str, key: ec.EllipticCurvePrivateKey, issuer: x509.Name, valid: Valid) -> x509.CertificateBuilder:

@@ -1,27 +1,21 @@
-"""Reads and writes checkpoint files in the safetensors and .npz formats.
-
-Writes are atomic. The data goes to a temporary file in the same directory, which is synced and renamed, and then the
-directory is synced. The path therefore always holds either the complete old file or the complete new file.
+"""Reads and writes checkpoint files in the safetensors and .npz formats. Writes are atomic.
 
 Pickles are never written or read. A truncated or corrupt file, or a file from another program, raises CheckpointError.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
-import secrets
 import zipfile
 import zlib
-from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
 import numpy as np
 
-from paramserver.common.file_names import sibling
+from paramserver.common.atomic_files import replacing
 from paramserver.numerics.types import FLOAT
 from paramserver.worker.checkpoint.contents import TEXT_BYTES_MAX, Arrays, Checkpoint, weights_of
 from paramserver.worker.checkpoint.file_arrays import (
@@ -137,35 +131,6 @@ def read_all(path: Path) -> list[Checkpoint]:
 def _stays_in_file(array: FileArray | None) -> bool:
     """Return whether an array of a large checkpoint stays on disk. This is true for weights and optimizer state."""
     return array is not None and array.dtype == FLOAT and bool(array.shape)
-
-
-@contextlib.contextmanager
-def replacing(path: Path) -> Iterator[Path]:
-    temporary = sibling(path, prefix=".", suffix=f".{secrets.token_hex(6)}.tmp")
-    temporary.touch(0o600, exist_ok=False)
-    try:
-        yield temporary
-        _sync(temporary)
-        temporary.chmod(0o666 & ~_umask())
-        temporary.replace(path)
-        _sync(path.parent)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
-        raise
-
-
-def _sync(path: Path) -> None:
-    number = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(number)
-    finally:
-        os.close(number)
-
-
-def _umask() -> int:
-    mask = os.umask(0o077)
-    os.umask(mask)
-    return mask
 
 
 # --- safetensors ----------------------------------------------------------------------------------------------------

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable
 from importlib import import_module
 from pathlib import Path
 
+from paramserver.common.atomic_files import replacing
 from paramserver.numerics.tables.keys import Keys
 from paramserver.numerics.types import Flat
-from paramserver.worker.checkpoint.files import replacing
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 
 

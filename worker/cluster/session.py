@@ -33,6 +33,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from paramserver.common.atomic_files import write_atomically
 from paramserver.common.file_names import sibling
 from paramserver.common.names import composed
 from paramserver.common.textfiles import TextFileError, decoded
@@ -320,22 +321,7 @@ def _damaged(path: Path) -> SessionFileError:
 def _write(path: Path, session: Session) -> None:
     fields = asdict(session) | {"format": FORMAT, "client": session.client.hex(), "secret": session.secret.hex()}
     data = json.dumps(fields | {"ranks": dict(session.ranks)}, indent=1).encode() + b"\n"
-    temporary = sibling(path, suffix=".new")
     try:
-        with contextlib.suppress(FileNotFoundError):
-            temporary.unlink()
-        file = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-        try:
-            os.fchmod(file, 0o600)
-            os.write(file, data)
-            os.fsync(file)
-        finally:
-            os.close(file)
-        temporary.replace(path)
-        folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        write_atomically(path, data, mode=0o600)
     except OSError as error:
         raise SessionFileError(f"session file {path}: {error.strerror}", _CHOOSE) from None

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import numpy as np
 
-from paramserver.worker.checkpoint.files import NPZ, SAFETENSORS, check_path, replacing
+from paramserver.common.atomic_files import replacing
+from paramserver.worker.checkpoint.files import NPZ, SAFETENSORS, check_path
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.checkpoints import TORCH, reading
 from paramserver.worker.publish.compression import KEY, Compression, TensorReport, compress, decompress

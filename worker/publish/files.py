@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
 import shutil
 import tempfile
@@ -24,7 +23,7 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from paramserver.common.file_names import sibling
+from paramserver.common.atomic_files import sync, write_atomically
 from paramserver.worker.checkpoint.safetensors_format import build_header
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.checkpoints import INDEX, TORCH
@@ -131,16 +130,18 @@ class ExportDirectory:
                 self._write(place, weights, pieces)
             # The weights are the same but the header differs, because an older release or other options wrote the file.
             elif not _begins_with(place / WEIGHTS, pieces[0]):
-                _replace(place / WEIGHTS, *pieces)
+                write_atomically(place / WEIGHTS, *pieces)
             for file in self._beside:
                 if not (place / file.name).exists():
                     text = file.read_bytes()
-                    _replace(place / file.name, with_dtype(text, weights._contents) if file.name == CONFIG else text)
+                    write_atomically(
+                        place / file.name, with_dtype(text, weights._contents) if file.name == CONFIG else text
+                    )
             link = self._folder / f"{UNFINISHED}.{LATEST}"
             link.unlink(missing_ok=True)
             link.symlink_to(place.name)
             link.replace(self._folder / LATEST)
-            _sync(self._folder)
+            sync(self._folder)
             self._drop_older(place)
         except OSError as error:
             raise CheckpointError(
@@ -161,11 +162,10 @@ class ExportDirectory:
                 shutil.rmtree(stale)
         unfinished.mkdir()
         about = {"version": weights.version, "epoch": weights.epoch, "digest": weights.digest}
-        _write_durably(unfinished / WEIGHTS, *pieces)
-        _write_durably(unfinished / ABOUT, json.dumps(about).encode())
-        _sync(unfinished)
+        write_atomically(unfinished / WEIGHTS, *pieces)
+        write_atomically(unfinished / ABOUT, json.dumps(about).encode())
         unfinished.replace(place)
-        _sync(self._folder)
+        sync(self._folder)
 
     def _drop_older(self, newest: Path) -> None:
         """Delete the oldest versions. Age is judged by write time, because version numbers restart in a new cluster."""
@@ -198,25 +198,3 @@ def _begins_with(path: Path, header: bytes | memoryview) -> bool:
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
         return file.read(len(header)) == header
     return False
-
-
-def _replace(path: Path, *pieces: bytes | memoryview) -> None:
-    unfinished = sibling(path, prefix=f"{UNFINISHED}.")
-    _write_durably(unfinished, *pieces)
-    unfinished.replace(path)
-    _sync(path.parent)
-
-
-def _write_durably(path: Path, *pieces: bytes | memoryview) -> None:
-    with path.open("wb") as file:
-        file.writelines(pieces)
-        file.flush()
-        os.fsync(file.fileno())
-
-
-def _sync(folder: Path) -> None:
-    number = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(number)
-    finally:
-        os.close(number)

@@ -24,6 +24,7 @@ from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.launcher.children import Servers, shielded
 from paramserver.cli.launcher.job import Job
 from paramserver.cli.launcher.workers import how_it_ended
+from paramserver.common.atomic_files import NEW, write_atomically
 from paramserver.processes.child import Child
 from paramserver.processes.errors import ProcessError
 from paramserver.processes.ports import ReservedPorts
@@ -32,7 +33,6 @@ NODES = 3
 READY_TIMEOUT_S = 300.0
 """The limit is high because a server verifies its log after a crash, which takes a long time for a large model."""
 STATE_FILE = "local-servers.json"
-_NEW_STATE_FILE = f"{STATE_FILE}.new"
 _NOT_INHERITED = ("CONFIG", "JOIN", "LISTEN", "PEER_LISTEN", "LANE_LISTEN", "METRICS_LISTEN", "DIAL", "REQUIRE_TLS")
 """The PARAMSERVER_* variables that do not apply to unencrypted loopback servers. The servers inherit all others."""
 
@@ -62,10 +62,10 @@ class LocalServers:
         self._directory = directory.absolute()
         self._say = say
         self._flags = flags
-        self._lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-        stack.callback(os.close, self._lock)
+        lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        stack.callback(os.close, lock)
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise self._rejected(
                 "another paramserver launch is using it",
@@ -144,7 +144,7 @@ class LocalServers:
         return UsageProblems([f"--local-servers '{self._directory}': {cause}"], f"{hint}; nothing was started")
 
     def _read(self) -> _State:
-        names = set(os.listdir(self._directory)) - {_NEW_STATE_FILE, "lost+found"}
+        names = set(os.listdir(self._directory)) - {STATE_FILE + NEW, "lost+found"}
         if not names:
             return _State(secrets.token_hex(16), (0,) * NODES, bootstrapped=False)
         if STATE_FILE not in names:
@@ -163,15 +163,9 @@ class LocalServers:
         return state
 
     def _write(self, state: _State) -> None:
-        if state == self._state:
-            return
-        with (self._directory / _NEW_STATE_FILE).open("w") as file:
-            json.dump(asdict(state), file)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(file.name, self._directory / STATE_FILE)
-        os.fsync(self._lock)
-        self._state = state
+        if state != self._state:
+            write_atomically(self._directory / STATE_FILE, json.dumps(asdict(state)).encode())
+            self._state = state
 
     def _exclude_copies(self, stack: ExitStack) -> None:
         """Fail if another launcher on this machine is running a copy of this directory.

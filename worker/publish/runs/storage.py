@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
 
+from paramserver.common.atomic_files import sync
 from paramserver.common.checksum import Buffer, digest
 from paramserver.worker.errors import CheckpointError, InvalidArgument, ParameterServerError, ResourceExhausted
 
@@ -98,11 +99,7 @@ class Storage:
                 file.flush()
                 os.fsync(file.fileno())
             for parent in Path(path).parents[: name.count("/") + 2]:
-                descriptor = os.open(parent, os.O_RDONLY)
-                try:
-                    os.fsync(descriptor)
-                finally:
-                    os.close(descriptor)
+                sync(parent)
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         with self._at(name, "read") as path:

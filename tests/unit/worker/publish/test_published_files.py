@@ -34,13 +34,13 @@ def test_reused_version_number_keeps_latest_readable(tmp_path: Path, monkeypatch
     throughout the write.
     """
     ExportDirectory(tmp_path).put(weights(0, 1))
-    write, seen = files._write_durably, []
+    write, seen = files.write_atomically, []
 
     def writing(path: Path, *pieces: bytes | memoryview) -> None:
         seen.append(latest(tmp_path))
         write(path, *pieces)
 
-    monkeypatch.setattr(files, "_write_durably", writing)
+    monkeypatch.setattr(files, "write_atomically", writing)
     for value in (2, 3):
         ExportDirectory(tmp_path).put(weights(0, value))
         assert latest(tmp_path) == value

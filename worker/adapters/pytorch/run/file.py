@@ -17,12 +17,12 @@ from typing import Any
 
 import torch
 
+from paramserver.common.atomic_files import replacing
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.resume.nested import replace_tensors, tensors_in
 from paramserver.worker.adapters.pytorch.run.restore import Call, TensorPlan
 from paramserver.worker.adapters.pytorch.run.state import RANDOM
 from paramserver.worker.api import plain_data
-from paramserver.worker.checkpoint.files import replacing
 from paramserver.worker.checkpoint.save import Saved
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.runs.manifest import StoredTensor, check_stages, distinct_parts
