@@ -25,13 +25,12 @@ from functools import partial
 from ipaddress import ip_address
 
 from paramserver.consensus.transport import addresses
+from paramserver.consensus.transport.listening_socket import ListeningSocket
 
 log = logging.getLogger(__name__)
 
 CONNECTIONS_MAX = 64
 BACKLOG = 128
-ACCEPT_PAUSE_S = 1.0
-"""How long the server stops accepting connections after `accept` fails."""
 REQUEST_BYTES_MAX = 16 << 10
 BODIES_MAX = 32
 """The most POST requests that are handled at a time. Further requests wait, and their bodies are not read yet."""
@@ -131,8 +130,7 @@ class HttpServer:
         self._browsed = browsed
         self._names = names
         self._bodies = asyncio.Semaphore(BODIES_MAX)
-        self._sockets: list[socket.socket] = []
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._sockets: list[ListeningSocket] = []
         self._open: set[asyncio.Task[None]] = set()
         self._idle: set[asyncio.Task[None]] = set()
         """The tasks of the connections that are waiting for a request."""
@@ -141,22 +139,21 @@ class HttpServer:
     def bind(self, address: str) -> None:
         """Listen on `address`. Raises `OSError` on failure."""
         for place in addresses.places(address):
-            self._sockets.append(addresses.listening(place, BACKLOG))
+            self._sockets.append(ListeningSocket(place, BACKLOG, "an HTTP connection", self._accepted))
 
     async def start(self) -> None:
-        self._loop = asyncio.get_running_loop()
         for one in self._sockets:
-            self._accept_again(one)
+            one.start()
 
     def close(self) -> None:
-        self._close_door()
+        self._stop_accepting()
         for task in tuple(self._open):
             task.cancel()
 
     async def finish(self) -> None:
         """Stop accepting connections, and return when all requests have been answered."""
         self._ending = True
-        self._close_door()
+        self._stop_accepting()
         if self._open:
             await asyncio.wait(self._open, timeout=LAST_S)
         for task in tuple(self._idle):
@@ -164,37 +161,15 @@ class HttpServer:
         if self._open:
             await asyncio.wait(self._open)
 
-    def _close_door(self) -> None:
+    def _stop_accepting(self) -> None:
         while self._sockets:
-            one = self._sockets.pop()
-            if self._loop is not None:
-                self._loop.remove_reader(one)
-            one.close()
+            self._sockets.pop().close()
 
-    def _accept_again(self, listening: socket.socket) -> None:
-        if listening in self._sockets:
-            asyncio.get_running_loop().add_reader(listening, self._accept, listening)
-
-    def _accept(self, listening: socket.socket) -> None:
-        """Accept one connection.
-
-        asyncio's own accept loop is not used, because it logs thousands of tracebacks per second when the process has
-        run out of file descriptors.
-        """
-        loop = asyncio.get_running_loop()
-        try:
-            connection, _ = listening.accept()
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
-            return
-        except OSError as error:
-            log.error("cannot accept an HTTP connection: %s", error)
-            loop.remove_reader(listening)
-            loop.call_later(ACCEPT_PAUSE_S, self._accept_again, listening)
-            return
+    def _accepted(self, connection: socket.socket, _host: str) -> None:
         if len(self._open) >= self._connections_max:
             connection.close()
             return
-        task = loop.create_task(self._serve(connection))
+        task = asyncio.create_task(self._serve(connection))
         self._open.add(task)
         task.add_done_callback(self._open.discard)
 

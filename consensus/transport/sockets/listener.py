@@ -15,14 +15,16 @@ import logging
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.descriptors import RESERVE
-from paramserver.consensus.transport.addresses import listening, places
+from paramserver.consensus.transport.addresses import places
 from paramserver.consensus.transport.codec import decode, verified
 from paramserver.consensus.transport.errors import BadFrame
 from paramserver.consensus.transport.interface import Channel, Envelope, Post, Receiver
+from paramserver.consensus.transport.listening_socket import ListeningSocket
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.consensus.transport.security import Security
 from paramserver.consensus.transport.sockets import wire
@@ -46,8 +48,6 @@ READ_BYTES = 16 << 10
 The size does not exceed one TLS record, because a longer read would have to wait for the threads that decrypt large
 payloads.
 """
-ACCEPT_PAUSE_S = 1.0
-"""The pause after `accept` fails, which happens when no file descriptor is free."""
 
 
 class Frames:
@@ -124,54 +124,35 @@ class FrameListener:
         self._securing: dict[asyncio.Task[None], None] = {}
         """The connections whose security handshake is in progress, oldest first."""
         self.receiver: Receiver | None = None
-        self._socket: socket.socket | None = None
+        self._listening: ListeningSocket | None = None
         self._unknown: dict[InboundConnection, None] = {}
         """The connections that have not sent a hello yet, oldest first."""
         self._peers: dict[tuple[NodeId, Channel], InboundConnection] = {}
-        self._handle: asyncio.TimerHandle | None = None
 
     def listen(self, address: str) -> int:
         """Listen on host:port and return the bound port. Raises `OSError`."""
-        self._socket = listening(places(address)[0], BACKLOG)
-        self._start()
-        return int(self._socket.getsockname()[1])
-
-    def _start(self) -> None:
-        if self._socket is not None:
-            asyncio.get_running_loop().add_reader(self._socket.fileno(), self._accept)
+        place, failed = places(address)[0], partial(self.dropped.update, ["connection_not_accepted"])
+        self._listening = ListeningSocket(
+            place, BACKLOG, "a connection from a node", self._accepted, failed, reserved=True
+        )
+        self._listening.start()
+        return self._listening.port
 
     def close(self) -> None:
-        if self._handle is not None:
-            self._handle.cancel()
-        if self._socket is not None:
-            asyncio.get_running_loop().remove_reader(self._socket.fileno())
-            self._socket.close()
-            self._socket = None
+        if self._listening is not None:
+            self._listening.close()
         for task in self._securing:
             task.cancel()
         for connection in [*self._unknown, *self._peers.values()]:
             connection.close()
 
-    def _accept(self) -> None:
-        assert self._socket is not None
-        try:
-            taken, _ = RESERVE.open(self._socket.accept)
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
-            return
-        except OSError as error:
-            self.dropped["connection_not_accepted"] += 1
-            _log.error("cannot accept a connection from a node: %s", error)
-            loop = asyncio.get_running_loop()
-            loop.remove_reader(self._socket.fileno())
-            self._handle = loop.call_later(ACCEPT_PAUSE_S, self._start)
-            return
+    def _accepted(self, taken: socket.socket, _host: str) -> None:
         if len(self._securing) + len(self._unknown) >= UNKNOWN_MAX:
             self.dropped["connections_full"] += 1
             if len(self._securing) > len(self._unknown):
                 next(iter(self._securing)).cancel()
             else:
                 next(iter(self._unknown)).close()
-        taken.setblocking(False)
         taken.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         task = asyncio.create_task(self._secure(taken), name="securing a connection")
         self._securing[task] = None

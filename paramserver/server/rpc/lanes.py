@@ -25,7 +25,8 @@ from typing import TypeVar
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.mailbox import PostLetter
-from paramserver.consensus.transport.addresses import listening, places
+from paramserver.consensus.transport.addresses import places
+from paramserver.consensus.transport.listening_socket import ListeningSocket
 from paramserver.net import lanes
 from paramserver.net.lane_threads import LaneCallbacks, notify
 from paramserver.server.observe.counters import Counters
@@ -46,8 +47,6 @@ agrees to use a lane.
 UNKNOWN_MAX = 32
 """The most connections that may be waiting without having sent a key."""
 BACKLOG = 128
-ACCEPT_PAUSE_S = 1.0
-"""How long to pause after `accept` fails, for example because the process has run out of file descriptors."""
 
 
 @dataclass(slots=True)
@@ -84,41 +83,38 @@ class LaneListener:
         self.lanes_max = lanes_max
         self._stall_ms = stall_ms
         self._counters = counters
-        self._socket: socket.socket | None = None
+        self._listening: ListeningSocket | None = None
         self.port = 0
         self._offered: dict[bytes, asyncio.Future[lanes.Lane]] = {}
         self._unknown: dict[socket.socket, UnidentifiedConnection] = {}
-        self._pause: asyncio.TimerHandle | None = None
         self.open = 0
         """The number of lanes in use."""
         self.threads = LaneThreadPool()
 
     def listen(self, address: str) -> None:
         """Listen at host:port. Raise `OSError` if that fails."""
-        self._socket = listening(places(address)[0], BACKLOG)
-        self.port = self._socket.getsockname()[1]
-        self._accept_again()
+        failed = partial(self._counters.add, "lanes_not_accepted")
+        self._listening = ListeningSocket(places(address)[0], BACKLOG, "a client connection", self._accepted, failed)
+        self.port = self._listening.port
+        self._listening.start()
 
     def close(self) -> None:
         self.threads.close()
-        if self._pause is not None:
-            self._pause.cancel()
         for task in self._securing:
             task.cancel()
         for connection in tuple(self._unknown):
             self._drop(connection)
         for waiting in self._offered.values():
             waiting.cancel()
-        if self._socket is not None:
-            asyncio.get_running_loop().remove_reader(self._socket.fileno())
-            self._socket.close()
-            self._socket = None
+        if self._listening is not None:
+            self._listening.close()
+            self._listening = None
 
     # --- Offers
 
     def offer(self) -> lanes.LaneOffer | None:
         """Create an offer with a new key. Return None if the listener is closed or has reached `lanes_max`."""
-        if self._socket is None or self.open + len(self._offered) >= self.lanes_max:
+        if self._listening is None or self.open + len(self._offered) >= self.lanes_max:
             return None
         offer = lanes.LaneOffer(self.port, secrets.token_bytes(lanes.KEY_BYTES))
         self._offered[offer.key] = asyncio.get_running_loop().create_future()
@@ -148,24 +144,7 @@ class LaneListener:
 
     # --- Incoming connections
 
-    def _accept_again(self) -> None:
-        if self._socket is not None:
-            asyncio.get_running_loop().add_reader(self._socket.fileno(), self._accept)
-
-    def _accept(self) -> None:
-        assert self._socket is not None
-        loop = asyncio.get_running_loop()
-        try:
-            connection, (host, *_) = self._socket.accept()
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
-            return
-        except OSError as error:
-            self._counters.add("lanes_not_accepted")
-            log.error("cannot accept a client connection: %s", error)
-            loop.remove_reader(self._socket.fileno())
-            self._pause = loop.call_later(ACCEPT_PAUSE_S, self._accept_again)
-            return
-        connection.setblocking(False)
+    def _accepted(self, connection: socket.socket, host: str) -> None:
         if self._secure is None:
             self._await_hello(connection, host)
             return

@@ -31,7 +31,7 @@ async def serving(take: http.Taker = count) -> AsyncIterator[tuple[http.HttpServ
     server.bind("127.0.0.1:0")
     await server.start()
     try:
-        yield server, server._sockets[0].getsockname()[1]
+        yield server, server._sockets[0].port
     finally:
         server.close()
 

@@ -105,7 +105,7 @@ def test_a_queued_request_is_dropped_if_its_client_has_left() -> None:
         await service._server.start()
         connections = []
         for number, leaves in enumerate((True, True, False)):
-            reader, writer = await asyncio.open_connection(*service._server._sockets[0].getsockname())
+            reader, writer = await asyncio.open_connection("127.0.0.1", service._server._sockets[0].port)
             connections.append((reader, writer))
             writer.write(b"POST /predict HTTP/1.1\r\nConnection: close\r\nContent-Length: 1\r\n\r\n%d" % number)
             if leaves:

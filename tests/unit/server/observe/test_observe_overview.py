@@ -107,7 +107,7 @@ def test_http_server_closes_excess_connections_and_recovers() -> None:
 
         server = http.HttpServer({"/": page})
         server.bind("127.0.0.1:0")
-        port = server._sockets[0].getsockname()[1]
+        port = server._sockets[0].port
         await server.start()
         try:
             silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(http.CONNECTIONS_MAX)]
