@@ -10,7 +10,7 @@ import contextlib
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import paramserver
@@ -44,6 +44,22 @@ def shielded(module: str, *words: str) -> list[str]:
     # -P keeps the working directory off `sys.path`, so that the user's modules cannot shadow the ones that we import.
     flags = () if Path(paramserver.__file__).parents[1] == Path.cwd() else ("-P",)
     return [sys.executable, "-I", "-S", "-c", _SHIELD, sys.executable, *flags, "-m", module, *words]
+
+
+def server_process(
+    node: int, addresses: Sequence[str], data: Path, flags: Sequence[str], settings: Mapping[str, str]
+) -> Child:
+    """Return a server that has not been started. `addresses` begins with node 1, and the log is next to `data`.
+
+    The server inherits the launcher's PARAMSERVER_* variables, except those in `settings`, whose keys omit the prefix.
+    """
+    members = ",".join(f"{number}={address}" for number, address in enumerate(addresses, 1))
+    command = shielded("paramserver", "server", "--node", str(node), "--members", members, "--data-dir", str(data))
+    own = {
+        f"PARAMSERVER_{name}": value
+        for name, value in {"CONFIG": "", "JOIN": "", "REQUIRE_TLS": "", **settings}.items()
+    }
+    return Child(f"server {node}", [*command, *flags], data.with_name(f"server-{node}.log"), environment=own)
 
 
 @contextlib.contextmanager

@@ -17,16 +17,13 @@ from pathlib import Path
 from paramserver.cli import codes, flags
 from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.launcher.addresses import host_of
-from paramserver.cli.launcher.children import Servers, shielded
+from paramserver.cli.launcher.children import Servers, server_process
 from paramserver.cli.launcher.job import Job
 from paramserver.cli.launcher.machines import MachineRole
 from paramserver.cli.launcher.servers import STATE_FILE
-from paramserver.processes.child import Child
 from paramserver.server.catalogue.bootstrap import GROWTH_SERVERS
 
 REPLICAS = 3
-_GROW_TO = "PARAMSERVER_GROW_TO"
-_NOT_INHERITED = ("CONFIG", "JOIN", "REQUIRE_TLS")
 
 
 class HostServer:
@@ -52,11 +49,9 @@ class HostServer:
         self._node = node = place.node_rank + 1
         self._lock(stack)
         address = place.hosts[place.node_rank] if node <= len(place.hosts) else None
-        members = ",".join(f"{number}={one}" for number, one in enumerate(place.hosts, 1))
-        command = shielded("paramserver", "server", "--node", str(node), "--members", members, *words)
-        command += ["--data-dir", str(self._directory / str(node))]
+        words = list(words)
         if place.secret is None:
-            command.append("--allow-remote")
+            words.append("--allow-remote")
         else:
             from paramserver.admin.certificates import from_secret
 
@@ -64,10 +59,9 @@ class HostServer:
             from_secret(files, place.secret, address and address.rpartition(":")[0].strip("[]"))
             for flag, name in zip(flags.TLS, ("ca.crt", "client.crt", "client.key"), strict=True):
                 os.environ[flag.environment] = str(files / name)
-            command += ["--require-tls", "--tls-cert", str(files / "node.crt"), "--tls-key", str(files / "node.key")]
-        unset = {f"PARAMSERVER_{name}": "" for name in _NOT_INHERITED}
-        environment = {**unset, _GROW_TO: os.environ.get(_GROW_TO, str(GROWTH_SERVERS))}
-        self._server = Child(f"server {node}", command, self._directory / f"server-{node}.log", environment=environment)
+            words += ["--require-tls", "--tls-cert", str(files / "node.crt"), "--tls-key", str(files / "node.key")]
+        settings = {"GROW_TO": os.environ.get("PARAMSERVER_GROW_TO", str(GROWTH_SERVERS))}
+        self._server = server_process(node, place.hosts, self._directory / str(node), words, settings)
         self._children = Servers([self._server] if address else [], say)
 
     @contextmanager

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from paramserver.cli import codes
 from paramserver.cli.codes import CommandError, UsageProblems
-from paramserver.cli.launcher.children import Servers, shielded
+from paramserver.cli.launcher.children import Servers, server_process
 from paramserver.cli.launcher.job import Job
 from paramserver.cli.launcher.workers import how_it_ended
 from paramserver.common.atomic_files import NEW, write_atomically
@@ -33,8 +33,8 @@ NODES = 3
 READY_TIMEOUT_S = 300.0
 """The limit is high because a server verifies its log after a crash, which takes a long time for a large model."""
 STATE_FILE = "local-servers.json"
-_NOT_INHERITED = ("CONFIG", "JOIN", "LISTEN", "PEER_LISTEN", "LANE_LISTEN", "METRICS_LISTEN", "DIAL", "REQUIRE_TLS")
-"""The PARAMSERVER_* variables that do not apply to unencrypted loopback servers. The servers inherit all others."""
+_NOT_INHERITED = dict.fromkeys(("LISTEN", "PEER_LISTEN", "LANE_LISTEN", "METRICS_LISTEN", "DIAL"), "")
+"""The PARAMSERVER_* variables that do not apply to loopback servers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,6 @@ class LocalServers:
     ) -> None:
         self._directory = directory.absolute()
         self._say = say
-        self._flags = flags
         lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         stack.callback(os.close, lock)
         try:
@@ -74,9 +73,13 @@ class LocalServers:
         self._state = self._read()
         self._exclude_copies(stack)
         self._reserve_ports(stack)
-        self._addresses = {node: f"{ReservedPorts.host}:{port}" for node, port in enumerate(self._state.ports, 1)}
-        self.endpoints = ",".join(self._addresses.values())
-        self._servers = {node: self._server(node) for node in self._addresses}
+        self._addresses = [f"{ReservedPorts.host}:{port}" for port in self._state.ports]
+        self.endpoints = ",".join(self._addresses)
+        flags = ["--token", self._state.token, *flags]
+        self._servers = {
+            node: server_process(node, self._addresses, self._directory / f"node-{node}", flags, _NOT_INHERITED)
+            for node in range(1, NODES + 1)
+        }
         self._children = Servers(list(self._servers.values()), say)
 
     @contextmanager
@@ -90,7 +93,7 @@ class LocalServers:
             stack.callback(self._children.stop)
             for node, server in self._servers.items():
                 server.start()
-                self._say(f"server {node} at {self._addresses[node]}, process {server.pid}, log {server.log}")
+                self._say(f"server {node} at {self._addresses[node - 1]}, process {server.pid}, log {server.log}")
             self._await_ready()
             self._write(replace(self._state, bootstrapped=True))
             self._say(f"servers are ready: paramserver status --servers {self.endpoints}")
@@ -110,14 +113,6 @@ class LocalServers:
             job.fail(codes.UNREACHABLE, "a majority of the servers is down:")
 
     # --- processes
-
-    def _server(self, node: int) -> Child:
-        command = shielded("paramserver", "server")
-        members = ",".join(f"{one}={address}" for one, address in self._addresses.items())
-        command += ["--node", str(node), "--members", members, "--token", self._state.token]
-        command += ["--data-dir", str(self._directory / f"node-{node}"), *self._flags]
-        unset = {f"PARAMSERVER_{name}": "" for name in _NOT_INHERITED}
-        return Child(f"server {node}", command, self._directory / f"server-{node}.log", environment=unset)
 
     def _await_ready(self) -> None:
         # Watch all servers at once. If one exits during a cluster's first start, the others never become ready.
