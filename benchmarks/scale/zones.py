@@ -1,10 +1,10 @@
-"""Simulates the loss of one of three zones during a rebalance (`paramserver.lab.simulation.zones`)."""
+"""Simulates the loss of one of three zones during a rebalance (`tests.simulation.zones`)."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from paramserver.lab.simulation.zones import run_zone_seed
+from tests.simulation.zones import run_zone_seed
 
 
 def measure(quick: bool) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from paramserver.lab.simulation.publishing import run_publishing_seed
+from tests.simulation.publishing import run_publishing_seed
 
 REQUIRED_EVENTS = (
     "publisher killed",

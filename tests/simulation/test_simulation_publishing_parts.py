@@ -3,8 +3,8 @@
 import pytest
 
 from paramserver.consensus.simulation.errors import Violated
-from paramserver.lab.simulation.publishing_parts import run_parts_seed
-from paramserver.lab.simulation.publishing_runs import run_trainer_runs_seed
+from tests.simulation.publishing_parts import run_parts_seed
+from tests.simulation.publishing_runs import run_trainer_runs_seed
 
 REQUIRED_EVENTS = (
     "publisher killed",
@@ -19,7 +19,7 @@ REQUIRED_EVENTS = (
 def test_all_parts_of_a_version_have_same_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
     """The publishing processes learn of rollbacks at different times. No version mixes parts from before and after."""
     # A run publishes only a few versions, so most runs would have no rollback at the default rate.
-    monkeypatch.setattr("paramserver.lab.simulation.publishing_parts.ROLLBACK_PERCENT", 50)
+    monkeypatch.setattr("tests.simulation.publishing_parts.ROLLBACK_PERCENT", 50)
     reports = [run_parts_seed(seed) for seed in (1, 4, 7)]
     for report in reports:
         report.raise_if_failed()

@@ -2,8 +2,8 @@
 
 import pytest
 
-from paramserver.lab.simulation.zones import run_zone_seed
 from paramserver.server.catalogue.placement.balance import Balance
+from tests.simulation.zones import run_zone_seed
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 60))])

@@ -7,7 +7,7 @@ package builds on `paramserver.consensus.simulation`. Read the modules in this o
 * `training` tests the data groups alone, and `system` tests complete servers and clients.
 * `server`, `worker`, `changer` and `operator` are simulated processes. `calls` and `line` connect them.
 * `reference` and `course` compute the expected weights.
-* `elastic`, `counting`, `recipe`, `locks`, `tables`, `publishing` and `zones` each test one feature.
+* `elastic`, `counting`, `recipe`, `locks` and `tables` each test one feature.
 """
 
 from paramserver.lab.simulation.training import run_seed

@@ -22,7 +22,7 @@ from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.consensus.storage.wal.wal import Wal
-from paramserver.consensus.transport.memory import MemoryNetwork
+from tests.unit.consensus.runtime.memory_network import MemoryNetwork
 
 CLUSTER = b"c" * 16
 SEGMENT_BYTES = 64 << 10

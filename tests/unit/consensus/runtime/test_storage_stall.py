@@ -13,8 +13,8 @@ from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.consensus.storage.wal.wal import Wal
-from paramserver.consensus.transport.memory import MemoryNetwork
 from tests.unit.consensus.runtime.cluster import CLUSTER, Clock, Journal, Listener, WorkerThreads
+from tests.unit.consensus.runtime.memory_network import MemoryNetwork
 
 TICK_MS = 10
 

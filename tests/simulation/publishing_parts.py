@@ -15,15 +15,6 @@ import numpy as np
 
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.report import Report
-from paramserver.lab.simulation.publishing import (
-    AGAIN_MS,
-    NAME,
-    PAUSE_MS,
-    ROLLBACK_PERCENT,
-    TIMEOUT_S,
-    PublishingLoad,
-    SimulatedClient,
-)
 from paramserver.lab.simulation.system import draw_system_case, run_load
 from paramserver.model.spec import NonFinite
 from paramserver.server.catalogue.state import ModelRecord
@@ -33,6 +24,15 @@ from paramserver.worker.publish.contents import packed
 from paramserver.worker.publish.parts import PartPublishing
 from paramserver.worker.publish.publishing import Retention
 from paramserver.worker.publish.subscriber import Weights
+from tests.simulation.publishing import (
+    AGAIN_MS,
+    NAME,
+    PAUSE_MS,
+    ROLLBACK_PERCENT,
+    TIMEOUT_S,
+    PublishingLoad,
+    SimulatedClient,
+)
 
 PARTS = 2
 DEAF_PERCENT = 60
