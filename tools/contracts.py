@@ -43,21 +43,14 @@ class MayImportOnly(Contract):
 
 
 class NoCycles(Contract):
-    """No module outside `exempt` imports itself through other modules, even under `TYPE_CHECKING` or in a function.
+    """No module imports itself through other modules, even under `TYPE_CHECKING` or in a function.
 
     The built-in `acyclic_siblings` treats each subpackage as one unit. That rejects a feature whose records are
     imported by a shared module while its request handlers import that module.
     """
 
-    exempt: Any = fields.SetField(subfield=fields.StringField())
-
     def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
-        exempt = set(self.exempt)
-        if missing := sorted(exempt - graph.modules):
-            raise ValueError(f"no such module: {', '.join(missing)}")
-        imports = {
-            one: graph.find_modules_directly_imported_by(one) for one in graph.modules if not within(one, exempt)
-        }
+        imports = {one: graph.find_modules_directly_imported_by(one) for one in graph.modules}
         try:
             graphlib.TopologicalSorter(imports).prepare()
         except graphlib.CycleError as error:

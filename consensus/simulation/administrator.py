@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from paramserver.consensus.core.configuration import members_of, next_replica_of
 from paramserver.consensus.core.dataclass import dataclass
@@ -27,13 +26,11 @@ from paramserver.consensus.core.interface import (
     Status,
 )
 from paramserver.consensus.runtime.interface import CreateOutcome, Refused
+from paramserver.consensus.simulation.interface import ClusterParts
+from paramserver.consensus.simulation.node import SimulatedNode
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.quorums import minority_at_most
 from paramserver.consensus.simulation.schedule import MS, stream
-
-if TYPE_CHECKING:
-    from paramserver.consensus.simulation.cluster import Cluster
-    from paramserver.consensus.simulation.node import SimulatedNode
 
 LOOK_MS = (20, 120)
 HASTY_LOOK_MS = (1, 20)
@@ -55,7 +52,7 @@ class _Goal:
 
 
 class Administrator:
-    def __init__(self, cluster: Cluster, seed: int, *, hasty: bool = False) -> None:
+    def __init__(self, cluster: ClusterParts, seed: int, *, hasty: bool = False) -> None:
         """With `hasty`, the administrator changes two voters at once when it can, sends requests to newly elected
         leaders, and does not wait for its previous request to commit.
         """

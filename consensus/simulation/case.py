@@ -15,9 +15,9 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
 from paramserver.consensus.simulation.cluster import SimulationOptions, small_runtime_options
 from paramserver.consensus.simulation.faults import Fault
-from paramserver.consensus.simulation.node import GroupSpec
 from paramserver.consensus.simulation.plans import draw_faults
 from paramserver.consensus.simulation.profile import Profile, draw_profile
+from paramserver.consensus.simulation.roster import GroupSpec
 from paramserver.consensus.simulation.schedule import stream
 from paramserver.consensus.storage.options import WalOptions
 

@@ -32,11 +32,11 @@ from paramserver.consensus.simulation.errors import Misused, Violated
 from paramserver.consensus.simulation.fault_injector import FaultInjector
 from paramserver.consensus.simulation.faults import Fault
 from paramserver.consensus.simulation.network import Network, Wire
-from paramserver.consensus.simulation.node import GroupSpec, SimulatedNode, SimulationContext
+from paramserver.consensus.simulation.node import SimulatedNode, SimulationContext
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.requests import Requests
-from paramserver.consensus.simulation.roster import Roster
+from paramserver.consensus.simulation.roster import GroupSpec, Roster
 from paramserver.consensus.simulation.safety_monitor import DurableLog, SafetyMonitor
 from paramserver.consensus.simulation.schedule import MS, Scheduler, stream
 from paramserver.consensus.simulation.trace import Trace
@@ -187,8 +187,8 @@ class Cluster:
             overruled=self.roster.overruled,
         )
         self._random = stream(seed, "cluster")
-        self._whole: frozenset[NodeId] = frozenset()
-        """The nodes that were healed and get no more faults."""
+        self.whole: frozenset[NodeId] = frozenset()
+        """The nodes that were healed and get no more faults. Other nodes may stay down."""
         context = SimulationContext(
             seed=seed,
             scheduler=self.scheduler,
@@ -207,7 +207,7 @@ class Cluster:
         for host in self.nodes.values():
             self.network.join(host)
         self.administrator = Administrator(self, seed, hasty=hasty) if administrator else None
-        self._fault_injector = FaultInjector(self, self._plan)
+        self._fault_injector = FaultInjector(self, self._plan, self.administrator, application.crash_clients)
         self.network.piece_arrives = self._fault_injector.piece_arrives
 
     # --- callbacks from nodes (`node.Owner`) ---
@@ -228,7 +228,7 @@ class Cluster:
         self._count(node)
         self.requests.node_gone(node.node)
         self.application.stopped(node.node)
-        if node.node in self._whole:
+        if node.node in self.whole:
             raise Violated(f"node {node.node} exited after it was healed: {reason}")
 
     def _count(self, node: SimulatedNode) -> None:
@@ -275,11 +275,6 @@ class Cluster:
         if (group, replica) in self.roster.impaired or self.roster.hosted(node, group) != replica:
             return None
         return self.nodes[node].durable.get(group)
-
-    @property
-    def whole(self) -> frozenset[NodeId]:
-        """The healed nodes. The set is empty during the fault phase. Nodes outside it may stay down."""
-        return self._whole
 
     def committed(self, group: GroupId) -> int:
         """Return the highest commit index seen on any replica of the group."""
@@ -369,7 +364,7 @@ class Cluster:
         if self.administrator is not None:
             self.administrator.stop_crashes()
         self.network.heal_among(nodes)
-        self._whole = frozenset(nodes)
+        self.whole = frozenset(nodes)
         for node in self.nodes.values():
             # Free disk space on every node, including the nodes that are not healed yet. A leader with a full disk
             # remains the leader, and would block its clients.
@@ -388,10 +383,10 @@ class Cluster:
 
     def give_empty_disk(self, node: SimulatedNode) -> None:
         """Replace a disk on which no replica can run, as an operator would. The node restarts with an empty disk."""
-        whole, self._whole = self._whole, frozenset()
+        whole, self.whole = self.whole, frozenset()
         node.wipe(f"its operator gives it an empty disk: {node.damaged}")
         node.start()
-        self._whole = whole
+        self.whole = whole
 
     def _draw_core(self) -> list[NodeId]:
         """Choose the nodes to heal first. Their intact replicas form a quorum of every group."""

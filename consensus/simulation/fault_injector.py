@@ -7,18 +7,17 @@ remaining faults itself. Injected faults are counted by kind.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
+from paramserver.consensus.simulation.administrator import Administrator
 from paramserver.consensus.simulation.damage import flip_bits, misdirect
 from paramserver.consensus.simulation.faults import DAMAGE_KINDS, LINK_KINDS, Fault, FaultKind, Moment
+from paramserver.consensus.simulation.interface import ClusterParts
 from paramserver.consensus.simulation.node import DIRECTORY, SimulatedNode
 from paramserver.consensus.simulation.schedule import MS, stream
-
-if TYPE_CHECKING:
-    from paramserver.consensus.simulation.cluster import Cluster
 
 Undo = Callable[[], None]
 AWAY_MS = 1000
@@ -34,8 +33,14 @@ def nothing() -> None:
 
 
 class FaultInjector:
-    def __init__(self, cluster: Cluster, plan: tuple[Fault, ...]) -> None:
-        self._cluster = cluster
+    def __init__(
+        self,
+        cluster: ClusterParts,
+        plan: tuple[Fault, ...],
+        administrator: Administrator | None,
+        crash_clients: Callable[[random.Random], None],
+    ) -> None:
+        self._cluster, self._administrator, self._crash_clients = cluster, administrator, crash_clients
         self._plan = plan
         self._ambushes: list[Fault] = []
         self._joint: set[GroupId] = set()
@@ -195,7 +200,7 @@ class FaultInjector:
 
     def _strike_nodes(self, fault: Fault, nodes: list[SimulatedNode]) -> Undo | None:
         if fault.kind is FaultKind.CLIENTS:
-            self._cluster.application.crash_clients(stream(self._cluster.seed, f"crash {fault.at_ms} {fault.amount}"))
+            self._crash_clients(stream(self._cluster.seed, f"crash {fault.at_ms} {fault.amount}"))
             return nothing
         running = [node for node in nodes if node.running]
         if fault.kind in (FaultKind.TRANSFER, FaultKind.MEMBERS):
@@ -282,9 +287,7 @@ class FaultInjector:
             return None
         if fault.kind is FaultKind.MEMBERS:
             source = stream(cluster.seed, f"members {fault.at_ms} {fault.amount}")
-            return (
-                nothing if cluster.administrator is not None and cluster.administrator.change(group, source) else None
-            )
+            return nothing if self._administrator is not None and self._administrator.change(group, source) else None
         voters = cluster.roster.latest(group).voters
         target = voters[fault.amount % len(voters)]
         leaders[-1].later(

@@ -29,7 +29,7 @@ from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.simulation.claims import Claims
 from paramserver.consensus.simulation.network import Network, SimulatedTransport
 from paramserver.consensus.simulation.profile import Profile
-from paramserver.consensus.simulation.roster import Roster
+from paramserver.consensus.simulation.roster import GroupSpec, Roster
 from paramserver.consensus.simulation.safety_monitor import DurableLog
 from paramserver.consensus.simulation.schedule import MS, DriftingClock, Scheduler, stream
 from paramserver.consensus.simulation.threads import SimulatedLogWriter, SimulatedThreads
@@ -46,18 +46,6 @@ from paramserver.consensus.storage.snapshots import SnapshotFiles
 DIRECTORY = "/data"
 CLUSTER = b"simulated-------"
 """The cluster id, which must be 16 bytes long."""
-
-
-@dataclass(frozen=True, slots=True)
-class GroupSpec:
-    """A group, and the nodes of its replicas."""
-
-    group: GroupId
-    configuration: Configuration
-    nodes: Mapping[ReplicaId, NodeId]
-
-    def replica_on(self, node: NodeId) -> ReplicaId | None:
-        return next((replica for replica, at in self.nodes.items() if at == node), None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,16 +7,24 @@ another node.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from paramserver.consensus.core.configuration import members_of
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.simulation.quorums import minority_at_most
 
-if TYPE_CHECKING:
-    from paramserver.consensus.simulation.node import GroupSpec
+
+@dataclass(frozen=True, slots=True)
+class GroupSpec:
+    """A group, and the nodes of its replicas."""
+
+    group: GroupId
+    configuration: Configuration
+    nodes: Mapping[ReplicaId, NodeId]
+
+    def replica_on(self, node: NodeId) -> ReplicaId | None:
+        return next((replica for replica, at in self.nodes.items() if at == node), None)
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,7 @@ WRONG = {
     "each package imports only": ("paramserver/server/rpc", "paramserver.worker.bundled.data"),
     "PyTorch: the products": ("paramserver/worker/adapters/pytorch/common", "paramserver.worker.adapters.pytorch.run"),
     "server: node, services": ("paramserver/server/shard", "paramserver.server.rpc"),
-    "no import cycles outside": ("paramserver/server/catalogue/rounds", "paramserver.server.catalogue.leader"),
+    "no import cycles": ("paramserver/server/catalogue/rounds", "paramserver.server.catalogue.leader"),
     "worker imports only itself": ("worker/bundled/data", "paramserver.server.known_answers"),
     "worker: adapters, API": ("worker/transport", "paramserver.worker.push"),
     "what both ends share": ("paramserver/wire", "paramserver.consensus.core"),
@@ -49,7 +49,7 @@ def broken(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     for number, (directory, module) in enumerate(WRONG.values()):
         (copy / directory / f"wrong{number}.py").write_text(f"def late() -> None:\n    import {module}\n")
     # Close the cycle. An import under TYPE_CHECKING also counts.
-    back = f"paramserver.server.catalogue.rounds.wrong{list(WRONG).index('no import cycles outside')}"
+    back = f"paramserver.server.catalogue.rounds.wrong{list(WRONG).index('no import cycles')}"
     with (copy / "paramserver/server/catalogue/leader.py").open("a") as file:
         file.write(f"if TYPE_CHECKING:\n    import {back}\n")
     done = run(str(BIN / "lint-imports"), "--no-cache", cwd=copy)

@@ -9,10 +9,9 @@ from paramserver.consensus.simulation.administrator import _Goal
 from paramserver.consensus.simulation.churn import draw_churn_case
 from paramserver.consensus.simulation.cluster import Cluster, SimulationOptions
 from paramserver.consensus.simulation.load import LedgerLoad
-from paramserver.consensus.simulation.node import GroupSpec
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.report import Report
-from paramserver.consensus.simulation.roster import Roster
+from paramserver.consensus.simulation.roster import GroupSpec, Roster
 from paramserver.consensus.simulation.run import run_case
 from paramserver.consensus.simulation.schedule import MS
 from tests.mutations import catalogue

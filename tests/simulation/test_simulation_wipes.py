@@ -8,8 +8,9 @@ import pytest
 from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.faults import Fault, FaultKind
-from paramserver.consensus.simulation.node import GroupSpec, SimulatedNode
+from paramserver.consensus.simulation.node import SimulatedNode
 from paramserver.consensus.simulation.report import Report
+from paramserver.consensus.simulation.roster import GroupSpec
 from paramserver.consensus.simulation.run import run_seed
 from paramserver.consensus.storage.interface import Recovery
 

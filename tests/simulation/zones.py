@@ -8,9 +8,9 @@ from dataclasses import replace
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
 from paramserver.consensus.simulation.cluster import Cluster, SimulationOptions
 from paramserver.consensus.simulation.errors import Violated
-from paramserver.consensus.simulation.node import GroupSpec
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.report import Report
+from paramserver.consensus.simulation.roster import GroupSpec
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.operator import SimulatedOperator
 from paramserver.lab.simulation.system import SystemLoad

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
@@ -18,6 +17,7 @@ from paramserver.consensus.simulation.node import CLUSTER
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
+from paramserver.lab.simulation.interface import System
 from paramserver.lab.simulation.reference import Training
 from paramserver.numerics.types import float32
 from paramserver.wire.block_runs import blocks_in
@@ -31,9 +31,6 @@ from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
 from paramserver.worker.errors import FailedPrecondition, NotFound
 from paramserver.worker.transport.network import Network
-
-if TYPE_CHECKING:
-    from paramserver.lab.simulation.system import SystemLoad
 
 PAUSE_MS = (20, 600)
 LIFE_MS = (300, 2500)
@@ -63,7 +60,7 @@ class SimulatedChanger:
     name = "changer"
 
     def __init__(
-        self, system: SystemLoad, *, keeping: bool = False, cutting: bool = False, stall_s: float | None = None
+        self, system: System, *, keeping: bool = False, cutting: bool = False, stall_s: float | None = None
     ) -> None:
         """With `keeping`, the client also loads its checkpoints and deletes the model.
 

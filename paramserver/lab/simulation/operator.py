@@ -10,7 +10,6 @@ import asyncio
 import random
 from collections.abc import Callable, Sequence
 from hashlib import sha256
-from typing import TYPE_CHECKING
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import GroupId, NodeId
@@ -18,10 +17,8 @@ from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import stream
 from paramserver.lab.simulation.calls import Caller, node_of
+from paramserver.lab.simulation.interface import System
 from paramserver.v1 import paramserver_pb2 as pb
-
-if TYPE_CHECKING:
-    from paramserver.lab.simulation.system import SystemLoad
 
 PAUSE_MS = (20, 400)
 """The delay between a response and the next request."""
@@ -32,7 +29,7 @@ CALL_TIMEOUT_S = 2.0
 class SimulatedOperator:
     """Sends random requests about these nodes and groups. The last of `nodes` starts without replicas."""
 
-    def __init__(self, system: SystemLoad, nodes: Sequence[NodeId], groups: Sequence[GroupId]) -> None:
+    def __init__(self, system: System, nodes: Sequence[NodeId], groups: Sequence[GroupId]) -> None:
         self._system = system
         self._nodes = list(nodes)
         self._groups = list(groups)

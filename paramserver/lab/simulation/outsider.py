@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.errors import Violated
@@ -18,6 +17,7 @@ from paramserver.consensus.simulation.node import CLUSTER
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
+from paramserver.lab.simulation.interface import System
 from paramserver.model.spec import ModelSpec
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster
@@ -26,9 +26,6 @@ from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
 from paramserver.worker.errors import FailedPrecondition
-
-if TYPE_CHECKING:
-    from paramserver.lab.simulation.system import SystemLoad
 
 PAUSE_MS = (50, 800)
 PATIENCE_S = 2.0
@@ -40,7 +37,7 @@ FOLDERS = frozenset({b"emptied since..."})
 class SimulatedOutsider:
     name = "outsider"
 
-    def __init__(self, system: SystemLoad, nodes: Sequence[NodeId], spec: ModelSpec) -> None:
+    def __init__(self, system: System, nodes: Sequence[NodeId], spec: ModelSpec) -> None:
         self._system = system
         self._nodes = {node: NodeAddress(node, address_of(node)) for node in nodes}
         self._spec = replace(spec, name="stray")

@@ -16,7 +16,6 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -24,6 +23,7 @@ from paramserver.common.conditions import Condition
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.course import Course
+from paramserver.lab.simulation.interface import System
 from paramserver.lab.simulation.recipe_reference import Attempt, Recipe
 from paramserver.lab.simulation.reference import Array
 from paramserver.lab.simulation.worker import REST_S, STEP_TIMEOUT_S, SimulatedWorker
@@ -39,9 +39,6 @@ from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.local_update import LocalStep
 from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.tensors import Tensors
-
-if TYPE_CHECKING:
-    from paramserver.lab.simulation.system import SystemLoad
 
 KEY = "tracked"
 
@@ -73,7 +70,7 @@ class Script:
 
 
 class RecipeWorker(SimulatedWorker):
-    def __init__(self, system: SystemLoad, rank: int, script: Script) -> None:
+    def __init__(self, system: System, rank: int, script: Script) -> None:
         super().__init__(system, rank)
         self._script = script
         self._recipe = script.recipe

@@ -7,7 +7,7 @@ RPC or a group listener runs on that instance's event loop.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -17,6 +17,7 @@ from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
 from paramserver.consensus.simulation.node import CLUSTER, SimulatedNode
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, Service, address_of, node_of
+from paramserver.lab.simulation.interface import System
 from paramserver.net.identity import ClusterIdentity, Metadata, checker
 from paramserver.server import assembly
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
@@ -31,14 +32,11 @@ from paramserver.server.security.clock import ClusterClock
 from paramserver.server.shard.leader import ShardLeader
 from paramserver.v1 import paramserver_pb2 as pb
 
-if TYPE_CHECKING:
-    from paramserver.lab.simulation.system import SystemLoad
-
 
 class Watched(CatalogueMachine):
     """The metadata group's state machine, extended to report every changed model to the simulation."""
 
-    def __init__(self, data_groups: tuple[GroupId, ...], system: SystemLoad) -> None:
+    def __init__(self, data_groups: tuple[GroupId, ...], system: System) -> None:
         super().__init__(data_groups)
         self._system = system
 
@@ -178,7 +176,7 @@ async def _at_once(work: Callable[[], None]) -> None:
 
 
 class SimulatedServer:
-    def __init__(self, system: SystemLoad, node: NodeId, layout: Mapping[GroupId, Configuration]) -> None:
+    def __init__(self, system: System, node: NodeId, layout: Mapping[GroupId, Configuration]) -> None:
         self._system = system
         self._node = node
         self._host = system.cluster.nodes[node]

@@ -21,10 +21,11 @@ from paramserver.consensus.runtime.interface import GroupListener, StateMachine
 from paramserver.consensus.simulation.case import Case, draw_options
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.errors import Violated
-from paramserver.consensus.simulation.node import GroupSpec, SimulatedNode
+from paramserver.consensus.simulation.node import SimulatedNode
 from paramserver.consensus.simulation.plans import draw_faults
 from paramserver.consensus.simulation.profile import draw_profile
 from paramserver.consensus.simulation.report import Report
+from paramserver.consensus.simulation.roster import GroupSpec
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.consensus.simulation.wire import through_codec
 from paramserver.lab.simulation.calls import Service
@@ -225,7 +226,7 @@ class SystemLoad:
         """Whether some nodes have not recovered from their faults yet. Work that needs the metadata group may have to
         wait for them.
         """
-        return len(self.cluster._whole) < len(self.cluster.nodes)
+        return len(self.cluster.whole) < len(self.cluster.nodes)
 
     def waits_for(self) -> str:
         waiting = [

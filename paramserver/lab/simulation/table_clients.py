@@ -9,12 +9,13 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import stream
 from paramserver.lab.simulation.changer import SimulatedChanger
 from paramserver.lab.simulation.course import Course
+from paramserver.lab.simulation.interface import System
 from paramserver.lab.simulation.recipe_worker import RecipeWorker
 from paramserver.lab.simulation.table_run import HASHES, TableRun
 from paramserver.lab.simulation.worker import SimulatedWorker
@@ -36,10 +37,11 @@ from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.consistency import ANY, LINEARIZABLE
 from paramserver.worker.types.tensors import Tensors
 
-if TYPE_CHECKING:
-    from paramserver.lab.simulation.tables import TableLoad
-
 READ_S = 2.0
+
+
+class TableSystem(System, Protocol):
+    tables: TableRun
 
 
 async def checked_lookup(
@@ -58,7 +60,7 @@ class TableWorker(SimulatedWorker):
     """A worker that wraps the engine's methods so that the inherited training loop also looks up and pushes rows."""
 
     async def _train(self, engine: Engine, tensors: Tensors, course: Course) -> None:
-        self._tables = cast("TableLoad", self._system).tables
+        self._tables = cast(TableSystem, self._system).tables
         begin, wait, pull = engine.begin, engine.wait, engine.pull
 
         def begin_with_rows(*arguments: Any) -> StepInFlight:
@@ -134,7 +136,7 @@ class TableChanger(SimulatedChanger):
     """
 
     async def _save(self, saver: Saver, model: Description) -> None:
-        system, catalogue = cast("TableLoad", self._system), saver._catalogue
+        system, catalogue = cast(TableSystem, self._system), saver._catalogue
         reader = RowReader(
             network=saver._network,
             cluster=saver._cluster,

@@ -11,7 +11,7 @@ import asyncio
 import random
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import numpy as np
 
@@ -22,6 +22,7 @@ from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
 from paramserver.lab.simulation.course import Course
+from paramserver.lab.simulation.interface import System
 from paramserver.lab.simulation.reader import Reader
 from paramserver.model.spec import Mode
 from paramserver.wire.frames import PushKind
@@ -39,9 +40,6 @@ from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.tensors import Tensors
 
-if TYPE_CHECKING:
-    from paramserver.lab.simulation.system import SystemLoad
-
 T = TypeVar("T")
 
 THINK_MS = (0, 20)
@@ -55,7 +53,7 @@ class SimulatedWorker:
     network: type[SimulatedNetwork] = SimulatedNetwork
     engine: type[Engine] = Engine
 
-    def __init__(self, system: SystemLoad, rank: int) -> None:
+    def __init__(self, system: System, rank: int) -> None:
         self.rank = rank
         self.life = 0
         self.step = 0
