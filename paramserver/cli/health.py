@@ -7,6 +7,7 @@ command starts quickly.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import time
 from collections.abc import Mapping, Sequence
@@ -42,6 +43,11 @@ FLAGS = (
     Flag("--timeout", "how long to wait for each node", flags.number(0.05, 600), 2.0, "SECONDS"),
 )
 CATALOGUE_GROUP = 0
+SURVEY_S = 1.5
+"""The extra time allowed for the request to the leader of the metadata group (group 0).
+
+That leader queries all nodes before it responds, and waits up to one second for unresponsive nodes.
+"""
 PAUSE_S = 0.25
 """The interval between polls."""
 
@@ -53,7 +59,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
     until = time.monotonic() + values["wait"]
     committed: dict[int, int] | None = None
     while True:
-        answers, groups = look(values["servers"], values["timeout"])
+        answers, view = look(values["servers"], values["timeout"])
+        groups = serving(answers, view)
         silent = [answer for answer in answers if isinstance(answer, status.UnreachableNode)]
         # Under load, followers always trail the leader slightly. So a follower counts as caught up if it has all
         # entries that were committed at the previous poll.
@@ -81,19 +88,20 @@ def run(values: flags.Values, problems: list[str]) -> int:
     return codes.CHECK_FAILED if status.reached(answers) else codes.UNREACHABLE
 
 
-def look(servers: Sequence[str], timeout_s: float) -> tuple[Sequence[Answer], dict[int, int]]:
-    """Query all nodes. Return their responses, and a map from each group to its leader's node (see `serving`)."""
+def look(servers: Sequence[str], timeout_s: float, blocks: bool = False) -> tuple[Sequence[Answer], ClusterView | None]:
+    """Query all nodes. Return their responses, and the cluster as the metadata group's leader sees it, or None."""
     from paramserver.admin import status
-    from paramserver.cli.status import SURVEY_S, placement
+    from paramserver.admin.requests import Admin, AdminError
     from paramserver.common.errors import Refusal
 
     try:
-        answers = status.ask_cluster(servers, timeout_s=timeout_s)
+        answers = status.ask_cluster(servers, blocks=blocks, timeout_s=timeout_s)
     except Refusal as refusal:
         raise CommandError(refusal.message, refusal.hint, code=codes.USAGE) from None
-    leader = status.leader_of(answers, CATALOGUE_GROUP)
-    view = placement(leader.address, timeout_s + SURVEY_S) if leader is not None else None
-    return answers, serving(answers, view)
+    if (leader := status.leader_of(answers, CATALOGUE_GROUP)) is not None:
+        with contextlib.suppress(AdminError):
+            return answers, Admin([leader.address], timeout_s=timeout_s + SURVEY_S).members()
+    return answers, None
 
 
 def serving(answers: Sequence[Answer], view: ClusterView | None) -> dict[int, int]:

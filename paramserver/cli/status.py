@@ -1,4 +1,4 @@
-"""Implements `paramserver status`, which shows the state of every node, Raft group and model.
+"""Implements `paramserver status`, which shows the health, then the models and runs, then the nodes and groups.
 
 A node that does not respond is listed as unreachable. The command fails only if no node responds.
 """
@@ -12,8 +12,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from paramserver.cli import codes, flags, load, runs, table_usage
-from paramserver.cli.codes import CommandError
+from paramserver.cli import codes, flags, health, load, runs, table_usage
 from paramserver.cli.flags import Flag
 from paramserver.cli.groups import marks, stops, unanswered, underway
 from paramserver.cli.text import SENTENCE_MAX, escape, table, terminal_width, wrapped
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
         UnreachableNode,
     )
 
-DESCRIPTION = "Show the cluster's nodes, groups, replicas, models and load, and whether the replicas' digests match."
+DESCRIPTION = "Show the cluster's health, models, runs and tables, followed by its nodes, groups and load."
 EPILOG = "example:\n  paramserver status --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103\n"
 FLAGS = (
     flags.SERVERS,
@@ -37,13 +36,8 @@ FLAGS = (
     Flag("--json", "print one JSON object"),
     Flag("--timeout", "how long to wait for each node", flags.number(0.05, 600), 2.0, "SECONDS"),
 )
-CATALOGUE_GROUP = 0
-SURVEY_S = 1.5
-"""The extra time allowed for the request to the leader of the metadata group (group 0).
-
-That leader queries all nodes before it responds, and waits up to one second for unresponsive nodes.
-"""
 ROLES_SHOWN = ("voter", "learner", "incoming", "outgoing")
+MODEL_HEAD = ("id", "generation", "state", "parameters", "view", "ranks", "group:blocks", "version", "digests")
 DIGEST_SHOWN = 12
 """The number of characters of a digest that tables show. --json prints the complete digest."""
 
@@ -51,14 +45,9 @@ DIGEST_SHOWN = 12
 def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "status")
     from paramserver.admin import status
-    from paramserver.common.errors import Refusal
 
-    try:
-        answers = status.ask_cluster(values["servers"], blocks=True, timeout_s=values["timeout"])
-    except Refusal as refusal:
-        raise CommandError(refusal.message, refusal.hint, code=codes.USAGE) from None
-    leader = status.leader_of(answers, CATALOGUE_GROUP)
-    view = placement(leader.address, values["timeout"] + SURVEY_S) if leader is not None else None
+    answers, view = health.look(values["servers"], values["timeout"], blocks=True)
+    leader = status.leader_of(answers, health.CATALOGUE_GROUP)
     # A run is a published model, whose versions are models named NAME@NUMBER.
     names = {one.name.rpartition("@")[0] for node in status.reached(answers) for one in node.models} - {""}
     stored = runs.summaries(values["servers"], sorted(names), values["timeout"]) if names and leader else []
@@ -73,16 +62,6 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if not status.reached(answers):
         raise unanswered(answers)
     return codes.OK
-
-
-def placement(leader: str, timeout_s: float) -> ClusterView | None:
-    """Return the cluster as the leader of the metadata group sees it, or None if that leader does not respond."""
-    from paramserver.admin.requests import Admin, AdminError
-
-    try:
-        return Admin([leader], timeout_s=timeout_s).members()
-    except AdminError:
-        return None
 
 
 def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[str, Any]:
@@ -120,11 +99,19 @@ def lines(
     stored: Sequence[dict[str, Any]] = (),
 ) -> list[str]:
     """Format the status and the `stored` runs. Tables are at most `width` columns wide; messages are not wrapped."""
-    from paramserver.admin import status, zones
+    from paramserver.admin import status
 
     nodes = status.reached(answers)
+    models, run_names = _models(nodes), {escape(one["name"]) for one in stored}
+    internal = [row for row in models if "@" in row[0] or row[0] in run_names]
+    own = [row for row in models if "@" not in row[0] and row[0] not in run_names]
     node_head = ("node", "address", "state", "incarnation", "version", "kernels")
-    out = [f"cluster {escape(nodes[0].cluster)}" if nodes else "cluster unknown"]
+    out = _health(answers, view, models)
+    if own or not stored:
+        out += ["", *(table(("model", *MODEL_HEAD), own, width) if own else ["no models yet"])]
+    out += _runs(stored, width)
+    out += table_usage.lines(table_usage.usage(answers), width)
+    out += ["", f"cluster {escape(nodes[0].cluster)}" if nodes else "cluster unknown"]
     out += [f"protocol {escape(one)}" for one in sorted({node.protocol for node in nodes})] + [""]
     out += table(node_head, [*(_node(answer, view) for answer in answers), *_removed(answers, view)], width)
     out += _loads(nodes, width)
@@ -138,11 +125,16 @@ def lines(
     ]  # fmt: skip
     out += ["", *table(head, sorted(rows, key=lambda row: (int(row[0]), int(row[1]))), width, keys=2)]
     out += load.lines(answers, width)
-    out += _models(nodes, width)
-    out += _runs(stored, width)
-    out += table_usage.lines(table_usage.usage(answers), width)
-    if blocks:
-        out += _blocks(nodes, width)
+    if internal:
+        out += ["", *table(("internal model", *MODEL_HEAD), internal, width)]
+    return out + _blocks(nodes, width) if blocks else out
+
+
+def _health(answers: Sequence[Answer], view: ClusterView | None, models: Sequence[tuple[str, ...]]) -> list[str]:
+    """Return the verdict, followed by one line per problem. Only UNAVAILABLE makes `paramserver health` fail."""
+    from paramserver.admin import status, zones
+
+    nodes = status.reached(answers)
     problems = stops(answers) + [f"! {escape(one, SENTENCE_MAX)}" for one in zones.zone_warnings(answers)]
     problems += [
         f"! node {node.node}, group {group.group}: "
@@ -158,9 +150,14 @@ def lines(
         # An alarm may repeat a group's problem, which was listed above. Skip such alarms.
         if not any(group.problem and group.problem in alarm for group in node.groups)
     ]
-    if problems:
-        out += ["", *problems]
-    return out
+    removed = {one.address for one in view.nodes if one.state == "removed"} if view is not None else ()
+    silent = [one for one in answers if isinstance(one, status.UnreachableNode) and one.address not in removed]
+    problems += [f"! no response from {escape(one.address)}: {escape(one.cause)}" for one in silent]
+    problems += [f"! model {row[0]}: the replicas' digests {row[-1]}" for row in models if "DIFFER" in row[-1]]
+    unserved = [group for group, node in health.serving(answers, view).items() if not node]
+    verdict = "UNAVAILABLE" if unserved else "WARNING" if problems else "OK"
+    groups = f"groups without a working leader: {_listed(unserved)}" if unserved else "every group has a working leader"
+    return [f"health {verdict}: {len(nodes)} of {len(nodes) + len(silent)} nodes respond; {groups}", *problems]
 
 
 def _loads(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
@@ -252,11 +249,11 @@ def _group(node: NodeSnapshot, group: GroupSnapshot) -> tuple[str, ...]:
     )
 
 
-def _models(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
+def _models(nodes: Sequence[NodeSnapshot]) -> list[tuple[str, ...]]:
     # Every replica of the metadata group lists the models. Use the replica with the highest applied index.
     telling = [node for node in nodes if node.models]
     if not telling:
-        return ["", "no models yet"]
+        return []
 
     def applied(node: NodeSnapshot) -> int:
         group = node.group(0)
@@ -277,8 +274,7 @@ def _models(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
         shown = "" if not versions else str(versions[-1]) if len(versions) == 1 else f"{versions[0]}..{versions[-1]}"
         row = (escape(model.name), str(model.model), str(model.generation), "open" if model.open else "uninitialized")
         rows.append((*row, str(model.parameters), str(model.view), ranks, shards, shown, _digests(blocks)))
-    head = ("model", "id", "generation", "state", "parameters", "view", "ranks", "group:blocks", "version", "digests")
-    return ["", *table(head, rows, width)]
+    return rows
 
 
 def _runs(stored: Sequence[dict[str, Any]], width: int | None) -> list[str]:

@@ -54,6 +54,6 @@ def test_groups_are_not_reported_when_no_server_responds(
 ) -> None:
     """Only the authentication error is printed, because the groups may be healthy for clients that have a token."""
     responses = [UnreachableNode("a:1", "UNAUTHENTICATED: no access token was sent")]
-    monkeypatch.setattr(health, "look", lambda *_: (responses, {0: 0}))
+    monkeypatch.setattr(health, "look", lambda *_: (responses, None))
     assert entry.dispatch(["health", "--servers", "a:1"]) == codes.UNREACHABLE
     assert capsys.readouterr().out == "no response from a:1: UNAUTHENTICATED: no access token was sent\n"

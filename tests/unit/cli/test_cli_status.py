@@ -3,8 +3,11 @@
 import json
 from dataclasses import replace
 
+import pytest
+
 from paramserver.admin.requests import ClusterView
 from paramserver.admin.status import (
+    Answer,
     BlockSnapshot,
     MemberSnapshot,
     ShardSnapshot,
@@ -141,6 +144,42 @@ def test_tables_fit_the_width_with_long_names_and_many_groups() -> None:
     crowded = replace(NODE, groups=groups, models=models, address=f"{'node.' * 20}example:7101", disk_full=True)
     for width in (80, 132):
         shown = command.lines((crowded, UnreachableNode("b:1", "gone " * 30)), blocks=True, width=width)
-        tables = [line for line in shown if not line.startswith(("!", "group 0 has no leader"))]
+        tables = [line for line in shown if not line.startswith(("!", "health"))]
         assert max(map(columns, tables)) <= width
     assert any("39:12" in line for line in shown)
+
+
+SERVING = replace(NODE, groups=(replace(GROUP, group=0, serving=True, blocks=()), replace(GROUP, serving=True)))
+DIVERGED = replace(FOLLOWER, groups=(replace(FOLLOWER.groups[0], blocks=(BlockSnapshot(1, 0, 7, "cd" * 16),)),))
+SERVED = "nodes respond; every group has a working leader"
+
+
+@pytest.mark.parametrize(
+    ("responses", "expected"),
+    [
+        ((SERVING, FOLLOWER), [f"health OK: 2 of 2 {SERVED}"]),
+        ((SERVING, UnreachableNode("h:3", "refused")), [f"health OK: 1 of 1 {SERVED}"]),  # Node 3 was removed.
+        (
+            (SERVING, FOLLOWER, UnreachableNode("h:2", "refused")),
+            [f"health WARNING: 2 of 3 {SERVED}", "! no response from h:2: refused"],
+        ),
+        ((replace(SERVING, alarms=("full",)),), [f"health WARNING: 1 of 1 {SERVED}", "! node 1: full"]),
+        (
+            (SERVING, DIVERGED),
+            [f"health WARNING: 2 of 2 {SERVED}", "! model dig\\x0aits: the replicas' digests DIFFER in block 0"],
+        ),
+        ((FOLLOWER,), ["health UNAVAILABLE: 1 of 1 nodes respond; groups without a working leader: 0 1"]),
+    ],
+)
+def test_status_begins_with_the_health_and_its_reasons(responses: tuple[Answer, ...], expected: list[str]) -> None:
+    shown = command.lines(responses, view=ClusterView(5, (node(3, state="removed", up=False),), (), (), ()))
+    assert shown[: shown.index("")] == expected
+
+
+def test_models_and_runs_precede_the_groups_and_internal_models_follow_them() -> None:
+    models = tuple(replace(MODEL, model=at, name=name) for at, name in enumerate(("gpt", "gpt@7", "digits"), 1))
+    run = {"name": "gpt", "step": 7, "active": True, "storage": "servers", "versions": [{"age_s": 3}]}
+    shown = command.lines((replace(SERVING, models=models),), stored=[run])
+    first = [line.split()[0] for line in shown if line]
+    assert first[:6] == ["health", "model", "digits", "run", "gpt", "cluster"]
+    assert first[-3:] == ["internal", "gpt", "gpt@7"]
