@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from paramserver.lab.simulation.system import run_cutting_seed
+from tests.simulation.system_seeds import run_cutting_seed
 
 REQUIRED_EVENTS = ("cuts", "model saved", "rate changed")
 

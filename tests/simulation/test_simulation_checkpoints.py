@@ -8,7 +8,7 @@ deleted model or an abandoned load.
 
 import pytest
 
-from paramserver.lab.simulation.system import run_keeping_seed
+from tests.simulation.system_seeds import run_keeping_seed
 
 REQUIRED_EVENTS = {
     "model loaded",

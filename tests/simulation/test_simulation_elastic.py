@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from paramserver.lab.simulation.system import run_elastic_seed
+from tests.simulation.system_seeds import run_elastic_seed
 
 
 @pytest.mark.timeout(200)

@@ -10,7 +10,7 @@ from collections import Counter
 
 import pytest
 
-from paramserver.lab.simulation.system import run_changing_seed
+from tests.simulation.system_seeds import run_changing_seed
 
 REQUIRED_EVENTS = ("rate changed", "changer killed", "rank killed", "model saved", "pins")
 

@@ -11,13 +11,13 @@ from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.run import run_seed
 from paramserver.lab.simulation import run_seed as train_seed
-from paramserver.lab.simulation.system import run_system_seed
+from tests.simulation.system_seeds import run_system_seed
 
 ROOT = Path(__file__).resolve().parents[2]
 CODE = """
 from paramserver.consensus.simulation.run import run_seed
 from paramserver.lab.simulation import run_seed as train_seed
-from paramserver.lab.simulation.system import run_system_seed
+from tests.simulation.system_seeds import run_system_seed
 
 print(run_seed(3).trace_hash, run_seed(5).trace_hash, train_seed(7).trace_hash, run_system_seed(3).trace_hash)
 """

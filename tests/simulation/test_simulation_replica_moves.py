@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from paramserver.lab.simulation.system import run_reshaped_seed
+from tests.simulation.system_seeds import run_reshaped_seed
 
 SEEDS = 8
 SEEDS_MAX = 60

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.lab.simulation.system import run_system_seed
+from tests.simulation.system_seeds import run_system_seed
 
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
