@@ -259,7 +259,7 @@ def _models(nodes: Sequence[NodeSnapshot]) -> list[tuple[str, ...]]:
         group = node.group(0)
         return group.applied_index if group is not None else -1
 
-    rows = []
+    rows: list[tuple[str, ...]] = []
     for model in max(telling, key=applied).models:
         ranks = _ranks(model.ranks)
         shards = " ".join(f"{shard.group}:{shard.blocks}" for shard in model.shards)

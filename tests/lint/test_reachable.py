@@ -9,6 +9,8 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 DIRECTORIES = {"paramserver": "paramserver", "consensus": "paramserver.consensus", "worker": "paramserver.worker"}
 PUBLIC = ("__main__", "aio", "errors", "flower", "jax", "keras", "lightning", "torch", "transformers", "vllm")
+ROOTS = (*PUBLIC, "wire.kernels", "consensus.v1.consensus_pb2_grpc")
+"""The manual documents the first addition. The second is generated with the other stubs."""
 COMPUTED = {
     # Modules whose names are computed at run time, and the module that loads each one.
     "cli.launcher.hook.sitecustomize": "cli.launcher.standby",
@@ -28,11 +30,11 @@ def mentions(module: str, source: str) -> Iterator[str]:
         elif isinstance(node, ast.ImportFrom):
             yield from (node.module or "", *(f"{node.module}.{alias.name}" for alias in node.names))
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
-            yield from (node.value, f"{node.value}.__main__")
+            yield from (node.value.partition(":")[0], f"{node.value}.__main__")
 
 
 def unreachable(graph: Mapping[str, set[str]]) -> list[str]:
-    reached, pending = set(), [f"paramserver.{name}" for name in PUBLIC]
+    reached, pending = set(), [f"paramserver.{name}" for name in ROOTS]
     while pending:
         if (module := pending.pop()) not in reached:
             reached.add(module)

@@ -1,4 +1,4 @@
-"""Jobs that failed under the client of 09949b0c resume exactly under today's client."""
+"""Today's client resumes the jobs of 09949b0c exactly, and that client rejects today's formats without harming them."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
+import paramserver.torch
 from paramserver.lab.cluster import Cluster
-from tests.adapters.frameworks.grammar import jobs, stored_by_release
+from tests.adapters.frameworks.grammar import jobs, read_by_release, stored_by_release
 
 ROOT = Path(__file__).parents[3]
 
@@ -35,3 +36,20 @@ def test_runs_and_tracked_loaders_of_the_release_continue_within_their_epoch(tmp
             job = jobs.FRAMEWORKS[case.framework]
             assert job(case, stored_by_release.options(at, servers))[0] == job(case, None)[0], case
             assert f"'released-{at}' resumes at step {case.every}" in caplog.text
+
+
+def test_the_released_client_rejects_new_runs_and_shared_tables_and_leaves_them_intact(tmp_path):
+    with tarfile.open(ROOT / "tests/compat/release-09949b0c.tar.xz") as stored:
+        stored.extractall(tmp_path, filter="data")
+    environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
+    with Cluster(1) as cluster:
+        servers, places = cluster.endpoints, {"in-files": str(tmp_path / "runs"), "on-servers": "servers"}
+        for name, storage in places.items():
+            read_by_release.run(name, servers, 3, storage=storage, keep=3)
+        read_by_release.tables("shared", servers)
+        subprocess.run([sys.executable, read_by_release.__file__, servers], env=environment, check=True)
+        for name in places:
+            assert [one.step for one in paramserver.torch.Versions(name, servers=servers).list()] == [1, 2, 3]
+            assert read_by_release.run(name, servers, 4) == [3]
+        assert read_by_release.tables("shared", servers) == 2
+        assert read_by_release.tables("released", servers) == 3

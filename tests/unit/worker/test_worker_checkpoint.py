@@ -210,7 +210,7 @@ def test_failed_write_keeps_the_previous_checkpoint(tmp_path: Path, monkeypatch:
     def full(_path: Path) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(files, "_sync", full)
+    monkeypatch.setattr("paramserver.common.atomic_files.sync", full)
     with pytest.raises(CheckpointError, match="No space left"):
         write(path, replace(sample_checkpoint(), step=18))
     assert path.read_bytes() == before
