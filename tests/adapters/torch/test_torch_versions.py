@@ -315,6 +315,36 @@ def test_a_full_disk_fails_a_job_at_once_and_later_only_warns(one_server, name, 
     assert (kept(name, one_server), steps_in(store)) == ([(1,)], [1])
 
 
+def test_leaders_that_die_at_each_stage_lose_no_version(name, store, monkeypatch):
+    """The leaders of the metadata and the data are killed after a share, a manifest, a commit and a deletion."""
+    stages = ["share", "manifest", "history", "remove"]
+
+    def kill_after(method):
+        original = getattr(storage_module.Storage, method)
+
+        def observed(files, path, *arguments):
+            result = original(files, path, *arguments)
+            if stages and steps_in(store) and stages[0] in f"{method} {path}":
+                stages.pop(0)
+                for group in (0, 1):
+                    cluster.kill(leader := cluster.leader_of(group))
+                    starter.submit(cluster.start_server, leader).result()  # A server dies with its thread.
+            return result
+
+        monkeypatch.setattr(storage_module.Storage, method, observed)
+
+    def after(run, step):
+        run.keep("first" if step == 1 else "last")
+
+    with ThreadPoolExecutor(1) as starter, Cluster(options=ServerOptions(flags=("--groups", "1"))) as cluster:
+        kill_after("write")
+        kill_after("remove")
+        seen = fit(name, cluster.endpoints, 4, after, storage=store, keep=1)[1]
+        assert (stages, steps_in(store)) == ([], [1, 4])
+        with Versions(name, servers=cluster.endpoints) as versions:
+            assert [digest(versions.read(one)["net"].values()) for one in ("first", "last")] == [seen[1], seen[4]]
+
+
 def test_a_directory_that_only_rank_0_sees_is_rejected(store):
     group = SimpleNamespace(decide=lambda function: function(), collect=lambda function: [function(), False])
     with pytest.raises(errors.FailedPrecondition, match="rank 1 does not see the files"):
