@@ -47,7 +47,7 @@ NAME = Flag(
     flags.name_value,
     metavar="NAME",
 )
-WEIGHTS_ONLY = Flag("--weights-only", "write only weights and buffers, for load_state_dict(..., strict=True)")
+WEIGHTS_ONLY = Flag("--weights-only", "write only weights and buffers, for a module's load_state_dict()")
 MAX_ROWS = Flag(
     "--max-rows",
     "new, higher row limits for embedding tables, separated by commas",

@@ -120,7 +120,7 @@ class JobTogether(Job):
             return
         for local, worker in self._workers.items():
             if (silent_s := (pulse := self._pulses[local]).silent_s()) >= limit_s and worker.code is None:
-                self.abort_hung(local, 0.0, f"it has taken no step for {silent_s:.0f} s")
+                self.abort_hung(local, 0.0, f"it has taken no step for {silent_s:.0f} s, or waits for another rank")
             elif not (pulse.seen or self._doubted) and time.monotonic() - worker.started_s > max(limit_s, DOUBT_S):
                 self._doubted = True
                 self._say(f"warning: --watchdog does not cover rank {worker.rank} until it enters the loop of a Run")

@@ -227,6 +227,18 @@ def test_foreign_edited_and_executable_files_are_rejected(one_server, name, stor
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.parametrize("width", [4, 1 << 21])
+def test_a_saved_file_has_small_frozen_parameters_and_names_the_others(one_server, name, store, caplog, width):
+    job = small()
+    job["net"].base = nn.Parameter(torch.ones(width), requires_grad=False)
+    with Run(name, servers=one_server, storage=store, **job) as run:
+        [take_step(**job) for _ in run.steps(1)]
+    with Versions(name, storage=store) as versions:
+        versions.save(store / "weights.pt", weights_only=True)
+    missing = job["net"].load_state_dict(torch.load(store / "weights.pt"), strict=False).missing_keys
+    assert missing == ["base"] * (width > 4) == re.findall(r"lacks 1 large frozen .* such as '(\w+)'", caplog.text)
+
+
 def test_objects_may_have_the_names_of_options(one_server, name):
     def objects(value):
         return {"storage": {"rollouts": value}, "keep": torch.tensor(value), "start_from": [value], "without": [value]}

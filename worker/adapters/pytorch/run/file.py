@@ -7,6 +7,7 @@ entries' tensors instead of repeating them. `saved` reads it.
 from __future__ import annotations
 
 import copy
+import logging
 import secrets
 import shutil
 import sys
@@ -27,6 +28,8 @@ from paramserver.worker.checkpoint.save import Saved
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.runs.manifest import StoredTensor, check_stages, distinct_parts
 from paramserver.worker.publish.runs.reader import Blobs, RunReader
+
+log = logging.getLogger("paramserver")
 
 EXTRA, FORMAT = ".run", 1
 SUFFIXES = (".pt", ".pth")
@@ -71,8 +74,10 @@ def _joined(name: str, ranks: Ranks, by_name: bool) -> Any:
         check_stages(name, ranks)
         state = type(ranks[0]["values"])()
         for one in ranks:
-            skipped = {*state, *(_fact(one, "unchanged") or ())}
-            state.update((key, value) for key, value in one["values"].items() if key not in skipped)
+            state.update((key, value) for key, value in one["values"].items() if key not in state)
+        if omitted := {key for one in ranks for key in _fact(one, "omitted")}:
+            message = "the version lacks %d large frozen parameters of %s, such as %r; load it with strict=False"
+            log.warning(message + " into a module that has them", len(omitted), name, min(omitted))
         return state
     stages = list({repr(_fact(one, "groups")): one for one in reversed(ranks)}.values())
     stages.sort(key=lambda stage: next(at for at, one in enumerate(ranks) if one is stage))
