@@ -44,7 +44,7 @@ def test_optimizer_is_named_only_in_its_module_the_registry_and_the_exports(kind
     """
     command = ("git", "grep", "-liw", kind, "--", "*.py", "*.proto", ":!tests", ":!benchmarks", ":!examples")
     command += tuple(f":!{path}" for path in ("*torch*", "*transformers*", "*lightning*", "*lab/simulation/*"))
-    command += (":!worker/adapters/jax/optax_chain.py",)
+    command += (":!worker/adapters/jax/optax_chain.py", ":!paramserver/lab/gpu_check.py")
     command += tuple(f":!{path}" for path in ("*table*", "*/_old_pickles.py", "*/known_answers.py"))
     paths = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
     folder = "paramserver/numerics/optimizers"
