@@ -82,7 +82,7 @@ def _train(device: torch.device, first: int, **place: Any) -> dict[str, torch.Te
     """Train from step `first`, and return the weights. The last step overlaps the copy of the one before it."""
     torch.manual_seed(first)
     net = torch.nn.Sequential(torch.nn.Linear(WIDTH, WIDTH), torch.nn.Dropout(), torch.nn.Linear(WIDTH, 1)).to(device)
-    optimizer = torch.optim.Adam(net.parameters())
+    optimizer = torch.optim.AdamW(net.parameters())
     with Run(net=net, optimizer=optimizer, every=STEPS - 1, storage="servers", timeout=120, **place) as run:
         if run.step != first:
             return None
