@@ -55,7 +55,14 @@ def test_an_ordinary_job_is_exact(client, case):
 
 
 @pytest.mark.parametrize(
-    "case", [Case(loop="steps", forgets_loader=True), Case(loop="builtin_enumerate")], ids=differences
+    "case",
+    [
+        Case(loop="steps", forgets_loader=True),
+        Case(loop="builtin_enumerate"),
+        Case(workers="persistent", extra="draws data", change="more steps"),
+        Case("Lightning", "steps", change="batch size", failure="stop", failures=(7,)),
+    ],
+    ids=differences,
 )
 def test_a_job_that_cannot_be_exact_gets_a_warning(client, case):
     assert outcome(case, client) == "warned"

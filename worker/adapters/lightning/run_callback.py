@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import logging
 import signal
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -29,6 +30,8 @@ from paramserver.worker.adapters.pytorch.run.state import ACCEPT
 from paramserver.worker.adapters.pytorch.run.wrapping import wrapped_method
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
+
+log = logging.getLogger("paramserver")
 
 _UNSUPPORTED = {
     "StochasticWeightAveraging": "use WeightAveraging, which does not replace the scheduler during fit()",
@@ -185,6 +188,8 @@ class _Fit:
         job, cause = self._job, resizing.change(loader, state.facts)
         if cause and state.facts["pass"] and not (job.resized or job.accepts_changes):
             raise SpecMismatch(f"run {job.name!r} cannot resume: {cause}", ACCEPT)
+        if cause and not job.resized and job.group.leads:
+            log.warning("run %r continues with changes: %s", job.name, cause)
         job.state.other_data |= bool(cause)
         return resizing.resized(loader, state, self._ranks, job.group.index) if cause or job.resized else state
 

@@ -15,6 +15,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, ClassVar, NamedTuple
 
+import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -32,6 +33,7 @@ log = logging.getLogger("paramserver")
 
 _set_class = vars(object)["__class__"].__set__  # Accelerate's loaders replace `__class__` with a property.
 _LOADER: Any = DataLoader
+_SAMPLES = 64
 _INTERCEPTED = "_paramserver_intercepted"
 
 
@@ -77,6 +79,8 @@ class Workers:
         """The compressed state of each generator, by worker index and generator name. Unused ones are omitted."""
         self._seed: torch.Tensor | None = None
         """The state of the generator from which the running persistent workers drew their seed."""
+        self._copied: dict[str, int] = {}
+        """Checksums of the data set's attributes when the persistent workers received their copy of it."""
         self.abandoned = False
         """Whether persistent workers have used random numbers for batches that the script never received."""
         self.before_last: dict[str, Any] = {}
@@ -97,7 +101,8 @@ class Workers:
             internals.stop_workers(self._loader, *self._iterators)
 
     def get(self) -> dict[str, Any]:
-        return {"workers": dict(self.states), "seed": self._seed, "abandoned": self.abandoned, "silent": self._silent}
+        state = {"workers": dict(self.states), "seed": self._seed, "copied": self._copied}
+        return state | {"abandoned": self.abandoned, "silent": self._silent}
 
     def between_passes(self) -> dict[str, Any]:
         """Return the state with which the next pass begins. The script must not continue the current one."""
@@ -123,6 +128,7 @@ class Workers:
             cause = "left a pass early" if state.get("stale") else "started before the loader was passed"
             log.warning("the persistent workers of a loader %s, so they augment differently after this restart", cause)
         self.states, self._seed = dict(state.get("workers", {})), state.get("seed")
+        self._copied = state.get("copied", {})
         self.abandoned, self._exhausted, self._restored = state.get("abandoned", False), True, within_pass
 
     def _augments(self) -> bool:
@@ -145,6 +151,8 @@ class Workers:
         seed = self._seed if loader.persistent_workers else None
         if loader.persistent_workers and seed is None:
             self._seed = (loader.generator or torch.default_generator).get_state()
+        if internals.starts_workers_once(loader):
+            self._compare_copy()
         worker = _Worker(loader.worker_init_fn, loader.collate_fn, self.states)
         loader.worker_init_fn, loader.collate_fn = worker.start, worker.report
         try:
@@ -152,6 +160,14 @@ class Workers:
                 yield
         finally:
             loader.worker_init_fn, loader.collate_fn = worker.init, worker.collate
+
+    def _compare_copy(self) -> None:
+        """Persistent workers never see a change to their data set, but those that start after a restart do."""
+        now = _checksums(self._loader.dataset)
+        if changed := [name for name, one in now.items() if self._copied.get(name, one) != one]:
+            message = "the script has changed dataset.%s, which the persistent workers of its loader see only after "
+            log.warning(message + "this restart; use persistent_workers=False", changed[0])
+        self._copied = now
 
     def _iterate(self) -> Iterator[Any]:
         self.abandoned |= self._loader.persistent_workers and not self._exhausted
@@ -224,6 +240,19 @@ class _Worker:
         worker = torch.utils.data.get_worker_info()
         assert worker is not None
         return _Report(batch, worker.id, used)
+
+
+def _checksums(dataset: Any) -> dict[str, int]:
+    """Sample the public attributes that consist of numbers, such as an epoch or an order of the samples."""
+    found = {}
+    for name, value in () if isinstance(dataset, IterableDataset) else getattr(dataset, "__dict__", {}).items():
+        if isinstance(value, np.ndarray | torch.Tensor):
+            is_order = value.ndim == 1 and "int" in str(value.dtype) and not getattr(value, "is_shared", bool)()
+            value = value[:_SAMPLES].tolist() if is_order else None
+        numbers = value[:_SAMPLES] if isinstance(value, list) else [value]
+        if not name.startswith("_") and all(type(one) in (int, float) for one in numbers):
+            found[name] = zlib.crc32(repr(numbers).encode())
+    return found
 
 
 def _generators() -> dict[str, bytes]:
