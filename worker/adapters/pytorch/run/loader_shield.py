@@ -34,10 +34,11 @@ def shield_while_alive(owner: object) -> None:
 
 
 def _start(child: Any) -> None:
-    if not _owners or getattr(getattr(child, "_target", None), "__name__", "") != "_worker_loop":
+    target: Any = vars(child).get("_target")
+    if not _owners or getattr(target, "__name__", "") != "_worker_loop":
         _original_start(child)
         return
-    child._target = partial(_work, child._target, os.getpid())
+    vars(child)["_target"] = partial(_work, target, os.getpid())
     with _blocked():
         _original_start(child)
 
