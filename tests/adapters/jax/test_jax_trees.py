@@ -435,7 +435,7 @@ def test_calls_before_init_raise(opt: Optimizer) -> None:
 
 def test_unknown_option_is_rejected(client: paramserver.Client) -> None:
     with pytest.raises(
-        errors.InvalidArgument, match=r"options 'lr'; the valid options are block_bytes, clip_norm, codec"
+        errors.InvalidArgument, match=r"options 'lr'; the valid options are block_bytes, change, clip_norm, codec"
     ):
         optimizer(client, "demo", paramserver.sgd(RATE), lr=0.1)
 
