@@ -19,8 +19,6 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import psutil
-
 from benchmarks.common import machine, markdown, results
 from paramserver.lab.cluster import PARAMSERVER, wait_for
 
@@ -44,6 +42,8 @@ for step in optimizer.model.steps(10**6):
 
 def measure() -> dict[str, Any]:
     """Run one job. `benchmarks.compare` also runs this file with the code of older commits."""
+    import psutil
+
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         command = [*PARAMSERVER, "launch", "--local-servers", f"{directory}/state", "-n", str(WORKERS)]
         command += ["--max-restarts", "9", "--", sys.executable, "-c", SCRIPT, f"{directory}/steps"]
@@ -56,7 +56,10 @@ def measure() -> dict[str, Any]:
             return [list(map(float, line.split())) for line in path.read_text().split("\n")[:-1]]
 
         def reach(step: float) -> float:
-            return wait_for(lambda: [one for one in steps(0) if one[0] >= step], "a step", 90, poll_s=0.1)[0][2]
+            def reached() -> float | None:
+                return next((one[2] for one in steps(0) if one[0] >= step), None)
+
+            return wait_for(reached, "a step", 90, poll_s=0.1)
 
         reach(5)
         stalls = []

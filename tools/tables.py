@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks import export, gallery, kernels, lora, protocols, recovery, report, small_step
+from benchmarks import export, gallery, kernels, lora, protocols, recovery, report, restart, small_step
 from benchmarks.commit import report as commits
 from benchmarks.common.results import stored
 from benchmarks.diloco import report as diloco
@@ -41,6 +41,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "failover": faults.failover,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
     "recovery": lambda: recovery.table(stored("recovery")),
+    "restart": lambda: restart.table(stored("restart")),
     "tables-speed": lambda: embedding_tables.speed(stored("tables")),
     "tables-scale": lambda: embedding_tables.scale(stored("tables")),
     "dlrm-steps": lambda: dlrm.steps_table(stored("dlrm")),
