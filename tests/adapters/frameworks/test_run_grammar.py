@@ -68,6 +68,12 @@ def test_a_job_that_cannot_be_exact_gets_a_warning(client, case):
     assert outcome(case, client) == "warned"
 
 
+@pytest.mark.parametrize("framework", ["PyTorch", "Lightning", "Trainer"])
+def test_a_finished_run_names_another_batch_size(client, framework):
+    """The second job has nothing left to train, so it would look like a trial with the new size."""
+    assert outcome(Case(framework, change="batch size", failures=(99,)), client) in ("rejected", "warned")
+
+
 def test_litdata_continues_its_second_epoch_through_its_state_dict(client, tmp_path):
     import litdata
 

@@ -121,6 +121,7 @@ class RunCallback(pl.Callback):
         """Release a run that had nothing left to train."""
         if self._fit is not None:
             self._fit.progress.enter_epoch()  # Restore the metrics, which the sanity check has cleared.
+            self._fit.report_ignored_changes()
         self._close()
 
     def on_exception(self, trainer: pl.Trainer, pl_module: pl.LightningModule, exception: BaseException) -> None:
@@ -192,6 +193,12 @@ class _Fit:
             log.warning("run %r continues with changes: %s", job.name, cause)
         job.state.other_data |= bool(cause)
         return resizing.resized(loader, state, self._ranks, job.group.index) if cause or job.resized else state
+
+    def report_ignored_changes(self) -> None:
+        job, position = self._job, self.progress.position
+        for loader, facts in zip(position.loaders, (position.ended or {}).get("loaders", ()), strict=False):
+            if (cause := resizing.change(loader, facts)) and not job.resized and job.group.leads:
+                log.warning("run %r has already ended, so it ignores this change: %s", job.name, cause)
 
     def _begin_epoch(self, begin: Callable[[], None]) -> None:
         self._job.state.hold_rates()  # A hook may have set another rate in `on_train_start`.

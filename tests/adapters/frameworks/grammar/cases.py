@@ -116,11 +116,8 @@ def _outcome(case, client):
         client.delete(options["name"])
     warned = [text for one in messages.buffer if not NOTICES.search(text := one.getMessage())]
     if change in REJECTED:
-        if any("has changed" in one.getMessage() for one in messages.buffer):
-            return "warned"
-        stopped_at_end = (case.framework, case.failure) == ("Lightning", "stop") and case.failures[-1] >= 5
-        assert stopped_at_end, "the change was not reported"
-        change = None
+        assert any("has changed" in one.getMessage() for one in messages.buffer), "the change was not reported"
+        return "warned"
     if result == job(case, None, change=change, changed_at=first)[0]:
         # A job without its loader is exact only by chance, so the warning at its first start is true.
         assert all(case.forgets_loader and "would reset" in text for text in warned), f"false alarm: {warned}"
