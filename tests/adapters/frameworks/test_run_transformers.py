@@ -5,11 +5,13 @@ result as an uninterrupted job without paramserver.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import runpy
 import sys
 import uuid
 from pathlib import Path
+from unittest import mock
 
 import accelerate
 import pytest
@@ -177,9 +179,19 @@ def test_a_trainer_that_crashes_repeatedly_matches_plain_transformers(servers, t
     compare_with_framework(with_trainer, str(tmp_path), uuid.uuid4().hex, servers, **settings)
 
 
+def check_unsynchronized_ranks(directory, servers):
+    """Without a GPU and `use_cpu`, the Trainer trains a separate model on each rank. A warning names that setting."""
+    with mock.patch.object(logging.getLogger("paramserver"), "warning") as warning:
+        train(new_trainer(directory, use_cpu=False, max_steps=1), "unsynchronized", servers=servers)
+    assert ("use_cpu=True" in str(warning.call_args_list)) == (dist.get_rank() == 0)
+    accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+
+
 def compare_on_rank(directory, servers):
     rank = str(dist.get_rank())
     os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", MASTER_ADDR="127.0.0.1")
+    if not torch.cuda.is_available():
+        check_unsynchronized_ranks(directory, servers)
     compare_with_framework(with_accelerate, directory, "accelerate", servers)
     compare_with_framework(with_trainer, directory, "trainer", servers)
     os.environ["PARAMSERVER_SERVERS"] = servers

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import logging
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -26,6 +27,8 @@ from paramserver.worker.adapters.pytorch.run.wrapping import wrapped_method
 from paramserver.worker.adapters.transformers.data_place import DataPlace
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, SpecMismatch
+
+log = logging.getLogger("paramserver")
 
 _TRAINER = "trainer"
 
@@ -76,6 +79,9 @@ def train(
     options, objects = separate(objects, storage=storage, keep=keep, start_from=start_from, without=without)
     with contextlib.ExitStack() as stack:
         job = stack.enter_context(contextlib.closing(Job(name, servers, every, timeout, accept_changes, options)))
+        if job.group.size > trainer.args.world_size == 1 and job.group.leads:
+            message = "the job has %d ranks, but the Trainer does not synchronize them; without GPUs, set use_cpu=True"
+            log.warning(message, job.group.size)
         callback = _RunCallback(trainer, job, objects)
         stack.callback(callback.loading.close)
         if job.stored is not None:
