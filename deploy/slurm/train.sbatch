@@ -21,10 +21,9 @@ DATA=${DATA:-$PWD/paramserver-data}
 PORT=${PORT:-7101}
 WORKERS=${WORKERS:-2} # per machine; they divide its CPUs among themselves
 CPUS=${SLURM_CPUS_PER_TASK:-1}
-if ((SLURM_NNODES < 3 || CPUS < WORKERS)); then
-    echo "this job needs --nodes=3 or more, and --cpus-per-task=$WORKERS or more for WORKERS=$WORKERS" >&2
-    exit 2
-fi
+needs() { echo "this job needs $*" >&2; exit 2; }
+((SLURM_NNODES >= 3)) || needs "--nodes=3 or more"
+((CPUS >= WORKERS)) || needs "--cpus-per-task=$WORKERS or more for WORKERS=$WORKERS"
 
 # A Slurm node name need not be a host name, so ask Slurm for each node's address.
 mapfile -t nodes < <(scontrol show hostnames "$SLURM_JOB_NODELIST")

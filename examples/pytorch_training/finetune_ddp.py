@@ -1,4 +1,4 @@
-"""Fine-tune DistilGPT2 with ordinary DDP, and keep the job's state on the servers with `Run`.
+"""Fine-tune DistilGPT2 with ordinary DDP, and let `Run` store the job's state.
 
     pip install 'paramserver[transformers]'
     paramserver launch --restart-together -n 2 --local-servers state -- python examples/finetune_ddp.py
