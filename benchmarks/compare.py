@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 
 TOLERANCE = 1.05
 
@@ -40,6 +40,19 @@ def _recipe(*, on_hosts: bool) -> float:
             job.await_step(len(job.records(0)))
         job.await_step((first := len(job.records(0))) + (6 if on_hosts else 30))
         return 1e3 * median(b["time"] - a["time"] for a, b in pairwise(job.records(0)[first - 1 :]))
+
+
+def _run() -> float:
+    """Return the mean time of a step, because a median would hide the pauses for copies."""
+    from benchmarks.recipe.jobs import started
+    from benchmarks.recipe.settings import Settings
+
+    with started(settings := Settings("run", 100_000, dropout=0.1, shuffle=True, interval=0)) as job:
+        job.await_step(5)
+        while job.output().count("has a standby") < settings.workers:
+            job.await_step(len(job.records(0)))
+        job.await_step((first := len(job.records(0))) + 200)
+        return 1e3 * fmean(b["time"] - a["time"] for a, b in pairwise(job.records(0)[first - 1 :]))
 
 
 def _local_update(*, shared: bool) -> float:
@@ -84,6 +97,7 @@ def _small_step() -> float:
 
 BENCHMARKS: dict[str, Callable[[], float]] = {
     "training": partial(_recipe, on_hosts=False),
+    "run": _run,
     "hosts": partial(_recipe, on_hosts=True),
     "slow-links": partial(_local_update, shared=False),
     "shared-hosts": partial(_local_update, shared=True),
