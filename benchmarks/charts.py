@@ -42,7 +42,7 @@ def _bars(axes: Any, values: Mapping[str, float], title: str, unit: str, digits:
 
 def overview() -> Figure:
     goodput = stored("recipe")["rows"]["goodput"]
-    figure, panels = _figure(2, 2, 5.9, "paramserver (3 replicas, fsync) compared with PyTorch DDP")
+    figure, panels = _figure(2, 2, 5.9, "Training through the servers (3 replicas, fsync) compared with PyTorch DDP")
     names = {system: system.replace(" every", "\nevery") for system in goodput["recovery"]}
     phases = {"no faults": "Training without faults", "with kills": "Training, a worker killed every 30 s"}
     for axes, (phase, title) in zip(panels, phases.items(), strict=False):
@@ -71,7 +71,7 @@ def overview() -> Figure:
 def break_even() -> Figure:
     rows = stored("recipe")["rows"]
     titles = {"goodput": "Small GPT-2, 2 workers on one machine", "hosts": "Emulated accelerator, 4 hosts"}
-    figure, panels = _figure(1, len(titles), 4.0, "Useful steps against the time between failures")
+    figure, panels = _figure(1, len(titles), 4.0, "Speed through the servers, by the time between failures")
     for axes, (name, title) in zip(panels, titles.items(), strict=True):
         axes.set_title(title, fontsize="medium")
         axes.set(xscale="log", xlabel="seconds between failures", ylabel="useful steps per minute")
@@ -96,7 +96,7 @@ def break_even() -> Figure:
 
 
 def failover() -> Figure:
-    figure, (axes,) = _figure(1, 1, 4.2, "How long training stalls when a leader is lost or changes")
+    figure, (axes,) = _figure(1, 1, 4.2, "Stalls of training through the servers when a leader is lost or changes")
     result = faults.series()
     for at, one in enumerate(result):
         first = at == 0
@@ -126,7 +126,7 @@ def network() -> Figure:
     ours = {row["servers"]: links.transfers(row) for row in links.find(result, links.OURS, 4)}
     axes.plot(list(ours), list(ours.values()), "o", color=OURS, markersize=8, label="paramserver, measured")
     for point in ours.items():
-        axes.annotate(f"{point[1]:.2f}", point, (4, 7), textcoords="offset points", color=OURS)
+        axes.annotate(f"{point[1]:.2f}", point, (8, 1), textcoords="offset points", color=OURS)
     gloo = links.transfers(links.find(result, links.GLOO, 4)[0])
     axes.axhline(gloo, color="black", label=f"gloo all-reduce ({gloo:.2f})")
     counts = range(min(ours), max(ours) + 1)
