@@ -12,6 +12,8 @@ from benchmarks.common import machine, results
 from benchmarks.run import run_size, speed, state_size
 
 ROWS = {"gpt": speed.gpt, "hosts": speed.on_hosts, "size": state_size.measure} | run_size.ROWS
+ON_SERVERS = ("hosts", "size")
+"""These jobs store their versions on the servers, and the others in files."""
 STORED = Path(__file__).resolve().parents[1] / "results" / "run.json"
 
 
@@ -23,7 +25,7 @@ def main() -> None:
     arguments = parser.parse_args()
     context = {"machine": machine.machine(), "versions": machine.versions() | {"torch": metadata.version("torch")}}
     for name in arguments.only:
-        out = arguments.out or (STORED.with_stem("run_size") if name in run_size.ROWS else STORED)
+        out = arguments.out or (STORED.with_stem("run_servers") if name in ON_SERVERS else STORED)
         rows = json.loads(out.read_text())["rows"] if out.exists() else {}
         for number in arguments.rounds:
             print(f"running {name}, round {number}", file=sys.stderr, flush=True)

@@ -8,8 +8,9 @@ from typing import Any
 from benchmarks.common.markdown import grid, source
 
 PHASES = ("no faults", "with kills")
-JOBS = {"gpt": "Two-layer GPT-2", "hosts": "Four hosts"}
+TIME_SHARE, STEP_S = 0.02, 1.0
 SYSTEMS = {"ddp": "torchrun, `torch.save`", "run": "Our launcher, `Run`", "dcp": "Our launcher, `async_save`"}
+_SIZE_KEYS = ("megabytes", "speed", "longest_step_s", "sigterm_s", "write_s", "copies_bytes", "servers_bytes")
 
 
 def ratio(rounds: dict[str, Any], system: str, phase: str) -> float:
@@ -29,50 +30,80 @@ def _seconds(rounds: dict[str, Any], system: str, key: str) -> str:
     return f"{median(one['median'] for one in result):.3g} s ({max(one['worst'] for one in result):.3g} s)"
 
 
-def speed(result: dict[str, Any]) -> str:
-    cells = []
-    for job, title in JOBS.items():
-        rounds = result["rows"][job]
-        for system in (one for one in SYSTEMS if one in rounds["0"]):
-            speeds = (_speed(rounds, system, phase) for phase in PHASES)
-            cells.append([title, SYSTEMS[system], len(rounds), *speeds, _seconds(rounds, system, "recovery")])
-    header = ["Job", "System", "Runs", "No faults", "A kill every 30 s", "Kill to next new step (worst)"]
-    return "\n".join([*grid(header, cells), "", source(result)])
+def speed(result: dict[str, Any], job: str) -> str:
+    """Return the table of one job, and what its versions cost."""
+    rounds = result["rows"][job]
+    cells = [
+        [
+            SYSTEMS[system],
+            len(rounds),
+            *(_speed(rounds, system, phase) for phase in PHASES),
+            _seconds(rounds, system, "recovery"),
+        ]
+        for system in SYSTEMS
+        if system in rounds["0"]
+    ]
+    header = ["System", "Runs", "No faults", "A kill every 30 s", "Kill to next new step (worst)"]
+    lag, pause = (_seconds(rounds, "run", key) for key in ("lag_s", "pause_s"))
+    costs = f"A copy pauses training for {pause}, and the durable version is {lag} behind."
+    return "\n".join([*grid(header, cells), "", costs, "", source(result)])
 
 
-def versions(result: dict[str, Any]) -> str:
-    rows = result["rows"]
-    cells = [[title, *(_seconds(rows[job], "run", key) for key in ("lag_s", "pause_s"))] for job, title in JOBS.items()]
-    ranks = [rank for one in rows["size"].values() for rank in one["ranks"]]
+def on_servers(result: dict[str, Any]) -> str:
+    ranks = [rank for one in result["rows"]["size"].values() for rank in one["ranks"]]
 
     def worst(key: str) -> float:
         return max(rank[key] for rank in ranks)
 
     first, later = (max(rank["pause_s"][index] for rank in ranks) for index in (0, -1))
-    large = (
+    return (
         f"With 1 GB of state on two ranks, the first copy pauses a rank for {first:.2f} s, and a later one for "
         f"{later:.2f} s. An upload takes {max(max(rank['upload_s']) for rank in ranks):.0f} s, and a restore "
         f"{worst('restore_s'):.0f} s. For its share of 500 MB, a rank's peak memory grows by "
         f"{worst('extra_bytes') / 1e6:.0f} MB during training, and by {worst('restore_extra_bytes') / 1e6:.0f} MB "
         f"during a restore. Each figure is the worst of {len(ranks)} samples, one per rank and run."
     )
-    return "\n".join(
-        [*grid(["Job", "Lag of the stored version (worst)", "Pause for a copy (worst)"], cells), "", large]
-    )
+
+
+def _all(rounds: dict[str, Any], key: str) -> list[float]:
+    return [value for one in rounds.values() for value in one[key]]
+
+
+def large_rows(result: dict[str, Any]) -> list[list[str]]:
+    """Return each system with its speed, the cost of a kill, and the numbers of runs and kills."""
+
+    def row(system: str, rate: float, mean_s: float, worst_s: float, samples: str = "") -> list[str]:
+        return [system, f"{rate:.3f}", f"{mean_s:.0f} s ({worst_s:.0f} s)", samples]
+
+    def measured(system: str, rounds: dict[str, Any]) -> list[str]:
+        kills, rate = _all(rounds, "kill_s"), fmean(one["speed"] for one in rounds.values())
+        return row(system, rate, fmean(kills), max(kills), f"{len(rounds)}, {len(kills)}")
+
+    peer = result["rows"]["run_size_async_save"]
+    every, restart_s = peer["0"]["every"], fmean(_all(peer, "restart_s"))
+    interval = round(every * fmean(1 / one["speed"] - 1 for one in peer.values()) / TIME_SHARE)
+    cheap = f"`async_save` every {interval} steps, calculated"
+    return [
+        measured("`Run`", result["rows"]["run_size"]),
+        measured(f"`async_save` every {every} steps", peer),
+        row(cheap, 1 - TIME_SHARE, restart_s + interval / 2, restart_s + interval),
+    ]
 
 
 def large(result: dict[str, Any]) -> str:
+    table = grid(["System", "Speed", "Cost of a kill (worst)", "Runs, kills"], large_rows(result))
+    first_s = fmean(one["kill_s"][0] for one in result["rows"]["run_size"].values())
+    return "\n".join([*table, "", f"The first kill of a run costs `Run` {first_s:.0f} s on average."])
+
+
+def sizes(result: dict[str, Any]) -> str:
+    """Return how the costs of `Run` grow with the state."""
     cells = []
-    for one in (
-        one for name, rounds in result["rows"].items() if name.startswith("run_size") for one in rounds.values()
-    ):
-        system = f"`async_save` every {one['every']} steps" if one["every"] else "`Run`"
-        kills = f"{fmean(one['kill_s']):.1f} s ({max(one['kill_s']):.1f} s) of {len(one['kill_s'])}"
-        cells.append([f"{one['megabytes']:,} MB", system, f"{one['speed']:.3f} over {one['steps']} steps", kills])
-        if one["every"]:
-            cells[-1] += [""] * 3
-        else:
-            cells[-1] += [f"{one[key] / 1e9:.2f} GB" for key in ("servers_bytes", "copies_bytes")]
-            cells[-1].append(f"{one['sigterm_s']:.1f} s ({one['write_s']:.1f} s)")
-    header = ["State", "System", "Speed", "Cost of a kill (worst)", "Servers", "Local copies", "SIGTERM (plain write)"]
+    for rounds in (result["rows"][f"run_size{name}"] for name in ("_300", "", "_3000")):
+        middle = {key: median(one[key] for one in rounds.values()) for key in _SIZE_KEYS}
+        row = [f"{middle['megabytes']:,.0f} MB", str(len(rounds)), f"{middle['speed']:.3f}"]
+        row.append(f"{middle['longest_step_s'] - STEP_S:.2f} s")
+        row += [f"{median(_all(rounds, 'restart_s')):.1f} s", "{sigterm_s:.1f} s ({write_s:.1f} s)".format(**middle)]
+        cells.append(row + [f"{middle[key] / 1e9:.2f} GB" for key in ("copies_bytes", "servers_bytes")])
+    header = ["State", "Runs", "Speed", "Longest pause", "Restart", "SIGTERM (plain write)", "Local copies", "Servers"]
     return "\n".join([*grid(header, cells), "", source(result)])

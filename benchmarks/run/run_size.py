@@ -37,7 +37,7 @@ def measure(
     """Use `Run`, or `async_save` every `every` steps. After `quiet` steps, each kill follows up to `gap` new steps."""
     import psutil
 
-    draw, costs, peak = random.Random(seed), [], 0
+    draw, costs, restarts, peak = random.Random(seed), [], [], 0
     with tempfile.TemporaryDirectory(prefix="paramserver-run-") as directory, contextlib.ExitStack() as stack:
         command = [*PARAMSERVER, "launch", "--restart-together", "-n", "2", "--max-restarts", str(kills + 1)]
         command += ["--local-servers", f"{directory}/state", "--", sys.executable, "-m", __spec__.name]
@@ -71,10 +71,12 @@ def measure(
             os.kill(killed["pid"], signal.SIGKILL)
             now = reach(killed["step"], time.time())
             costs.append(rounded(now["time"] - killed["time"]))
+            restarts.append(rounded(reach(0, killed["time"])["time"] - killed["time"]))
         result = {"megabytes": megabytes, "every": every, "steps": len(times), "speed": rounded(STEP_S / fmean(times))}
         result |= {
             "longest_step_s": rounded(max(times)),
             "kill_s": costs,
+            "restart_s": restarts,
             "servers_bytes": peak,
             "copies_bytes": shared,
         }
@@ -93,8 +95,8 @@ def measure(
 ROWS = {
     "run_size": measure,
     "run_size_async_save": partial(measure, every=15, quiet=30, kills=3, gap=15),
-    "run_size_300": partial(measure, megabytes=300, quiet=15, kills=1, gap=1),
-    "run_size_3000": partial(measure, megabytes=3000, quiet=15, kills=1, gap=1),
+    "run_size_300": partial(measure, megabytes=300, quiet=20, kills=1, gap=1),
+    "run_size_3000": partial(measure, megabytes=3000, quiet=65, kills=1, gap=1),
 }
 
 
