@@ -125,8 +125,9 @@ def network() -> Figure:
     figure, (axes,) = _figure(1, 1, 4.4, "Step time on rate-limited links: 4 workers, 3 replicas, fsync")
     ours = {row["servers"]: links.transfers(row) for row in links.find(result, links.OURS, 4)}
     axes.plot(list(ours), list(ours.values()), "o", color=OURS, markersize=8, label="paramserver, measured")
+    blank = {"color": "white", "pad": 0}
     for point in ours.items():
-        axes.annotate(f"{point[1]:.2f}", point, (8, 1), textcoords="offset points", color=OURS)
+        axes.annotate(f"{point[1]:.2f}", point, (8, 1), textcoords="offset points", color=OURS, bbox=blank)
     gloo = links.transfers(links.find(result, links.GLOO, 4)[0])
     axes.axhline(gloo, color="black", label=f"gloo all-reduce ({gloo:.2f})")
     counts = range(min(ours), max(ours) + 1)
