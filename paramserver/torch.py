@@ -21,7 +21,7 @@ try:
     from paramserver.worker.adapters.pytorch.embedding.prefetching import prefetch_rows as prefetch_rows
     from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer as DistributedOptimizer
     from paramserver.worker.adapters.pytorch.run.api import Run as Run
-    from paramserver.worker.adapters.pytorch.run.versions import Versions as Versions
+    from paramserver.worker.adapters.pytorch.run.store.versions import Versions as Versions
 except ModuleNotFoundError as error:
     if error.name != "torch":
         raise

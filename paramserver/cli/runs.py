@@ -19,7 +19,7 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
 if TYPE_CHECKING:
-    from paramserver.worker.adapters.pytorch.run.versions import Versions
+    from paramserver.worker.adapters.pytorch.run.store.versions import Versions
     from paramserver.worker.api.client import Client
     from paramserver.worker.cluster.catalogue import Description
 
@@ -47,7 +47,7 @@ def connection(values: flags.Values) -> Iterator[Client | None]:
 
 
 def opened(values: flags.Values, client: Client | None, name: str) -> Versions:
-    from paramserver.worker.adapters.pytorch.run.versions import Versions
+    from paramserver.worker.adapters.pytorch.run.store.versions import Versions
 
     return Versions(name, servers=client, storage=values["storage"], timeout=values["timeout"])
 

@@ -20,7 +20,7 @@ import torch
 from paramserver.lab.cluster import Cluster
 from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer
 from paramserver.worker.adapters.pytorch.run.api import Run
-from paramserver.worker.adapters.pytorch.run.slots import Buffer
+from paramserver.worker.adapters.pytorch.run.store.slots import Buffer
 from paramserver.worker.adapters.versions import release
 from paramserver.worker.errors import ParameterServerError
 

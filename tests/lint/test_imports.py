@@ -28,6 +28,7 @@ WRONG = {
     "consensus: simulation, runtime": ("consensus/storage", "paramserver.consensus.runtime"),
     "each package imports only": ("paramserver/server/rpc", "paramserver.worker.bundled.data"),
     "PyTorch: the products": ("paramserver/worker/adapters/pytorch/common", "paramserver.worker.adapters.pytorch.run"),
+    "Run: the loop": ("worker/adapters/pytorch/run/state", "paramserver.worker.adapters.pytorch.run.job.signals"),
     "server: node, services": ("paramserver/server/shard", "paramserver.server.rpc"),
     "no import cycles": ("paramserver/server/catalogue/rounds", "paramserver.server.catalogue.leader"),
     "worker imports only itself": ("worker/bundled/data", "paramserver.server.known_answers"),

@@ -29,13 +29,13 @@ ALLOWED = {
     "paramserver/admin/backup.py": "raises lock tokens by the time since a backup",
     "worker/publish/runs/writer.py": "dates a run's versions",
     "paramserver/cli/runs.py": "shows the age of a run's versions",
-    "worker/adapters/pytorch/run/job.py": "continues the interval between uploads after a restart",
+    "worker/adapters/pytorch/run/job/job.py": "continues the interval between uploads after a restart",
     "paramserver/admin/backup_folder.py": "dates backups",
     "paramserver/server/security/clock.py": "access tokens have an expiry date",
     "paramserver/net/tls_chain.py": "shows the time when a certificate is out of date",
     "paramserver/server/security/expiry.py": "certificates have an expiry date",
     "worker/adapters/pytorch/resume/variables.py": "recognizes the timestamps of a script",
-    "worker/adapters/pytorch/run/changes.py": "recognizes the timestamps of a script",
+    "worker/adapters/pytorch/run/state/changes.py": "recognizes the timestamps of a script",
 }
 
 

@@ -12,9 +12,9 @@ import torch
 
 from paramserver.torch import Run
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
-from paramserver.worker.adapters.pytorch.run.capture import Copier
-from paramserver.worker.adapters.pytorch.run.modules import ModuleState
-from paramserver.worker.adapters.pytorch.run.slots import Buffer
+from paramserver.worker.adapters.pytorch.run.state.capture import Copier
+from paramserver.worker.adapters.pytorch.run.state.modules import ModuleState
+from paramserver.worker.adapters.pytorch.run.store.slots import Buffer
 from tests.adapters.cuda.stream_recorder import Recorder
 from tests.adapters.devices import DEVICE
 

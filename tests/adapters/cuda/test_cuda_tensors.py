@@ -14,7 +14,7 @@ from paramserver.lab import gpu_check
 from paramserver.lightning import ParamServerStrategy
 from paramserver.worker.adapters.pytorch.common import fingerprint, staging
 from paramserver.worker.adapters.pytorch.common.fingerprint import differing, fingerprints
-from paramserver.worker.adapters.pytorch.run import capture
+from paramserver.worker.adapters.pytorch.run.state import capture
 from paramserver.worker.device.arrays import bytes_of
 from tests.adapters.cuda.stream_recorder import Recorder
 from tests.adapters.devices import DEVICE

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 import paramserver.torch
-from paramserver.worker.adapters.pytorch.run import job, pacing
+from paramserver.worker.adapters.pytorch.run.job import job, pacing
 
 STEPS, INTERVAL_STEPS, STEP_S = 60, 40, 600
 

@@ -21,7 +21,8 @@ import torch.distributed as dist
 from benchmarks.common.gloo import exit_without_teardown
 from paramserver.lab.cluster import wait_for
 from paramserver.torch import Versions
-from paramserver.worker.adapters.pytorch.run import pacing, slots
+from paramserver.worker.adapters.pytorch.run.job import pacing
+from paramserver.worker.adapters.pytorch.run.store import slots
 from paramserver.worker.publish.runs.storage import Storage
 from paramserver.worker.publish.runs.writer import RunWriter
 

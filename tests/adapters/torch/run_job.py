@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from benchmarks.common.gloo import exit_without_teardown
 from paramserver.lab.cluster import wait_for
-from paramserver.worker.adapters.pytorch.run.upload import Upload
+from paramserver.worker.adapters.pytorch.run.store.upload import Upload
 from tests.adapters.torch.runs import Training, train
 
 

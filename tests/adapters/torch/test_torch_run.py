@@ -28,7 +28,7 @@ from paramserver.cli import main
 from paramserver.common import checksum
 from paramserver.lab.cluster import Cluster, wait_for
 from paramserver.torch import Run
-from paramserver.worker.adapters.pytorch.run import pacing
+from paramserver.worker.adapters.pytorch.run.job import pacing
 from paramserver.worker.publish.connection import connection_of
 from paramserver.worker.publish.runs.manifest import manifest_size
 from paramserver.worker.publish.runs.writer import RunWriter, write_bytes
@@ -314,7 +314,7 @@ def test_training_continues_without_servers_but_a_start_fails(name, caplog, monk
             take_step(**job)
             if step == 2:
                 wait_for(lambda: run.durable_step or None, "the version", 60)
-                monkeypatch.setattr("paramserver.worker.adapters.pytorch.run.job.STALL_S", 0.2)
+                monkeypatch.setattr("paramserver.worker.adapters.pytorch.run.job.job.STALL_S", 0.2)
                 cluster.kill(1)
             if step == 9:
                 assert "could not store step 4, so a restart would resume at step 2" in caplog.text

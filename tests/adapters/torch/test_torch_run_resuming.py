@@ -19,7 +19,8 @@ from torch.optim import lr_scheduler
 
 from paramserver import errors
 from paramserver.torch import Run
-from paramserver.worker.adapters.pytorch.run import progress, witness
+from paramserver.worker.adapters.pytorch.run.loop import progress
+from paramserver.worker.adapters.pytorch.run.state import witness
 from tests.adapters import devices
 from tests.adapters.torch.runs import digest
 

@@ -28,7 +28,7 @@ from paramserver import errors
 from paramserver.cli import main
 from paramserver.lab.cluster import PARAMSERVER, Cluster, ServerOptions, wait_for
 from paramserver.torch import Run, Versions
-from paramserver.worker.adapters.pytorch.run.origins import shared_storage
+from paramserver.worker.adapters.pytorch.run.store.origins import shared_storage
 from paramserver.worker.publish.runs import storage as storage_module
 from paramserver.worker.publish.runs.kept import Kept
 from paramserver.worker.publish.runs.writer import RunWriter

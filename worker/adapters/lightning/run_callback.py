@@ -23,11 +23,11 @@ from paramserver.worker.adapters.pytorch.resume import resizing
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
 from paramserver.worker.adapters.pytorch.resume.objects import State
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state, set_random_state
-from paramserver.worker.adapters.pytorch.run import changes
-from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
-from paramserver.worker.adapters.pytorch.run.options import separate
-from paramserver.worker.adapters.pytorch.run.state import ACCEPT
-from paramserver.worker.adapters.pytorch.run.wrapping import wrapped_method
+from paramserver.worker.adapters.pytorch.run.job.job import TIMEOUT_S, Job
+from paramserver.worker.adapters.pytorch.run.job.options import separate
+from paramserver.worker.adapters.pytorch.run.loop.wrapping import wrapped_method
+from paramserver.worker.adapters.pytorch.run.state import changes
+from paramserver.worker.adapters.pytorch.run.state.state import ACCEPT
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
 

@@ -13,8 +13,8 @@ from typing import Any
 import transformers
 
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
-from paramserver.worker.adapters.pytorch.run.job import Job
-from paramserver.worker.adapters.pytorch.run.state import ACCEPT
+from paramserver.worker.adapters.pytorch.run.job.job import Job
+from paramserver.worker.adapters.pytorch.run.state.state import ACCEPT
 from paramserver.worker.errors import SpecMismatch
 
 

@@ -21,9 +21,9 @@ import transformers
 from transformers.trainer_callback import ExportableState
 
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
-from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
-from paramserver.worker.adapters.pytorch.run.options import separate
-from paramserver.worker.adapters.pytorch.run.wrapping import wrapped_method
+from paramserver.worker.adapters.pytorch.run.job.job import TIMEOUT_S, Job
+from paramserver.worker.adapters.pytorch.run.job.options import separate
+from paramserver.worker.adapters.pytorch.run.loop.wrapping import wrapped_method
 from paramserver.worker.adapters.transformers.data_place import DataPlace
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, SpecMismatch

@@ -88,12 +88,12 @@ def is_meaningful(case):
 
 def patient():
     """A job that fails waits for its upload, so that its last version does not depend on the machine's load."""
-    return mock.patch("paramserver.worker.adapters.pytorch.run.job.CLOSE_S", 60)
+    return mock.patch("paramserver.worker.adapters.pytorch.run.job.job.CLOSE_S", 60)
 
 
 def outcome(case, client):
     """Return "exact", "rejected" or "warned". Raise AssertionError for a silent difference or a false alarm."""
-    with patient(), mock.patch("paramserver.worker.adapters.pytorch.run.witness.WAIT_S", 60):
+    with patient(), mock.patch("paramserver.worker.adapters.pytorch.run.state.witness.WAIT_S", 60):
         return _outcome(case, client)
 
 

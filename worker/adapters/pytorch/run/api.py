@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
-from paramserver.worker.adapters.pytorch.run.job import TIMEOUT_S, Job
-from paramserver.worker.adapters.pytorch.run.options import separate
-from paramserver.worker.adapters.pytorch.run.progress import Progress
+from paramserver.worker.adapters.pytorch.run.job.job import TIMEOUT_S, Job
+from paramserver.worker.adapters.pytorch.run.job.options import separate
+from paramserver.worker.adapters.pytorch.run.loop.progress import Progress
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 

@@ -18,7 +18,7 @@ from types import FrameType
 from paramserver.worker.adapters.pytorch.resume import frames
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, Pass
 from paramserver.worker.adapters.pytorch.resume.variables import LostVariables, contents
-from paramserver.worker.adapters.pytorch.run.job import Job
+from paramserver.worker.adapters.pytorch.run.job.job import Job
 from paramserver.worker.errors import Closed, FailedPrecondition, RankTaken
 
 log = logging.getLogger("paramserver")

@@ -21,8 +21,8 @@ import torch
 from paramserver.common.atomic_files import replacing
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.resume.nested import replace_tensors, tensors_in
-from paramserver.worker.adapters.pytorch.run.restore import Call, TensorPlan
-from paramserver.worker.adapters.pytorch.run.state import RANDOM
+from paramserver.worker.adapters.pytorch.run.state.restore import Call, TensorPlan
+from paramserver.worker.adapters.pytorch.run.state.state import RANDOM
 from paramserver.worker.api import plain_data
 from paramserver.worker.checkpoint.save import Saved
 from paramserver.worker.errors import CheckpointError, InvalidArgument

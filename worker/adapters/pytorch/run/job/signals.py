@@ -9,7 +9,7 @@ import threading
 from types import FrameType
 from typing import Any
 
-from paramserver.worker.adapters.pytorch.run.loader_shield import SIGNALS, shield_while_alive
+from paramserver.worker.adapters.pytorch.run.job.loader_shield import SIGNALS, shield_while_alive
 
 
 class Notices:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from paramserver.worker.adapters.pytorch.run.saved import read_saved
-from paramserver.worker.adapters.pytorch.run.versions import Versions
+from paramserver.worker.adapters.pytorch.run.store.saved import read_saved
+from paramserver.worker.adapters.pytorch.run.store.versions import Versions
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import FailedPrecondition

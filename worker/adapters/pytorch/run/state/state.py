@@ -23,14 +23,14 @@ from paramserver.worker.adapters.pytorch.resume.objects import GlobalRandomState
 from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, has_state_dict, is_home_made
 from paramserver.worker.adapters.pytorch.resume.variables import contents
 from paramserver.worker.adapters.pytorch.resume.workers import OtherWorkers
-from paramserver.worker.adapters.pytorch.run import changes
-from paramserver.worker.adapters.pytorch.run.buckets import Buckets
-from paramserver.worker.adapters.pytorch.run.changes import Change, Setup
-from paramserver.worker.adapters.pytorch.run.gradients import Gradients
-from paramserver.worker.adapters.pytorch.run.modules import ModuleState, check_kind
-from paramserver.worker.adapters.pytorch.run.optimizers import OptimizerState
-from paramserver.worker.adapters.pytorch.run.repetition import EpochOrigin, held, released
-from paramserver.worker.adapters.pytorch.run.restore import StoredState, TensorPlan
+from paramserver.worker.adapters.pytorch.run.state import changes
+from paramserver.worker.adapters.pytorch.run.state.buckets import Buckets
+from paramserver.worker.adapters.pytorch.run.state.changes import Change, Setup
+from paramserver.worker.adapters.pytorch.run.state.gradients import Gradients
+from paramserver.worker.adapters.pytorch.run.state.modules import ModuleState, check_kind
+from paramserver.worker.adapters.pytorch.run.state.optimizers import OptimizerState
+from paramserver.worker.adapters.pytorch.run.state.repetition import EpochOrigin, held, released
+from paramserver.worker.adapters.pytorch.run.state.restore import StoredState, TensorPlan
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
 
 log = logging.getLogger("paramserver")

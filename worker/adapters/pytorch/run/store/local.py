@@ -11,8 +11,8 @@ from typing import Any
 import torch
 
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
-from paramserver.worker.adapters.pytorch.run.capture import Captured
-from paramserver.worker.adapters.pytorch.run.slots import Buffer, SlotReader, Slots
+from paramserver.worker.adapters.pytorch.run.state.capture import Captured
+from paramserver.worker.adapters.pytorch.run.store.slots import Buffer, SlotReader, Slots
 from paramserver.worker.publish.runs.manifest import Manifest
 
 log = logging.getLogger("paramserver")

@@ -12,8 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 from paramserver.worker.adapters.pytorch.common.process_group import assembled, is_sharded, reshard, wrappers_around
 from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
 from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
-from paramserver.worker.adapters.pytorch.run.capture import blob_keys, check_layout
-from paramserver.worker.adapters.pytorch.run.frozen import worth_storing
+from paramserver.worker.adapters.pytorch.run.state.capture import blob_keys, check_layout
+from paramserver.worker.adapters.pytorch.run.state.frozen import worth_storing
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.publish.runs.manifest import StoredTensor

@@ -107,7 +107,7 @@ class Versions:
             Gone: The version is not kept.
             CheckpointError: A file is missing or corrupted.
         """
-        from paramserver.worker.adapters.pytorch.run import file
+        from paramserver.worker.adapters.pytorch.run.store import file
 
         with self._open(version) as reader:
             return {key: one for key, one in file.contents(reader, self._call).items() if key != file.EXTRA}
@@ -127,7 +127,7 @@ class Versions:
             Gone: The version is not kept.
             CheckpointError: A file cannot be read or written.
         """
-        from paramserver.worker.adapters.pytorch.run import file
+        from paramserver.worker.adapters.pytorch.run.store import file
 
         with self._open(version) as reader:
             return file.save(reader, self._call, Path(path).expanduser(), weights_only=weights_only)
@@ -139,7 +139,7 @@ class Versions:
             SpecMismatch: The run already exists.
             CheckpointError: The file is corrupted, or has another origin.
         """
-        from paramserver.worker.adapters.pytorch.run.saved import read_saved
+        from paramserver.worker.adapters.pytorch.run.store.saved import read_saved
 
         to, data = connection_of(self._client), read_saved(Path(path).expanduser()).to_bytes()
         self._call(write_bytes(to, self._name, data, None, self._storage, new=True))

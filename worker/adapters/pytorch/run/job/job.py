@@ -25,19 +25,20 @@ import torch.distributed as dist
 from paramserver.model.versions import SEPARATOR
 from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient, once_free
 from paramserver.worker.adapters.pytorch.resume.probe import Probe
-from paramserver.worker.adapters.pytorch.run import groups, origins
-from paramserver.worker.adapters.pytorch.run.capture import Captured, Copier
-from paramserver.worker.adapters.pytorch.run.loader_shield import SIGNALS
-from paramserver.worker.adapters.pytorch.run.local import LocalCopies
-from paramserver.worker.adapters.pytorch.run.milestones import Milestones
-from paramserver.worker.adapters.pytorch.run.options import Options
-from paramserver.worker.adapters.pytorch.run.pacing import Pacer
-from paramserver.worker.adapters.pytorch.run.restore import StoredState
-from paramserver.worker.adapters.pytorch.run.signals import Notices
-from paramserver.worker.adapters.pytorch.run.slots import leave_note
-from paramserver.worker.adapters.pytorch.run.state import RunState
-from paramserver.worker.adapters.pytorch.run.upload import Upload
-from paramserver.worker.adapters.pytorch.run.witness import Witness
+from paramserver.worker.adapters.pytorch.run.job import groups
+from paramserver.worker.adapters.pytorch.run.job.loader_shield import SIGNALS
+from paramserver.worker.adapters.pytorch.run.job.milestones import Milestones
+from paramserver.worker.adapters.pytorch.run.job.options import Options
+from paramserver.worker.adapters.pytorch.run.job.pacing import Pacer
+from paramserver.worker.adapters.pytorch.run.job.signals import Notices
+from paramserver.worker.adapters.pytorch.run.state.capture import Captured, Copier
+from paramserver.worker.adapters.pytorch.run.state.restore import StoredState
+from paramserver.worker.adapters.pytorch.run.state.state import RunState
+from paramserver.worker.adapters.pytorch.run.state.witness import Witness
+from paramserver.worker.adapters.pytorch.run.store import origins
+from paramserver.worker.adapters.pytorch.run.store.local import LocalCopies
+from paramserver.worker.adapters.pytorch.run.store.slots import leave_note
+from paramserver.worker.adapters.pytorch.run.store.upload import Upload
 from paramserver.worker.adapters.versions import require
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.run_identity import RESUME

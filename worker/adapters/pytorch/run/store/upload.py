@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from paramserver.common.checksum import digest
-from paramserver.worker.adapters.pytorch.run.capture import Captured
+from paramserver.worker.adapters.pytorch.run.state.capture import Captured
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.concurrency.futures import Future
