@@ -48,7 +48,7 @@ FLAGS = (
 
 
 def _export(values: flags.Values) -> int:
-    from paramserver.model.runs import names_of
+    from paramserver.model.fragments import names_of
     from paramserver.model.spec import Mode
     from paramserver.worker.publish.compression import Compression
     from paramserver.worker.publish.export import check_target, export

@@ -10,7 +10,7 @@ Read these modules first:
 Each of the other modules serves one feature:
 
 - `clocks`: the per-rank push counters of asynchronous training.
-- `round_buffers` and `runs`: buffer averaging and model names for training in rounds, such as DiLoCo.
+- `round_buffers` and `fragments`: buffer averaging and model names for training in rounds, such as DiLoCo.
 - `companions`: the names of the internal models that support an optimizer on the workers.
 - `table_limits`: the row limits of embedding tables.
 - `versions`: the names and delta chains of published weights.

@@ -17,23 +17,23 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.common.conditions import Condition
-from paramserver.model.runs import fragment_name
+from paramserver.model.fragments import fragment_name
 from paramserver.model.spec import Mode
 from paramserver.model.versions import part_name
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model_creation import ModelCreator
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
+from paramserver.worker.checkpoint.fragments import name_of
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded, Loader
-from paramserver.worker.checkpoint.runs import name_of
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved, Saver
 from paramserver.worker.checkpoint.shared_state import has_shared_state, read_with_shared_state
 from paramserver.worker.checkpoint.tables import with_max_rows
 from paramserver.worker.cluster.catalogue import PIN_RETRY_S, Catalogue, Description, ModelSummary, PinGrant, Round
 from paramserver.worker.cluster.companions import delete_companions, delete_constants
 from paramserver.worker.cluster.discovery import Cluster
+from paramserver.worker.cluster.fragments import models_behind
 from paramserver.worker.cluster.routing import Routes
-from paramserver.worker.cluster.runs import models_behind
 from paramserver.worker.concurrency.callbacks import Progress, reporting
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.concurrency.futures import Future

@@ -1,6 +1,6 @@
 """Saves models from a cluster to checkpoint files, and loads them back.
 
-- `contents` defines a checkpoint and validates it. `tables` adds embedding tables, and `runs` adds DiLoCo fragments.
+- `contents` defines a checkpoint and validates it. `tables` adds embedding tables, and `fragments` is for DiLoCo.
 - `files` reads and writes the files. `safetensors_format` handles the safetensors header.
 - `file_arrays` and `file_flat` keep large arrays on disk.
 - `save` reads a model from the cluster, with the help of `blocks` and `shared_state`.

@@ -33,9 +33,9 @@ import numpy.typing as npt
 from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
 from paramserver.model.clocks import Clocks
+from paramserver.model.fragments import names_of
 from paramserver.model.grouped_update import first_scalars
 from paramserver.model.layout import Layout
-from paramserver.model.runs import names_of
 from paramserver.model.spec import Mode, ModelSpec, NonFinite, Reduction, TensorSpec, rate_problems
 from paramserver.numerics.optimizers import KINDS, OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec

@@ -28,7 +28,7 @@ from paramserver.worker.checkpoint.file_arrays import (
     write_safetensors,
 )
 from paramserver.worker.checkpoint.file_flat import is_large
-from paramserver.worker.checkpoint.runs import packed_all, unpacked_all
+from paramserver.worker.checkpoint.fragments import packed_all, unpacked_all
 from paramserver.worker.checkpoint.tables import DIGESTS, SPECS, TABLES
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 

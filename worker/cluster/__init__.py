@@ -5,6 +5,6 @@
 - `catalogue` makes the calls to the metadata group (group 0), and `session` stores the client's identity.
 - `rank_lease` holds a worker's rank, and `rank_values` gathers and stores small per-rank values.
 - `locks` implements locks and barriers.
-- `runs` and `companions` find the internal models that belong to a name.
+- `fragments` and `companions` find the internal models that belong to a name.
 - `awaited_ranks` identifies stragglers for messages, and `file_limit` checks the limit on open files.
 """

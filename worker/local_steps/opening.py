@@ -17,7 +17,7 @@ from typing import Any
 from paramserver.common.checksum import digest
 from paramserver.common.conditions import Condition
 from paramserver.common.listing import listed
-from paramserver.model.runs import FROZEN_PREFIX
+from paramserver.model.fragments import FROZEN_PREFIX
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.api.client import Client

@@ -23,7 +23,7 @@ import numpy as np
 
 from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
-from paramserver.model.runs import fragment_name
+from paramserver.model.fragments import fragment_name
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.worker.api.arguments import given_fields
 from paramserver.worker.api.client import Client, connect

@@ -26,14 +26,14 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 import numpy as np
 
 from paramserver.common.listing import listed
+from paramserver.model.fragments import names_of
 from paramserver.model.layout import Layout
-from paramserver.model.runs import names_of
 from paramserver.model.spec import Mode, NonFinite
 from paramserver.model.versions import PARTS, SEPARATOR, may_be_published, part_name, rests_on
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
-from paramserver.worker.cluster.runs import fragments_of, models_behind
+from paramserver.worker.cluster.fragments import fragments_of, models_behind
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.tasks import all_of, with_background
 from paramserver.worker.errors import (

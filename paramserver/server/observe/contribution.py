@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import NamedTuple
 
-from paramserver.model.runs import fragmented_runs
+from paramserver.model.fragments import fragmented_runs
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.versions import rests_on, whole_name
 from paramserver.server.catalogue.state import ModelRecord

@@ -14,7 +14,7 @@ from dataclasses import replace
 import torch
 
 from paramserver.common.checksum import digest
-from paramserver.model.runs import FROZEN_PREFIX, names_of
+from paramserver.model.fragments import FROZEN_PREFIX, names_of
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.worker.api.client import Client
 from paramserver.worker.device.arrays import bytes_of

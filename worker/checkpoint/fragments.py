@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from paramserver.model.runs import are_fragments, fragment_name
+from paramserver.model.fragments import are_fragments, fragment_name
 from paramserver.worker.checkpoint.contents import KIND, Arrays, Checkpoint, packed, read_text, unpacked
 from paramserver.worker.errors import CheckpointError
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from paramserver.common.names import NAME_CHARACTERS_MAX
-from paramserver.model.runs import are_fragments, fragment_name
+from paramserver.model.fragments import are_fragments, fragment_name
 from paramserver.model.spec import Mode
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.errors import FailedPrecondition, NotFound
