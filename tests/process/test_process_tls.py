@@ -204,7 +204,8 @@ def connection_error(cluster: Cluster, shown: Tls | None) -> str:
             paramserver.connect(cluster.endpoints, timeout=60)
     assert report.returncode in (2, 69)
     assert "Handshake failed" not in report.stderr
-    assert problem.value.cause.partition(" (")[2][:60] in report.stderr
+    cause, printed = (re.sub(r"\d{4}-\d\d-\d\d \d\d:\d\d", "NOW", one) for one in (problem.value.cause, report.stderr))
+    assert cause.partition(" (")[2][:60] in printed
     return report.stderr
 
 

@@ -161,18 +161,17 @@ def test_the_wall_clock_jumps_and_drifts_and_heals(monkeypatch: pytest.MonkeyPat
 
 
 def test_clock_fault_does_not_affect_grpc_or_monotonic_time(tmp_path: Path) -> None:
-    """A two-hour jump shifts `time.time` and `time.time_ns`, but not gRPC deadlines or `time.monotonic`."""
+    """A one-day jump shifts `time.time` and `time.time_ns`, but not gRPC deadlines or `time.monotonic`."""
     script = """
 import grpc.aio._utils, time
 from paramserver.server.fault_injection.clock import ClockFaults
 clock, before, monotonic = ClockFaults(), time.time(), time.monotonic()
 clock.install()
-clock.set(jump_s=7200)
-assert 7200 <= time.time() - before < 7260, time.time() - before
-assert 7200 <= time.time_ns() / 1e9 - before < 7260
-assert grpc.aio._utils.time.time() - before < 60
-assert time.monotonic() - monotonic < 60
-assert grpc.aio._utils._timeout_to_deadline(1.0) - before < 60
+clock.set(jump_s=86_400)
+days = lambda later, earlier: round((later - earlier) / 86_400)
+assert days(time.time(), before) == days(time.time_ns() / 1e9, before) == 1
+assert days(grpc.aio._utils.time.time(), before) == days(time.monotonic(), monotonic) == 0
+assert days(grpc.aio._utils._timeout_to_deadline(1.0), before) == 0
 """
     subprocess.run([sys.executable, "-c", script], check=True)
 

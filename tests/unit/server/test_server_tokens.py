@@ -52,13 +52,13 @@ def test_tokens_are_trusted_for_a_limited_time_during_a_partition() -> None:
         checker.told([KNOWN])
         now_s[0] += 59.0
         caller = checker.holder(GOOD, "a")
+        asyncio.get_running_loop().time = lambda: now_s[0]
         async with asyncio.timeout(None) as until:
             with checker.running(caller, until):
                 await asyncio.sleep(0)
-                left_s = (until.when() or 0.0) - asyncio.get_running_loop().time()
-                assert 0 < left_s <= 1
+                assert until.when() == now_s[0] + 1
                 checker.told([KNOWN])
-                assert (until.when() or 0.0) - asyncio.get_running_loop().time() > 30
+                assert until.when() == now_s[0] + 60
         now_s[0] += 60.0
         with pytest.raises(Refusal, match="has not heard from group 0 for 60 s") as caught:
             checker.holder(GOOD, "a")
