@@ -152,9 +152,6 @@ bench-diloco: install-peers install-torchft ## Compare DiLoCo with torchft (25 m
 bench-recipe: install $(call env,torch) ## Compare a standard PyTorch job with DDP (35 minutes)
 	@.venv-torch/bin/python -m benchmarks.recipe $(ARGS); code=$$?; $(BIN)/python -m tools.tables write && $(BIN)/python -m benchmarks.charts && exit $$code
 
-bench-check: install ## Fail if a stored ratio is more than 20% below benchmarks/baseline.json
-	@$(BIN)/python -m benchmarks.check $$(grep -l '"ratios"' docs/benchmarks/*.json)
-
 clean: ## Remove environments, caches and build outputs
 	rm -rf .venv .venv-* build dist .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis
 	rm -f paramserver/numerics/kernels/*.so

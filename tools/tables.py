@@ -63,7 +63,6 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "run-sizes": lambda: run.sizes(stored("run")),
     "run-speed": lambda: run.speed(stored("run"), "gpt"),
     "run-hosts": lambda: run.speed(stored("run_servers"), "hosts"),
-    "run-servers": lambda: run.on_servers(stored("run_servers")),
     "modes-throughput": lambda: modes.throughput(stored("modes")),
     "modes-tables": lambda: modes.tables(stored("modes")),
     "modes-accuracy": lambda: modes.accuracy(stored("modes")),

@@ -36,7 +36,7 @@ def load(path: Path) -> Part | None:
 
 
 def result(parts: Mapping[str, Part], quick: bool) -> Part:
-    """The content of the JSON file. Its ratios do not depend on the machine, and `benchmarks.check` reads them."""
+    """The content of the JSON file. Its ratios do not depend on the machine."""
     ratios = {}
     if "loss" in parts:
         every_step, int8 = (

@@ -95,9 +95,12 @@ def _settings(row: dict[str, Any], standard: dict[str, str]) -> Iterator[str]:
 def _section(name: str, rows: dict[str, Any], standard: dict[str, str]) -> str:
     if name not in rows:
         return "Not measured yet."
-    row = rows[name]
+    row, measurements = rows[name], rows[name]["measurements"]
     method = [f"- Workload: {_workload(name, rows)}.", *_settings(row, standard)]
-    return "\n".join([_finding(name, row), "", *_table(row["measurements"]), "", *method])
+    if any(one["worst"] for one in measurements.values()):
+        return "\n".join([_finding(name, row), "", *_table(measurements), "", *method])
+    count = sum(one["samples"] for one in measurements.values())
+    return "\n".join([f"{_finding(name, row)} All {count:,} compared losses are equal.", "", *method])
 
 
 def _sources(rows: dict[str, Any]) -> str:

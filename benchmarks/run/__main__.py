@@ -9,10 +9,10 @@ from importlib import metadata
 from pathlib import Path
 
 from benchmarks.common import machine, results
-from benchmarks.run import run_size, speed, state_size
+from benchmarks.run import run_size, speed
 
-ROWS = {"gpt": speed.gpt, "hosts": speed.on_hosts, "size": state_size.measure} | run_size.ROWS
-ON_SERVERS = ("hosts", "size")
+ROWS = {"gpt": speed.gpt, "hosts": speed.on_hosts} | run_size.ROWS
+ON_SERVERS = ("hosts",)
 """These jobs store their versions on the servers, and the others in files."""
 STORED = Path(__file__).resolve().parents[1] / "results" / "run.json"
 

@@ -49,22 +49,6 @@ def speed(result: dict[str, Any], job: str) -> str:
     return "\n".join([*grid(header, cells), "", costs, "", source(result)])
 
 
-def on_servers(result: dict[str, Any]) -> str:
-    ranks = [rank for one in result["rows"]["size"].values() for rank in one["ranks"]]
-
-    def worst(key: str) -> float:
-        return max(rank[key] for rank in ranks)
-
-    first, later = (max(rank["pause_s"][index] for rank in ranks) for index in (0, -1))
-    return (
-        f"With 1 GB of state on two ranks, the first copy pauses a rank for {first:.2f} s, and a later one for "
-        f"{later:.2f} s. An upload takes {max(max(rank['upload_s']) for rank in ranks):.0f} s, and a restore "
-        f"{worst('restore_s'):.0f} s. For its share of 500 MB, a rank's peak memory grows by "
-        f"{worst('extra_bytes') / 1e6:.0f} MB during training, and by {worst('restore_extra_bytes') / 1e6:.0f} MB "
-        f"during a restore. Each figure is the worst of {len(ranks)} samples, one per rank and run."
-    )
-
-
 def _all(rounds: dict[str, Any], key: str) -> list[float]:
     return [value for one in rounds.values() for value in one[key]]
 

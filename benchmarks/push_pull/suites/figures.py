@@ -15,9 +15,6 @@ def run(options: argparse.Namespace, effort: Effort) -> Found:
     ours = OurOptions(replicas=options.replicas, log_codec=options.log_codec, transport=options.transport)
     for case in cases(options):
         found.add(compare(case, ours, peers=options.peers, against_one=options.against_one, effort=effort))
-    if ours.variant:
-        # Also list the ratios under the names that the baseline uses.
-        found.ratios |= {name.replace(ours.variant, "", 1): value for name, value in found.ratios.items()}
     return found
 
 

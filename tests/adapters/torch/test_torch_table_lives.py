@@ -233,7 +233,7 @@ def test_a_prefetching_tracked_loader_resumes_exactly(client, workers):
 @pytest.mark.timeout(400)
 def test_three_days_with_kills_equal_three_days_without(tmp_path, monkeypatch, capsys):
     """A leader is killed during the change and during the deletion."""
-    live = runpy.run_path(str(ROOT / "examples" / "three_days.py"))["live"]
+    live = runpy.run_path(str(ROOT / "examples" / "embedding_tables" / "three_days.py"))["live"]
     with Cluster() as cluster:
         monkeypatch.setenv("PARAMSERVER_SERVERS", cluster.endpoints)
         killed = []

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from benchmarks import check
 from benchmarks.diloco import report
 from benchmarks.diloco.__main__ import stored
 
@@ -34,11 +33,10 @@ def elastic() -> dict[str, Any]:
     return {**ABOUT, "steps": 3000, "rows": [row], "replay": {"same_digest": True}}
 
 
-def test_result_provides_report_tables_and_regression_ratios(tmp_path: Path) -> None:
+def test_result_provides_report_tables_and_ratios() -> None:
     result = report.result({"elastic": elastic(), "loss": loss_result()}, quick=False)
     assert "| Four, one killed halfway | 1.632 | 1,200 |" in report.block("elastic", result)
-    (tmp_path / "diloco.json").write_text(json.dumps(result))
-    assert check.read([tmp_path / "diloco.json"]) == {"diloco_bytes": 200}
+    assert result["ratios"] == {"diloco_bytes": 200}
 
 
 def test_quick_run_cannot_be_merged_into_a_full_result(tmp_path: Path) -> None:

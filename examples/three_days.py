@@ -1,1 +1,0 @@
-embedding_tables/three_days.py
