@@ -1,10 +1,20 @@
+import contextlib
+import importlib.util
+import os
+
 import pytest
 
 from tests.adapters import devices  # simulated devices must exist before a test imports PyTorch
+from tests.adapters.forked import python
 
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "cuda: make test-cuda runs this test on a CUDA device")
+    has_gpus = devices.CUDA and not devices.SIMULATED  # A fork cannot use its parent's CUDA context.
+    if python.VARIABLE not in os.environ and importlib.util.find_spec("torch") and not has_gpus:
+        if not config.getoption("--no-forks"):
+            config.add_cleanup((stack := contextlib.ExitStack()).close)
+            stack.enter_context(python.serving(os.environ.get("PRELOAD", "").split()))
 
 
 def pytest_report_header():

@@ -19,6 +19,7 @@ from safetensors.torch import load_file
 import paramserver
 from paramserver.errors import FailedPrecondition
 from paramserver.processes.child import Child
+from tests.adapters.forked.python import python
 
 ROOT = Path(__file__).parents[3]
 KILLED_AT = 6
@@ -65,7 +66,7 @@ def work(directory: Path) -> None:
 def test_the_recipe_resumes_exactly_and_its_metrics_are_global(tmp_path: Path) -> None:
     """Rank 1 is killed in the second epoch. The printed metrics and saved weights equal those of a fault-free run."""
     command = [sys.executable, "-m", "paramserver", "launch", "-n", "2", "--local-servers", str(tmp_path / "servers")]
-    command += ["--", sys.executable, __file__, str(tmp_path)]
+    command += ["--", python(), __file__, str(tmp_path)]
     job = Child("job", command, tmp_path / "job.log", environment={"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"})
     job.start()
     try:

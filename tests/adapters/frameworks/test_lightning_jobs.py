@@ -10,6 +10,7 @@ import torch
 
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
+from tests.adapters.forked.python import python
 
 ROOT = Path(__file__).parents[3]
 JOB = str(Path(__file__).with_name("lightning_job.py"))
@@ -46,7 +47,8 @@ def servers():
 def run(servers, directory, args, kills=""):
     environment = {"PARAMSERVER_SERVERS": servers, "PYTHONPATH": str(ROOT), "KILLS": kills}
     environment |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
-    job = Child("job", [sys.executable, "-m", *map(str, args)], directory / "job.log", environment=environment)
+    program = python() if args[0] == "torch.distributed.run" else sys.executable
+    job = Child("job", [program, "-m", *map(str, args)], directory / "job.log", environment=environment)
     job.start()
     try:
         assert job.wait(TIMEOUT_S) == 0, job.output()[-6000:]
@@ -56,7 +58,17 @@ def run(servers, directory, args, kills=""):
 
 
 def launch(restarts):
-    return ["paramserver", "launch", "-n", 2, "--max-restarts", restarts, "--", sys.executable]
+    """A job with restarts uses a new interpreter, so that they are warm."""
+    return [
+        "paramserver",
+        "launch",
+        "-n",
+        2,
+        "--max-restarts",
+        restarts,
+        "--",
+        sys.executable if restarts else python(),
+    ]
 
 
 def results(directory):

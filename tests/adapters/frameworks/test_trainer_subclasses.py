@@ -27,6 +27,7 @@ from paramserver.errors import InvalidArgument
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
 from paramserver.transformers import Trainer, TrainingArguments, fault_tolerant
+from tests.adapters.forked.python import python
 from tests.adapters.frameworks.transformers_helpers import ROOT, assert_close, history
 
 WORDS = ["one", "two", "three", "four", "five", "six", "seven", "eight"]
@@ -259,7 +260,7 @@ def test_two_ranks_match_ddp_through_a_killed_server_and_worker(tmp_path):
             cluster.endpoints,
             "--cold-restarts",
         ]
-        command += ["--", sys.executable, __file__, str(tmp_path)]
+        command += ["--", python(), __file__, str(tmp_path)]
         child = Child("job", command, tmp_path / "job.log", environment=environment)
         child.start()
         try:

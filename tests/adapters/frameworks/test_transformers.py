@@ -27,6 +27,7 @@ from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
 from paramserver.transformers import Trainer, TrainingArguments
+from tests.adapters.forked.python import python
 from tests.adapters.frameworks.transformers_helpers import ROOT, assert_close, history, make, rows, tiny
 from tests.adapters.new_process import new_process
 
@@ -196,7 +197,8 @@ def test_unsupported_optimizers_and_data_are_rejected(servers: str, tmp_path: Pa
 
 def run_job(launcher: list[str], job: str, directory: Path, **environment: str) -> str:
     environment |= {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
-    command = [sys.executable, "-m", *launcher, __file__, job, str(directory)]
+    program = python() if launcher[0] == "torch.distributed.run" else sys.executable
+    command = [program, "-m", *launcher, __file__, job, str(directory)]
     child = Child(job, command, directory / "job.log", environment=environment)
     child.start()
     try:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import functools
 import multiprocessing
 import os
+import subprocess
 import traceback
 from datetime import timedelta
 from importlib import import_module
+from multiprocessing.connection import Connection
 from pathlib import Path
 
 from tests.adapters import devices
@@ -16,7 +18,9 @@ from tests.adapters import devices
 import torch
 import torch.distributed as dist
 
+from paramserver.processes.child import tied
 from paramserver.worker.api import plain_data
+from tests.adapters.forked.python import python
 
 GROUPS = ((0, 1), (2, 3), (0, 1, 2))
 
@@ -35,7 +39,8 @@ def own_group(layout):
     return None, None
 
 
-def _serve(rank, size, store, pipe):
+def _serve(rank, size, store):
+    pipe = Connection(os.dup(0))
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     if devices.CUDA:
         torch.cuda.set_device(devices.of_process(rank))
@@ -53,16 +58,17 @@ def _serve(rank, size, store, pipe):
 
 class Processes:
     def __init__(self, size: int, directory: Path) -> None:
-        context = multiprocessing.get_context("spawn")
-        pipes = [context.Pipe() for _ in range(size)]
-        self._pipes = [ours for ours, _ in pipes]
-        self.children = [
-            context.Process(target=_serve, args=(rank, size, directory / "store", theirs), daemon=True)
-            for rank, (_, theirs) in enumerate(pipes)
-        ]
-        for child, (_, theirs) in zip(self.children, pipes, strict=True):
-            child.start()
-            theirs.close()
+        self._pipes, self._children = [], []
+        for rank in range(size):
+            ours, theirs = multiprocessing.Pipe()
+            code = f"from {__name__} import _serve; _serve({rank}, {size}, {str(directory / 'store')!r})"
+            environment = os.environ | {
+                "PARAMSERVER_TEST_RANK": str(rank),
+                "PYTHONPATH": str(Path(__file__).parents[3]),
+            }
+            with theirs:
+                self._children.append(subprocess.Popen(tied([python(), "-c", code]), stdin=theirs, env=environment))
+            self._pipes.append(ours)
 
     def start(self, function, **arguments) -> None:
         for pipe in self._pipes:
@@ -86,9 +92,9 @@ class Processes:
         return [outcome.get("error", "") for outcome in self.attempt(function, **arguments)]
 
     def close(self) -> None:
-        for child in self.children:
+        for child in self._children:
             child.kill()
-            child.join()
+            child.wait()
 
 
 def _trace(outcome):

@@ -16,6 +16,7 @@ import torch
 import paramserver
 from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.optimizer.gradients import kept_means
+from tests.adapters.forked.python import python
 from tests.adapters.torch.own import Average, Killed, assert_same
 from tests.adapters.torch.ranks import Job, Net, loss_of, step_once
 
@@ -222,6 +223,6 @@ for name in sys.argv[2:]:
 def test_sys_exit_stores_nothing_unless_the_loop_has_ended(one_server):
     """sys.exit() inside the loop or an exception handler leaves step 2 stored. After the loop, it stores step 3."""
     expected = {"returns": 3, "after": 3, "inside": 2, "handler": 2}
-    subprocess.run([sys.executable, "-c", SCRIPT, one_server, *expected], check=True)
+    subprocess.run([python(), "-c", SCRIPT, one_server, *expected], check=True)
     with paramserver.connect(one_server) as client:
         assert {name: min(client.model(name).pull().versions) for name in expected} == expected

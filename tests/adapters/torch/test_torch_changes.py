@@ -12,6 +12,7 @@ import torch
 import paramserver
 from paramserver import errors
 from tests.adapters.devices import CUDA, DEVICE
+from tests.adapters.forked.python import python
 from tests.adapters.torch.ranks import Job, Net, assert_close, assert_equal, loss_of, servers_step, step_once
 
 FORMS = {
@@ -290,7 +291,7 @@ except paramserver.errors.SessionFileError as error:
 def test_two_optimizers_in_one_launched_process_match_pytorch(servers):
     """Both optimizers train correctly. An extra client raises, because the session file is already in use."""
     launch = [sys.executable, "-m", "paramserver", "launch", "--max-restarts", "0", "--servers", servers, "--"]
-    result = subprocess.run([*launch, sys.executable, "-c", TWO_OPTIMIZERS], capture_output=True, text=True)
+    result = subprocess.run([*launch, python(), "-c", TWO_OPTIMIZERS], capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     assert "another client of this process" in result.stdout
 

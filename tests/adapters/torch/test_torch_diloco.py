@@ -17,6 +17,7 @@ import paramserver
 from paramserver.lab.cluster import Cluster
 from paramserver.torch import DiLoCo
 from paramserver.worker.errors import InvalidArgument
+from tests.adapters.forked.python import python
 from tests.adapters.new_process import new_process
 from tests.adapters.torch.kit import loss_of, net_of, values
 from tests.process.small import SMALL
@@ -263,7 +264,7 @@ def test_invalid_option_is_rejected_with_its_name(cluster: Cluster, options: dic
 def test_the_example_learns(cluster: Cluster) -> None:
     """Two launched workers run examples/diloco_torch.py for eight rounds, and the loss falls below 2.5."""
     script = Path(__file__).parents[3] / "examples/diloco_torch.py"
-    args = ["launch", "-n", "2", "--servers", cluster.endpoints, "--", sys.executable, str(script), "8"]
+    args = ["launch", "-n", "2", "--servers", cluster.endpoints, "--", python(), str(script), "8"]
     result = subprocess.run([sys.executable, "-m", "paramserver", *args], capture_output=True, text=True, timeout=100)
     assert result.returncode == 0, result.stderr
     losses = [float(loss) for loss in re.findall(r"loss (\S+)", result.stdout)]

@@ -14,6 +14,7 @@ import pytest
 
 from paramserver.lab.cluster import Cluster
 from tests.adapters.devices import DEVICE
+from tests.adapters.forked.python import python
 
 EXAMPLE = str(Path(__file__).parents[3] / "examples" / "dlrm.py")
 SMALL = ("--rows", "500", "--batch-size", "128", "--steps", "20")
@@ -81,11 +82,11 @@ def test_example_serves_during_training_and_survives_kills(tmp_path):
     marker = tmp_path / "pid"
     with Cluster() as cluster:
         environment = {"PARAMSERVER_SERVERS": cluster.endpoints}
-        launch = [sys.executable, "-m", "paramserver", "launch", "-n", "2", "--cold-restarts", "--", sys.executable]
+        launch = [sys.executable, "-m", "paramserver", "launch", "-n", "2", "--cold-restarts", "--", python()]
         job = cluster.start_child("job", [*launch, "-c", TWO_RUNS, str(marker), EXAMPLE, *SMALL], environment)
         cluster.wait_for(lambda: not job.running or (marker.exists() and marker.read_text()), "step 10", 200)
         assert job.running, job.output()
-        command = [sys.executable, EXAMPLE, *SMALL, "--name", "killed", "--serve", "0"]
+        command = [python(), EXAMPLE, *SMALL, "--name", "killed", "--serve", "0"]
         port = int(cluster.start_child("serving", command, environment).await_line("serving at", 200).split(":")[-1])
 
         def predict(text):

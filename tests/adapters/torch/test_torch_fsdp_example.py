@@ -6,16 +6,16 @@ import math
 import os
 import re
 import signal
-import sys
 from pathlib import Path
 
 import pytest
 
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import completed
+from tests.adapters.forked.python import python
 
 EXAMPLE = str(Path(__file__).parents[3] / "examples/diloco_fsdp.py")
-TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
+TORCHRUN = [python(), "-m", "torch.distributed.run", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
 WAIT_S = 240.0
 SYNC_EVERY = 10
 
@@ -63,7 +63,7 @@ def test_a_killed_group_returns_with_another_size_and_the_saved_model_loads(tmp_
         assert cluster.command("model", "save", "diloco-fsdp", file, "--weights-only").returncode == 0
         trained = float(returned.await_line(f"round {rounds}:", WAIT_S).split()[-1])
 
-    evaluated = completed([sys.executable, EXAMPLE, "--evaluate", file], WAIT_S)
+    evaluated = completed([python(), EXAMPLE, "--evaluate", file], WAIT_S)
     assert evaluated.returncode == 0, evaluated.stderr
     assert float(evaluated.stdout.split()[-1]) == pytest.approx(trained, abs=1e-3)
     assert trained < math.log(128)

@@ -12,6 +12,7 @@ import torch
 
 import paramserver.torch
 from paramserver.lab.cluster import Cluster
+from tests.adapters.forked.python import python
 from tests.unit.cli.launchers import ROOT, Launcher
 
 pytestmark = pytest.mark.timeout(300)
@@ -52,14 +53,14 @@ def cluster():
         yield running
 
 
-def launch(directory, cluster, name, *flags):
+def launch(directory, cluster, name, *flags, program=sys.executable):
     (directory / "train.py").write_text(TRAIN)
     environment = {
         "PYTHONPATH": f"{directory}/site-packages:{ROOT}",
         "GLOO_SOCKET_IFNAME": "lo",
         "OMP_NUM_THREADS": "1",
     }
-    args = ("--servers", cluster.endpoints, *flags, "--", sys.executable, "train.py", name)
+    args = ("--servers", cluster.endpoints, *flags, "--", program, "train.py", name)
     return Launcher(directory, *args, **environment)
 
 
@@ -67,7 +68,7 @@ def test_a_warm_restart_gives_the_weights_of_a_run_without_faults(tmp_path, clus
     """A worker is killed at step 3. Its standby process takes over and reaches bit-identical weights."""
     (tmp_path / "site-packages").mkdir()
     (tmp_path / "site-packages/seeds.py").write_text(SEEDS_AT_IMPORT)
-    with launch(tmp_path, cluster, "calm", "--cold-restarts") as launcher:
+    with launch(tmp_path, cluster, "calm", program=python()) as launcher:
         expected = launcher.expect(r"final (\w+)")
     (tmp_path / "hold-3").touch()
     with launch(tmp_path, cluster, "killed") as launcher:
@@ -88,8 +89,8 @@ def test_only_the_process_group_of_the_failed_worker_restarts(tmp_path, cluster)
     (tmp_path / "hold-3").touch()
     flags = ("groups", "--process-group", "--nnodes", 2, "--node-rank")
     with (
-        launch(tmp_path, cluster, *flags, 0, "-n", 2) as first,
-        launch(tmp_path, cluster, *flags, 1, "-n", 2) as second,
+        launch(tmp_path, cluster, *flags, 0, "-n", 2, program=python()) as first,
+        launch(tmp_path, cluster, *flags, 1, "-n", 2, program=python()) as second,
     ):
         os.kill(int(second.expect(r"\[3\] step 3 (\d+)")), signal.SIGKILL)
         second.expect(r"rank 3 was killed by SIGKILL .* restart 1 of 3.*the process group is now processes \d+, \d+")

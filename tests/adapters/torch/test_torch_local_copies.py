@@ -11,6 +11,7 @@ import pytest
 
 from paramserver.lab.cluster import PARAMSERVER, Cluster, wait_for
 from paramserver.torch import Versions
+from tests.adapters.forked.python import python
 
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[3])}
 
@@ -23,9 +24,15 @@ def cluster():
 
 @pytest.fixture
 def launch(cluster, tmp_path):
-    def start(flags, *arguments):
+    def start(flags, *arguments, warm=False):
         command = [*PARAMSERVER, "launch", "--restart-together", "--max-restarts", "9", *flags.split(), "--"]
-        command += [sys.executable, "-m", "tests.adapters.torch.copies_job", str(tmp_path), *arguments]
+        command += [
+            sys.executable if warm else python(),
+            "-m",
+            "tests.adapters.torch.copies_job",
+            str(tmp_path),
+            *arguments,
+        ]
         places = {"PARAMSERVER_SERVERS": cluster.endpoints, "PARAMSERVER_STORAGE": str(tmp_path / "store")}
         return cluster.start_child(f"launcher-{next(numbers)}", command, ENVIRONMENT | places)
 
@@ -56,8 +63,9 @@ def test_kills_during_an_upload_a_commit_and_a_deletion_leave_only_listed_files(
 @pytest.mark.timeout(300)
 def test_a_restart_uses_a_local_copy_unless_it_is_torn_suspect_or_rolled_back(tmp_path, launch):
     """One rank empties its slot, a restart fails in its first step, and the run is rolled back."""
-    cold = " --cold-restarts" * ("PARAMSERVER_TEST_CUDA" in os.environ)  # A standby would import torch too early.
-    job = launch(f"-n 2{cold}", "fsdp", "step", "slot emptied", "first step", "rolled back")
+    warm = "PARAMSERVER_TEST_CUDA" not in os.environ  # With simulated devices, a standby would import torch too early.
+    flags = "-n 2" if warm else "-n 2 --cold-restarts"
+    job = launch(flags, "fsdp", "step", "slot emptied", "first step", "rolled back", warm=warm)
     assert finished(tmp_path, job) == [(0, 0), (3, 2), (5, 2), (2, 2), (2, 2)]
 
 

@@ -1,7 +1,6 @@
 """A fold or a trial that reuses a name is rejected, and a restart is not. No network in this file is seeded."""
 
 import subprocess
-import sys
 
 import numpy as np
 import pytest
@@ -13,6 +12,7 @@ import paramserver
 from paramserver.errors import FailedPrecondition
 from paramserver.torch import DiLoCo, DistributedOptimizer
 from paramserver.worker.adapters.pytorch.common.run_facts import data_digest
+from tests.adapters.forked.python import python
 from tests.adapters.new_process import new_process
 
 DATA = TensorDataset(torch.arange(64.0).view(16, 4) / 64)
@@ -190,7 +190,7 @@ def test_real_process_resumes_its_own_fold_and_rejects_another(servers, tmp_path
     """A script runs with folds 0, 0 and 1. The second run prints the same weights, and the third exits with 1."""
     (tmp_path / "train.py").write_text(SCRIPT)
     first, restart, other = (
-        subprocess.run([sys.executable, tmp_path / "train.py", servers, fold], capture_output=True, text=True)
+        subprocess.run([python(), tmp_path / "train.py", servers, fold], capture_output=True, text=True)
         for fold in "001"
     )
     assert (first.returncode, restart.returncode, restart.stdout) == (0, 0, first.stdout), first.stderr + restart.stderr

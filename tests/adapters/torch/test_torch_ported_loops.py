@@ -26,6 +26,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import paramserver.torch
 from paramserver.processes.child import Child
+from tests.adapters.forked.python import python
 
 PORTED = "PARAMSERVER_LAUNCH" in os.environ
 KILLS = {"gpt loss 3": 1, "gpt validation 4": 0, "timm loss 1/1": 1, "timm accuracy 1": 0, "finished": 1}
@@ -164,7 +165,7 @@ def work(directory):
 @pytest.mark.timeout(600)
 def test_ported_loops_match_ddp_through_kills(tmp_path):
     """Workers are killed at five points. Every logged loss, metric and weight still matches the DDP run."""
-    script = [sys.executable, __file__, str(tmp_path)]
+    script = [python(), __file__, str(tmp_path)]
     environment = {"PYTHONPATH": str(Path(__file__).parents[3]), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     launch = [sys.executable, "-m", "paramserver", "launch", "-n", "2", "--max-restarts", str(len(KILLS))]
     launch += ["--local-servers", str(tmp_path / "servers"), "--", *script]

@@ -8,10 +8,11 @@ import os
 import re
 import runpy
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+
+from tests.adapters.forked.python import python
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "recommender.py"
 RATINGS = [(str(user), str(10 * user), user / 2) for user in range(1, 7)]
@@ -71,7 +72,7 @@ def test_example_matches_pytorch_and_serves_recommendations(servers):
     """After two epochs, the RMSE matches PyTorch, and the HTTP server returns the five items that the script
     printed.
     """
-    command = [sys.executable, EXAMPLE, "--epochs", "2", "--compare", "--keep-serving"]
+    command = [python(), EXAMPLE, "--epochs", "2", "--compare", "--keep-serving"]
     environment = os.environ | {"PARAMSERVER_SERVERS": servers, "OMP_NUM_THREADS": "1"}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:

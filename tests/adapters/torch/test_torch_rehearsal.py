@@ -15,6 +15,7 @@ from paramserver.cli import main, rehearse
 from paramserver.common.rehearsal import VARIABLE, Observation, Plan
 from paramserver.worker.adapters.pytorch.resume import probe
 from paramserver.worker.api import run_identity
+from tests.adapters.forked.python import python
 from tests.adapters.torch.own import Killed
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -57,7 +58,7 @@ def test_rehearsal_rejects_a_script_that_connects_to_other_servers(one_server, s
 
 
 def test_the_command_passes_an_example(capfd):
-    assert main(["rehearse", "--steps", "4", "--", sys.executable, str(EXAMPLES / "embed_torch.py")]) == 0
+    assert main(["rehearse", "--steps", "4", "--", python(), str(EXAMPLES / "embed_torch.py")]) == 0
     out, err = capfd.readouterr()
     assert "kills at steps 2, 3\nThe runs agree up to step 4" in out
     assert "writes its usual" in err

@@ -13,13 +13,15 @@ from pathlib import Path
 import pytest
 
 from paramserver.lab.cluster import PARAMSERVER, Cluster, wait_for
+from tests.adapters.forked.python import python
 
 STAGES = ("copied", "partly sent", "sent", "committed")
 VICTIMS = {"rank 0": [0], "rank 2": [2], "all ranks": [0, 1, 2], "leader": []}
 KILLS = {
-    "ddp": [*itertools.product(STAGES, VICTIMS), ("sent", "everything")],
+    "ddp": [*zip(STAGES, VICTIMS, strict=True), ("sent", "everything")],
     "fsdp": [*zip(STAGES, reversed(VICTIMS), strict=True), ("sent", "everything")],
 }
+ALL_KILLS = [*itertools.product(STAGES, VICTIMS), ("sent", "everything")]
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[3])}
 
 
@@ -30,21 +32,28 @@ def kill(pids):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("wrap", KILLS)
-def test_kills_at_every_stage_of_an_upload_change_nothing(tmp_path, wrap):
+@pytest.mark.parametrize(
+    ("wrap", "kills", "warm"),
+    [
+        *(pytest.param(wrap, kills, False, id=wrap) for wrap, kills in KILLS.items()),
+        pytest.param("ddp", ALL_KILLS, True, id="every pair", marks=pytest.mark.long),
+    ],
+)
+def test_kills_at_every_stage_of_an_upload_change_nothing(tmp_path, wrap, kills, warm):
     """Ranks and the leader are killed at each upload stage, and then every process is killed.
 
     torchrun finishes the job, and the result is bit-identical to plain PyTorch.
     """
     script = ["-m", "tests.adapters.torch.run_job", str(tmp_path), wrap]
-    launch = [*PARAMSERVER, "launch", "--restart-together", "-n", "3", "--max-restarts", "20", "--", sys.executable]
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "3", "--local-addr", "127.0.0.1"]
+    launch = [*PARAMSERVER, "launch", "--restart-together", "-n", "3", "--max-restarts", "20", "--"]
+    launch += [sys.executable if warm else python()]
+    torchrun = [python(), "-m", "torch.distributed.run", "--nproc-per-node", "3", "--local-addr", "127.0.0.1"]
     torchrun += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0"]
     with Cluster() as cluster:
         environment = ENVIRONMENT | {"PARAMSERVER_SERVERS": cluster.endpoints}
-        job = cluster.start_child("launcher", [*launch, *script, *(stage for stage, _ in KILLS[wrap])], environment)
-        wait_for(lambda: job.output().count("has a standby") >= 3 or not job.running, "the standbys", 200)
-        for number, (_, victim) in enumerate(KILLS[wrap]):
+        job = cluster.start_child("launcher", [*launch, *script, *(stage for stage, _ in kills)], environment)
+        wait_for(lambda: job.output().count("has a standby") >= 3 * warm or not job.running, "the standbys", 200)
+        for number, (_, victim) in enumerate(kills):
             stop = tmp_path / f"stop{number}"
             wait_for(lambda stop=stop: stop.exists() or not job.running, f"stop {number}", 200)
             assert job.running, job.output()

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.adapters.forked.python import python
 from tests.adapters.torch.tutorial_jobs import RESULTS, script, train
 
 PAGE = "docs/tutorial-run.md"
@@ -23,7 +24,7 @@ WAIT_FOR_KILL = """
 def test_the_kill_of_the_tutorial_does_not_change_the_result(tmp_path: Path) -> None:
     """A worker is killed at step 20. The job resumes, and its losses and checksums equal those of a fault-free run."""
     (tmp_path / "train.py").write_text(script(PAGE, WAIT_FOR_KILL))
-    disturbed, undisturbed = train(PAGE, tmp_path, "with-crash"), train(PAGE, tmp_path, "no-crash")
+    disturbed, undisturbed = train(PAGE, tmp_path, "with-crash"), train(PAGE, tmp_path, "no-crash", python())
     assert "rank 1 was killed by SIGKILL" in disturbed
     assert 10 < int(re.findall(r"resumes at step (\d+)", disturbed)[0]) <= 20
     assert "SIGKILL" not in undisturbed

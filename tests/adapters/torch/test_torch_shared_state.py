@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 import tarfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +17,7 @@ from benchmarks.recipe.optimizers import Lion
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.api.model_shares import Shares
+from tests.adapters.forked.python import python
 from tests.adapters.torch import own
 from tests.adapters.torch.own import MUON, Average, Run, assert_same, reference
 from tests.adapters.torch.ranks import Job, Net, step_once
@@ -241,7 +241,7 @@ for name in ("calm", "killed"):
 def test_the_example_ends_with_the_same_weights_after_kills(servers, tmp_path):
     """The nanoGPT example is killed three times. Every printed digest equals the fault-free digest."""
     (tmp_path / "killing.py").write_text(KILLING)
-    args = ("--servers", servers, "-n", 2, "--", sys.executable, "killing.py")
+    args = ("--servers", servers, "-n", 2, "--", python(), "killing.py")
     with Launcher(tmp_path, *args, EXAMPLE=str(Path(ROOT, "examples/nanogpt_muon.py"))) as launcher:
         assert launcher.wait() == 0
         digests = re.findall(r"digest (\w+)", launcher.output)

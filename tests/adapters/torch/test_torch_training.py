@@ -19,6 +19,7 @@ from paramserver import errors
 from paramserver.lab.cluster import Cluster
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.torch import DistributedOptimizer
+from tests.adapters.forked.python import python
 
 ROOT = Path(__file__).parents[3]
 STEPS = 200
@@ -233,7 +234,7 @@ def test_compiled_network_trains_with_forked_loader_workers(cluster: Cluster) ->
 
 
 def launch_example(servers: str, name: str) -> subprocess.Popen[str]:
-    args = ["launch", "-n", "2", "--servers", servers, "--", sys.executable, str(ROOT / "examples/embed_torch.py")]
+    args = ["launch", "-n", "2", "--servers", servers, "--", python(), str(ROOT / "examples/embed_torch.py")]
     return subprocess.Popen(
         [sys.executable, "-m", "paramserver", *args, str(LAUNCHED_STEPS), name],
         env={**os.environ, "PYTHONPATH": str(ROOT)},

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.adapters.forked.python import python
 from tests.adapters.torch.tutorial_jobs import RESULTS, script, train
 
 PAGE = "docs/tutorial.md"
@@ -22,7 +23,7 @@ WAIT_FOR_KILL = """
 def test_the_kills_of_the_tutorial_do_not_change_the_result(tmp_path: Path) -> None:
     """A server is killed at step 10 and a worker at step 20. The printed losses and digests equal a fault-free run."""
     (tmp_path / "train.py").write_text(script(PAGE, WAIT_FOR_KILL))
-    disturbed, undisturbed = train(PAGE, tmp_path, "with-crashes"), train(PAGE, tmp_path, "no-crashes")
+    disturbed, undisturbed = train(PAGE, tmp_path, "with-crashes"), train(PAGE, tmp_path, "no-crashes", python())
     assert "server 1 was killed by SIGKILL" in disturbed
     assert "rank 1 was killed by SIGKILL" in disturbed
     assert "was killed" not in undisturbed

@@ -9,7 +9,6 @@ import pickle
 import re
 import shutil
 import subprocess
-import sys
 import urllib.request
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -32,6 +31,7 @@ from paramserver.worker.adapters.pytorch.run.store.origins import shared_storage
 from paramserver.worker.publish.runs import storage as storage_module
 from paramserver.worker.publish.runs.kept import Kept
 from paramserver.worker.publish.runs.writer import RunWriter
+from tests.adapters.forked.python import python
 from tests.adapters.torch.runs import Crash, Training, digest, train
 from tests.adapters.torch.s3 import SECRET
 from tests.adapters.torch.s3 import s3 as s3
@@ -497,7 +497,7 @@ def test_the_stages_of_a_pipeline_are_saved_as_one_model(one_server, name, tmp_p
     """The file's module and optimizer fit the complete model, and the stages resume from the file."""
     (tmp_path / "job.py").write_text(PIPELINE)
     launch = [*PARAMSERVER, "launch", "--restart-together", "-n", "2", "--max-restarts", "0", "--servers", one_server]
-    subprocess.run([*launch, "--", sys.executable, "job.py", name], cwd=tmp_path, check=True)
+    subprocess.run([*launch, "--", python(), "job.py", name], cwd=tmp_path, check=True)
     saved, net = torch.load(tmp_path / "saved.pt"), nn.Sequential(nn.Linear(2, 1), nn.Linear(2, 2))
     net.load_state_dict(saved["net"])
     (optimizer := torch.optim.Adam(net.parameters())).load_state_dict(saved["optimizer"])

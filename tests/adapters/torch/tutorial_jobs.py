@@ -25,7 +25,7 @@ def script(page: str, hook: str) -> str:
     return f"import pathlib, time\n{text}"
 
 
-def train(page: str, directory: Path, state: str) -> str:
+def train(page: str, directory: Path, state: str, program: str = sys.executable) -> str:
     """Run the page's command for `state`, and return its output.
 
     Kills a server if the script waits at step 10, and a worker if it waits at step 20.
@@ -33,7 +33,7 @@ def train(page: str, directory: Path, state: str) -> str:
     (words,) = re.findall(rf"^(paramserver launch .*{state} .*-- )python train.py$", (ROOT / page).read_text(), re.M)
     output = ""
     with subprocess.Popen(
-        [sys.executable, "-m", *words.split(), sys.executable, "train.py"],
+        [sys.executable, "-m", *words.split(), program, "train.py"],
         cwd=directory,
         env={**os.environ, "PYTHONPATH": str(ROOT), "PARAMSERVER_SEGMENT_BYTES": str(8 << 20)},
         stdout=subprocess.PIPE,
