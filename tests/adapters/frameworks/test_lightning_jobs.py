@@ -59,16 +59,8 @@ def run(servers, directory, args, kills=""):
 
 def launch(restarts):
     """A job with restarts uses a new interpreter, so that they are warm."""
-    return [
-        "paramserver",
-        "launch",
-        "-n",
-        2,
-        "--max-restarts",
-        restarts,
-        "--",
-        sys.executable if restarts else python(),
-    ]
+    program = sys.executable if restarts else python()
+    return ["paramserver", "launch", "-n", 2, "--max-restarts", restarts, "--", program]
 
 
 def results(directory):

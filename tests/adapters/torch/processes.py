@@ -22,6 +22,7 @@ from paramserver.processes.child import tied
 from paramserver.worker.api import plain_data
 from tests.adapters.forked.python import python
 
+ROOT = Path(__file__).parents[3]
 GROUPS = ((0, 1), (2, 3), (0, 1, 2))
 
 
@@ -62,12 +63,9 @@ class Processes:
         for rank in range(size):
             ours, theirs = multiprocessing.Pipe()
             code = f"from {__name__} import _serve; _serve({rank}, {size}, {str(directory / 'store')!r})"
-            environment = os.environ | {
-                "PARAMSERVER_TEST_RANK": str(rank),
-                "PYTHONPATH": str(Path(__file__).parents[3]),
-            }
+            command, environment = tied([python(), "-c", code]), os.environ | {"PARAMSERVER_TEST_RANK": str(rank)}
             with theirs:
-                self._children.append(subprocess.Popen(tied([python(), "-c", code]), stdin=theirs, env=environment))
+                self._children.append(subprocess.Popen(command, stdin=theirs, env=environment, cwd=ROOT))
             self._pipes.append(ours)
 
     def start(self, function, **arguments) -> None:

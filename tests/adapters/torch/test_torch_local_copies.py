@@ -26,13 +26,8 @@ def cluster():
 def launch(cluster, tmp_path):
     def start(flags, *arguments, warm=False):
         command = [*PARAMSERVER, "launch", "--restart-together", "--max-restarts", "9", *flags.split(), "--"]
-        command += [
-            sys.executable if warm else python(),
-            "-m",
-            "tests.adapters.torch.copies_job",
-            str(tmp_path),
-            *arguments,
-        ]
+        command += [sys.executable if warm else python(), "-m", "tests.adapters.torch.copies_job"]
+        command += [str(tmp_path), *arguments]
         places = {"PARAMSERVER_SERVERS": cluster.endpoints, "PARAMSERVER_STORAGE": str(tmp_path / "store")}
         return cluster.start_child(f"launcher-{next(numbers)}", command, ENVIRONMENT | places)
 
