@@ -64,8 +64,9 @@ from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.publisher import KEEP_MAX, Publisher
 from paramserver.worker.publish.runs.kept import Kept, read_published
 from paramserver.worker.publish.runs.manifest import is_run
+from paramserver.worker.publish.runs.opening import on_servers, write_bytes
 from paramserver.worker.publish.runs.reader import read_bytes
-from paramserver.worker.publish.runs.writer import write_bytes
+from paramserver.worker.publish.runs.store import Link
 from paramserver.worker.publish.subscriber import Subscriber
 
 T = TypeVar("T")
@@ -232,7 +233,7 @@ def _run_to_save(
     run = calls.result(calls.start(Kept.of(connection_of(client), name, (newest,)), timeout_s, f"reading {name!r}"))
     if run.history is not None:
         try:
-            run.files(None)
+            run.in_storage(None)
         except (FailedPrecondition, CheckpointError) as error:
             report.line(f"{name}: NOT INCLUDED, because {error.cause}; {error.hint}")
             return []
@@ -456,13 +457,16 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
     versions = {
         (one.name, one.version if one.stored.file.startswith(RUN_FILE) else one.digest) for one in manifest.published
     }
+    runs = {one.name for one in manifest.published if one.stored.file.startswith(RUN_FILE)}
     there, others = set(), []
     for summary in client.models():
         name, model = summary.name, client.describe(summary.name)
         if model.spec.mode is Mode.PUBLISHED:
             # The digest of a run in files covers its location, so compare its step.
             found = {(name, one.version if is_run([one]) else one.digest.hex()) for one in model.published}
-            others += [name] if found - versions else []
+            # A restore leaves a run in files at the step that its storage has.
+            adopted = name in runs and on_servers(Link(client, client.timeout), name).history
+            others += [name] if found - versions and not adopted else []
         elif owner_of(model) is not None:
             # This is an auxiliary model that stores the shared state of another model, its owner. Loading the owner
             # created it.
@@ -491,14 +495,10 @@ def _is(client: Client, model: Description, path: Path) -> bool:
 
 
 def _restore_run(client: Client, folder: Path, one: StoredVersion, timeout_s: float, report: BackupProgress) -> None:
-    data, calls = np.fromfile(folder / one.stored.file, np.uint8), client._calls
-
-    def write() -> None:
-        work = write_bytes(connection_of(client), one.name, data, None)  # The file has been verified.
-        calls.result(calls.start(work, timeout_s, f"restoring run {one.name!r}"))
-
-    _patiently(one.name, write, report)
-    report.line(f"{one.name}: step {one.version} of a run")
+    data = np.fromfile(folder / one.stored.file, np.uint8)  # The file has been verified.
+    step = _patiently(one.name, lambda: write_bytes(Link(client, timeout_s), one.name, data, None), report)
+    newer = "" if step == one.version else f", which its storage already had; the backup has step {one.version}"
+    report.line(f"{one.name}: step {step} of a run{newer}")
 
 
 def _publish(

@@ -68,7 +68,7 @@ class Staging:
         """Open the connections for `send` in advance."""
         self._sender.connect(self._to.network, self._to.routes)
 
-    async def keep(self) -> None:
+    async def renew(self) -> None:
         """Renew the lease until the servers report that the staging model was deleted or published."""
         while True:
             await asyncio.sleep(max(self._grant.lease_ms, SMALLEST_LEASE_MS) / RENEWALS_A_LEASE / 1000)
@@ -117,7 +117,7 @@ class PreparedBuffer:
             if filled is None:
                 made.connect()
             else:
-                await with_background(made.send(filled), made.keep())
+                await with_background(made.send(filled), made.renew())
         # Do not report the error here. The publisher will try to create a staging model itself, and will see the error
         # then.
         except ParameterServerError:
@@ -128,7 +128,7 @@ class PreparedBuffer:
         finally:
             if not self._made.done():
                 self._made.set_result(made)
-        await made.keep()
+        await made.renew()
         self._made = asyncio.get_running_loop().create_future()
         self._made.set_result(None)
         await made.close()
@@ -153,7 +153,7 @@ class PreparedBuffer:
 
 
 async def kept(places: Iterable[Staging]) -> None:
-    await asyncio.gather(*(place.keep() for place in places))
+    await asyncio.gather(*(place.renew() for place in places))
 
 
 def weights_spec(name: str, elements: int, block_bytes: int) -> ModelSpec:

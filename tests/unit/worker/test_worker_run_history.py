@@ -18,7 +18,7 @@ def version(step, *names):
 def test_the_kept_versions_are_the_newest_two_and_older_ones_at_growing_distances(count):
     versions = []
     for step in range(1, count + 1):
-        versions = thinned(named([*versions, version(step)], ["early"] * (step == 3), None), KEEP)
+        versions = thinned(named([*versions, version(step)], f"{step}-1-00", ["early"] * (step == 3), None), KEEP)
     ages = [count - one.step for one in reversed(versions) if not one.names]
     assert (len(ages), ages[:2], versions[0]) == (KEEP, [0, 1], version(3, "early"))
     gaps = [older - newer for newer, older in pairwise(ages)]

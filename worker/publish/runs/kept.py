@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from typing import TypeVar
@@ -12,13 +11,13 @@ from paramserver.model.run_versions import labels_of
 from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.concurrency.tasks import with_background
 from paramserver.worker.concurrency.user_threads import run_in_thread
-from paramserver.worker.environment import STORAGE
-from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, InvalidArgument, NotFound
+from paramserver.worker.errors import CheckpointError, Gone, InvalidArgument, NotFound
 from paramserver.worker.publish.connection import PublishingContext, hold
 from paramserver.worker.publish.runs.history import History, Version, find
-from paramserver.worker.publish.runs.manifest import HISTORY_FORMAT, is_run, unframed
+from paramserver.worker.publish.runs.lists import locate
+from paramserver.worker.publish.runs.manifest import HISTORY_FORMAT, is_run
 from paramserver.worker.publish.runs.reader import FileReader, RunReader, ServerReader
-from paramserver.worker.publish.runs.storage import HISTORY, SERVERS, Storage, normalized, prefix_of
+from paramserver.worker.publish.runs.storage import Storage
 
 T = TypeVar("T")
 
@@ -28,10 +27,12 @@ class Kept:
     """The versions of a run at one moment. `history` is None if the servers store the tensors."""
 
     name: str
-    versions: tuple[Version, ...]
-    history: History | None
+    versions: tuple[Version, ...] = ()
+    history: History | None = None
     to: PublishingContext | None = None
     published: tuple[PublishedVersion, ...] = ()
+    local: bool = False
+    """Whether the servers run on this machine, so that the directory which they have recorded may be opened."""
 
     @classmethod
     async def of(cls, to: PublishingContext, name: str, published: tuple[PublishedVersion, ...]) -> Kept:
@@ -41,7 +42,8 @@ class Kept:
             reader = ServerReader(to, await to.catalogue.hold(one.weights))
             if (fields := await reader.trailer(one.digest))["format"] == HISTORY_FORMAT:
                 history = History.of(fields)
-                return cls(name, history.versions, history, to, published)
+                hosts = {node.address.rpartition(":")[0] for node in to.cluster.nodes.values()}
+                return cls(name, history.versions, history, to, published, hosts <= {"127.0.0.1", "localhost", "[::1]"})
             time = next((label.time for label in labels_of(reader.model.spec)[0]), None)
             versions.append(Version(one.version, one.size, time, one.digest.hex()))
         return cls(name, tuple(reversed(versions)), None, to, published)
@@ -55,24 +57,13 @@ class Kept:
             with contextlib.suppress(NotFound, Gone):
                 return await cls.of(to, name, published)
 
-    @classmethod
-    def in_files(cls, name: str, location: str) -> Kept:
-        """Read the list beside the files. `location` is the storage, or the run's directory in it. This blocks."""
-        prefix, (parent, _, last) = prefix_of(name), location.rpartition("/")
-        found = [one for one in Storage(location).names() if one.rsplit("-", 2)[0] + "-" == prefix]
-        if not found and last.rsplit("-", 2)[0] + "-" == prefix:
-            location, found = parent, [last]
-        if len(found) > 1:
-            cause = f"{location} has several runs named {name!r}: {', '.join(sorted(found))}"
-            raise InvalidArgument(cause, "pass one of these directories as the storage")
-        files = Storage(location, *found)
-        numbers = [one.removeprefix(HISTORY) for one in files.names() if one.startswith(HISTORY)]
-        for number in sorted(map(int, filter(str.isdecimal, numbers)), reverse=True):
-            with contextlib.suppress(ValueError):  # The job was killed while it wrote this list.
-                fields = unframed(memoryview(files.read(f"{HISTORY}{number}")), None)
-                history = History.of(fields | {"location": location, "directory": files.directory})
-                return cls(name, history.versions, history)
-        raise NotFound(f"{location} has no version of run {name!r}", "check the name and the storage")
+    def in_storage(self, storage: str | None) -> Kept:
+        """Replace what the servers report with the storage's own list, if there is one. This blocks."""
+        on_servers = {one.digest for one in self.versions if not one.path}
+        found = locate(self.name, storage, self.history, local=self.local) if storage or not on_servers else None
+        if found is None or (on_servers and (found.headless or found.identity not in on_servers)):
+            return self
+        return replace(self, versions=found.versions, history=found)
 
     def by_step(self) -> tuple[PublishedVersion, ...]:
         """Return one entry per kept step, for `read_published`."""
@@ -81,35 +72,15 @@ class Kept:
         steps = sorted({one.step for one in self.versions if one.step <= self.versions[-1].step})
         return tuple(replace(self.published[-1], version=step) for step in steps)
 
-    def files(self, storage: str | None) -> Storage:
-        """Open the run's directory, in `storage` or in the storage that the environment names. This blocks.
-
-        The servers' own record is followed only to a directory, and only if they run on this machine. Another user's
-        job could otherwise make this process open any path or host.
-        """
+    @property
+    def files(self) -> Storage:
+        """The run's directory. Use it only on a result of `in_storage`, which checks that it may be opened."""
         assert self.history is not None
-        recorded, directory = self.history.location, self.history.directory
-        if self.to is None:
-            return Storage(recorded, directory)
-        places = [normalized(one) for one in (storage, os.environ.get(STORAGE)) if one and one != SERVERS]
-        hosts = {node.address.rpartition(":")[0] for node in self.to.cluster.nodes.values()}
-        if "://" not in recorded and hosts <= {"127.0.0.1", "localhost", "[::1]"}:
-            places.append(recorded)
-        for place in places:
-            if (files := Storage(place, directory)).names():
-                return files
-        if recorded in places:
-            cause = f"the files of run {self.name!r} are missing from {recorded}/{directory}"
-            raise CheckpointError(cause, f"mount that storage, or set {STORAGE} to its new location")
-        raise FailedPrecondition(
-            f"run {self.name!r} keeps its versions in {recorded}",
-            f"to allow access, pass that location or a copy of it as the storage, or set {STORAGE} to it",
-        )
+        return Storage(self.history.location, self.history.directory)
 
-    async def open(self, which: int | str | None, storage: str | None) -> RunReader:
-        version = find(self.name, self.versions, which)
+    async def open(self, version: Version) -> RunReader:
         if self.history is not None:
-            return await run_in_thread(lambda: FileReader(self.files(storage), version))
+            return await run_in_thread(lambda: FileReader(self.files, version))
         assert self.to is not None
         one = self.published[self.versions.index(version)]
         return await ServerReader.open(self.to, one.weights, one.digest)
@@ -122,10 +93,15 @@ async def read_published(
 
     async def work() -> T:
         kept = await Kept.of(to, name, (version,))
+        wanted, stored = find(name, kept.versions, version.version), kept
         try:
-            return await read(await kept.open(version.version, None))
+            stored = await run_in_thread(lambda: kept.in_storage(None))
+            return await read(await stored.open(wanted))
         except CheckpointError:
             find(name, (await Kept.on_servers(to, name)).versions, version.version)
+            if all(one.path != wanted.path for one in stored.versions):
+                cause = f"the servers list step {wanted.step} of run {name!r}, but its storage no longer does"
+                raise CheckpointError(cause, "start the run's job with these servers, which updates them") from None
             raise
 
     return await with_background(work(), hold(to, version.weights))

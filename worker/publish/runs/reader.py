@@ -85,6 +85,11 @@ class RunReader(ABC):
             blobs.fill(await self.blocks(batch))
         return blobs
 
+    async def verify(self) -> None:
+        """Read every block, which raises if one is missing or corrupted."""
+        for batch in batches(range(len(self.manifest.digests))):
+            await self.blocks(batch)
+
     async def descriptions(self, keys: Iterable[str]) -> dict[str, Any]:
         blobs = await self.fill(Blobs(self.manifest, keys))
         return {key: plain_data.loads(data.tobytes()) for key, data in blobs.items()}

@@ -1,31 +1,43 @@
 """Reads and writes the files of a run, in a directory or behind an fsspec URL.
 
-A run's directory has one subdirectory per version, `STEP-LEASE_EPOCH-RANDOM`, with the file `manifest` and one file
-`share-FIRST_BLOCK` per rank. No file is ever overwritten. `history-NUMBER` repeats the servers' list of versions, for
-readers that have no servers.
+A run's directory has one subdirectory per version, with the file `manifest` and one file `share-FIRST_BLOCK` per
+rank. The files of a version are never overwritten or renamed. `lists` describes the other files.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import inspect
 import os
 import re
+import secrets
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import quote, urlsplit
 
 from paramserver.common.atomic_files import sync
 from paramserver.common.checksum import Buffer, digest
 from paramserver.worker.errors import CheckpointError, InvalidArgument, ParameterServerError, ResourceExhausted
 
+T = TypeVar("T")
+
 SERVERS = "servers"
 """The value of `storage=` that keeps the tensors on the servers."""
-MANIFEST, SHARE, HISTORY = "manifest", "share-", "history-"
-VERSION = re.compile(r"\d+-(\d+)-[0-9a-f]+")
+MANIFEST, SHARE = "manifest", "share-"
+VERSION = re.compile(r"\d+-\d+-[0-9a-f]+")
+DIRECTORY = re.compile(r"([\w%.~-]+-)[0-9a-f]{8}-\d+")
 PIECE_BYTES = 32 << 20
+PART_BYTES = 64 << 20
+"""The size of the parts of an upload to a URL. S3 allows 10,000 parts, and some stores require them to be equal."""
+OBJECT_STORES = {"s3", "s3a", "gs", "gcs", "abfs", "abfss", "az", "oss"}
+"""The protocols that have no directories. Their `mkdir` and `rmdir` concern buckets."""
+UNSUPPORTED = errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP
+"""How a mounted bucket rejects an operation that it lacks."""
+FREE_SPACE = "free some space, lower keep=, or delete a version with `paramserver model delete RUN@VERSION`"
 
 
 def normalized(location: str | os.PathLike[str]) -> str:
@@ -34,6 +46,9 @@ def normalized(location: str | os.PathLike[str]) -> str:
     if not text:
         raise InvalidArgument("storage is empty", f"pass a directory, a URL or {SERVERS!r}")
     if "://" not in text:
+        if found := re.match(r"([a-z][a-z0-9+]+):/", text):
+            cause = f"the storage begins with {found[0]!r}, which is what pathlib makes of a {found[1]}:// URL"
+            raise InvalidArgument(cause, "pass a URL as a string, or a directory of that name as an absolute path")
         return os.path.abspath(os.path.expanduser(text))
     if "::" in text or "?" in text or re.search(r"://[^/@]*:.*@", text):
         raise InvalidArgument(
@@ -53,81 +68,192 @@ class Storage:
     """A directory. Its methods block, and raise CheckpointError, or ResourceExhausted if the storage is full."""
 
     def __init__(self, location: str, directory: str = "") -> None:
-        if directory and not re.fullmatch(r"[\w%.~-]+-[0-9a-f]{8}-\d+", directory):
+        if directory and not DIRECTORY.fullmatch(directory):
             raise CheckpointError(f"{directory!r} is not the name of a run's directory")
         self.location, self.directory = location, directory
         self.url = f"{location}/{directory}".rstrip("/")
-        self._remote: Any = None
-        if "://" in location:
-            try:
-                import fsspec
+        self._remote: Any = self._connect() if "://" in location else None
+        self._has_directories = location.partition("://")[0] not in OBJECT_STORES
 
-                self._remote = fsspec.core.url_to_fs(location, use_listings_cache=False)[0]
-            except (ImportError, ValueError) as error:
-                hint = "for S3, run pip install 'paramserver[s3]'; other protocols need their fsspec package"
-                raise InvalidArgument(f"cannot open {urlsplit(location).scheme}:// URLs: {error}", hint) from None
+    def _connect(self, **options: bool) -> Any:
+        try:
+            import fsspec
 
-    @contextlib.contextmanager
-    def _at(self, name: str, verb: str) -> Iterator[str]:
+            return fsspec.core.url_to_fs(self.location, use_listings_cache=False, **options)[0]
+        except (ImportError, ValueError) as error:
+            hint = "for S3, run pip install 'paramserver[s3]'; other protocols need their fsspec package"
+            raise InvalidArgument(f"cannot open {urlsplit(self.location).scheme}:// URLs: {error}", hint) from None
+
+    def _do(self, verb: str, name: str, work: Callable[[str], T]) -> T:
+        """Call `work` with the path of `name`."""
         path = f"{self.url}/{name}".rstrip("/")
         try:
-            yield path
+            try:
+                return work(path)
+            except Exception as error:
+                if self._remote is None or not _may_be_credentials(error):
+                    raise
+            self._remote = self._connect(skip_instance_cache=True)  # A file system reads its credentials only once.
+            return work(path)
         except ParameterServerError:
             raise
         except Exception as error:  # Each fsspec backend has its own exceptions.
             reason = getattr(error, "strerror", None) or str(error).partition("?")[0]
             reason = "it does not exist" if isinstance(error, FileNotFoundError) else reason
             if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
-                raise ResourceExhausted(f"cannot {verb} {path}: {reason}", "free some space, or lower keep=") from None
+                raise ResourceExhausted(f"cannot {verb} {path}: {reason}", FREE_SPACE) from None
             raise CheckpointError(f"cannot {verb} {path}: {reason}", "check the storage and its permissions") from None
 
-    def write(self, name: str, data: Buffer) -> None:
-        """Create a file, and return when it is durable."""
-        view = memoryview(data)
-        with self._at(name, "write") as path:
-            if self._remote is not None:
-                with self._remote.open(path, "wb") as file:
-                    for at in range(0, len(view), PIECE_BYTES):
-                        file.write(view[at : at + PIECE_BYTES])
+    def make(self) -> None:
+        """Create this directory. No other method does, so nothing is written below a mount that has gone."""
+
+        def work(path: str) -> None:
+            if self._remote is None:
+                os.makedirs(path, exist_ok=True)
+                _sync_directories(Path(path).parent)
+            elif self._has_directories:
+                self._remote.makedirs(path, exist_ok=True)
+
+        self._do("create", "", work)
+
+    def write(self, name: str, data: Buffer, progress: Callable[[], None] = lambda: None) -> None:
+        """Write a file, and return when it is durable. `progress` is called after each piece."""
+        view, nested = memoryview(data), "/" in name
+
+        def work(path: str) -> None:
+            if self._remote is None:
+                if nested:
+                    Path(path).parent.mkdir(exist_ok=True)
+                _write(path, "wb", view, progress)
+                _sync_directories(*Path(path).parents[: 1 + nested])
                 return
-            os.makedirs(os.path.dirname(path), exist_ok=True)
-            with open(path, "wb") as file:
-                for at in range(0, len(view), PIECE_BYTES):
-                    file.write(view[at : at + PIECE_BYTES])
-                    if hasattr(os, "posix_fadvise"):  # The disk then writes while the next piece is copied.
-                        os.posix_fadvise(file.fileno(), at, PIECE_BYTES, os.POSIX_FADV_DONTNEED)
-                file.flush()
-                os.fsync(file.fileno())
-            for parent in Path(path).parents[: name.count("/") + 2]:
-                sync(parent)
+            if nested and self._has_directories:
+                self._remote.makedirs(path.rpartition("/")[0], exist_ok=True)
+            size = PART_BYTES * (1 + len(view) // (10_000 * PART_BYTES))
+            with self._remote.open(path, "wb", block_size=size) as file:
+                for at in range(0, len(view), size):
+                    file.write(view[at : at + size])
+                    progress()
+
+        self._do("write", name, work)
+
+    def create(self, name: str, data: bytes) -> bool:
+        """Write a small file unless it exists, and return whether it was written.
+
+        This is atomic in a directory, and on an object store that supports conditional writes.
+        """
+
+        def work(path: str) -> bool:
+            try:
+                _create(path, data) if self._remote is None else self._create_remote(path, data)
+            except Exception as error:  # Object stores report a failed condition in several ways.
+                if isinstance(error, FileExistsError) or (self._remote is not None and name in self.names()):
+                    return False
+                raise
+            return True
+
+        return self._do("write", name, work)
+
+    def _create_remote(self, path: str, data: bytes) -> None:
+        pipe = getattr(self._remote, "_pipe_file", self._remote.pipe_file)
+        try:
+            if "mode" in inspect.signature(pipe).parameters:
+                return self._remote.pipe_file(path, data, mode="create")
+        except Exception as error:  # The store, or an old botocore, rejects the condition itself.
+            if getattr(error, "errno", None) != errno.ENOSYS and "IfNoneMatch" not in str(error):
+                raise
+        if self._remote.exists(path):
+            raise FileExistsError
+        return self._remote.pipe_file(path, data)
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
-        with self._at(name, "read") as path:
+        def work(path: str) -> bytes:
             if self._remote is not None:
                 return bytes(self._remote.cat_file(path, **_range(start, size)))
             with open(path, "rb") as file:
                 file.seek(start)
                 return file.read(size)
 
+        return self._do("read", name, work)
+
     def names(self, name: str = "") -> list[str]:
         """List a subdirectory. One that does not exist is empty."""
-        with self._at(name, "list") as path, contextlib.suppress(FileNotFoundError):
-            found = os.listdir(path) if self._remote is None else self._remote.ls(path, detail=False)
-            return [one.rstrip("/").rpartition("/")[2] for one in found]
-        return []
+
+        def work(path: str) -> list[str]:
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                found = os.listdir(path) if self._remote is None else self._remote.ls(path, detail=False)
+                return [one.rstrip("/").rpartition("/")[2] for one in found]
+            return []
+
+        return self._do("list", name, work)
 
     def remove(self, name: str = "") -> None:
-        with self._at(name, "delete") as path, contextlib.suppress(FileNotFoundError):
-            if self._remote is not None:
-                self._remote.rm(path, recursive=True)
-            elif os.path.isdir(path):
-                shutil.rmtree(path)
-            else:
-                os.unlink(path)
+        """Delete a file, the manifest and shares of a version, or this directory if it is empty."""
+
+        def unlink(path: str) -> None:
+            # fsspec's `rm` would expand patterns in the path, and s3fs would ignore a refusal.
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(path) if self._remote is None else self._remote.rm_file(path)
+
+        if name and not VERSION.fullmatch(name):
+            return self._do("delete", name, unlink)
+        own = [f"{name}/{one}" for one in self.names(name) if name and re.fullmatch(rf"{MANIFEST}|{SHARE}\d+", one)]
+        with ThreadPoolExecutor(16) as pool:  # Only an object store needs the threads, for its many slow requests.
+            list((map if self._has_directories else pool.map)(lambda one: self._do("delete", one, unlink), own))
+        if self._has_directories:
+            with contextlib.suppress(Exception):  # It has other files, or is in a mounted bucket, which forbids this.
+                (self._remote or os).rmdir(f"{self.url}/{name}".rstrip("/"))
+        return None
 
     def free_bytes(self) -> int | None:
-        with self._at("", "inspect") as path:
-            return shutil.disk_usage(path).free if self._remote is None else None
+        """Return None if the room is unknown. A FUSE mount may report its cache, or zeros."""
+        with contextlib.suppress(OSError):
+            if self._remote is None and (usage := shutil.disk_usage(self.url)).total:
+                device, mounts = os.stat(self.url).st_dev, Path("/proc/self/mountinfo").read_text(errors="replace")
+                fuse = re.search(rf"(?m)^\d+ \d+ {os.major(device)}:{os.minor(device)} .* - fuse", mounts)
+                return None if fuse else usage.free
+        return None
+
+
+def _may_be_credentials(error: Exception) -> bool:
+    return isinstance(error, PermissionError) or bool(re.search(r"(?i)token|credential|bad request", str(error)))
+
+
+def _write(path: str, mode: str, view: memoryview, progress: Callable[[], None] = lambda: None) -> None:
+    with open(path, mode) as file:
+        for at in range(0, len(view), PIECE_BYTES):
+            file.write(view[at : at + PIECE_BYTES])
+            if hasattr(os, "posix_fadvise"):  # The disk then writes while the next piece is copied.
+                os.posix_fadvise(file.fileno(), at, PIECE_BYTES, os.POSIX_FADV_DONTNEED)
+            progress()
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _create(path: str, data: bytes) -> None:
+    """A hard link makes the complete file appear at once. Mounted buckets have no links, but do so on closing."""
+    temporary = f"{path}.{secrets.token_hex(4)}"
+    try:
+        _write(temporary, "xb", memoryview(data))
+        try:
+            os.link(temporary, path)
+        except OSError as error:
+            if error.errno not in UNSUPPORTED:
+                raise
+            _write(path, "xb", memoryview(data))
+    finally:
+        with contextlib.suppress(OSError):
+            os.unlink(temporary)
+    _sync_directories(Path(path).parent)
+
+
+def _sync_directories(*paths: Path) -> None:
+    for path in paths:
+        try:
+            sync(path)
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, *UNSUPPORTED):
+                raise
 
 
 def _range(start: int, size: int | None) -> dict[str, int]:

@@ -5,29 +5,24 @@ Only the methods that return or write tensors import PyTorch.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
-from collections.abc import Coroutine, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient, once_free
 from paramserver.worker.api.client import Client
 from paramserver.worker.checkpoint.save import Saved
 from paramserver.worker.environment import SERVERS
-from paramserver.worker.errors import CheckpointError, InvalidArgument
-from paramserver.worker.publish.connection import calls_of, connection_of, hold
+from paramserver.worker.errors import CheckpointError, FailedPrecondition
+from paramserver.worker.publish.runs import opening
 from paramserver.worker.publish.runs.history import Version
-from paramserver.worker.publish.runs.kept import Kept
-from paramserver.worker.publish.runs.reader import RunReader, ServerReader
+from paramserver.worker.publish.runs.lists import default_storage
 from paramserver.worker.publish.runs.storage import normalized
-from paramserver.worker.publish.runs.writer import roll_back, write_bytes
-from paramserver.worker.transport.retry import TIMEOUT_S_MAX
+from paramserver.worker.publish.runs.store import Link
 from paramserver.worker.types.spec import check_name
 
-T = TypeVar("T")
 File = str | os.PathLike[str]
 
 
@@ -49,7 +44,7 @@ class Versions:
         storage: File | None = None,
         timeout: float = 600.0,
     ) -> None:
-        """Connect to the servers, or read only the files if there is a storage but no servers.
+        """Connect to the servers, or use only the files if there is a storage but no servers.
 
         Args:
             name: The run's name.
@@ -62,35 +57,9 @@ class Versions:
         """
         check_name("name", name)
         self._name, self._timeout, self._storage = name, timeout, None if storage is None else normalized(storage)
-        alone = storage is not None and servers is None and not os.environ.get(SERVERS)
+        alone = (self._storage or default_storage()) and servers is None and not os.environ.get(SERVERS)
         self._connection = None if alone else OptimizerClient(servers, None, timeout)
-
-    @property
-    def _client(self) -> Client:
-        if self._connection is None:
-            raise InvalidArgument(f"only the servers can change run {self._name!r}", "pass their addresses")
-        return self._connection.client
-
-    def _call(self, work: Coroutine[Any, Any, T]) -> T:
-        if self._connection is None:
-            with ThreadPoolExecutor(1) as pool:  # A notebook's thread already has an event loop.
-                return pool.submit(asyncio.run, work).result()
-        calls = calls_of(self._client)
-        return calls.result(calls.start(work, self._timeout, f"a request for run {self._name!r}"))
-
-    def _kept(self) -> Kept:
-        if self._connection is None and self._storage is not None:
-            return Kept.in_files(self._name, self._storage)
-        return self._call(Kept.on_servers(connection_of(self._client), self._name))
-
-    @contextlib.contextmanager
-    def _open(self, version: int | str | None) -> Iterator[RunReader]:
-        reader = self._call(self._kept().open(version, self._storage))
-        with contextlib.ExitStack() as stack:
-            if isinstance(reader, ServerReader):
-                holding = hold(reader.to, reader.model.model)
-                stack.callback(calls_of(self._client).start(holding, TIMEOUT_S_MAX, "holding the version")._job.end)
-            yield reader
+        self._link = Link(self._connection.client if self._connection else None, timeout)
 
     def list(self) -> Sequence[Version]:
         """Return the kept versions. A job resumes from the last one.
@@ -98,7 +67,11 @@ class Versions:
         Raises:
             NotFound: The run does not exist.
         """
-        return self._kept().versions
+        with contextlib.suppress(CheckpointError, FailedPrecondition):
+            return opening.find_run(self._link, self._name, self._storage).versions
+        # The servers' copy of the list needs no access to the files.
+        known = () if self._storage else opening.on_servers(self._link, self._name).versions
+        return known or opening.find_run(self._link, self._name, self._storage).versions
 
     def read(self, version: int | str | None = None) -> dict[str, Any]:
         """Return each object's complete state dict under its name, and the keys `step`, `epoch` and `random`.
@@ -109,8 +82,8 @@ class Versions:
         """
         from paramserver.worker.adapters.pytorch.run.store import file
 
-        with self._open(version) as reader:
-            return {key: one for key, one in file.contents(reader, self._call).items() if key != file.EXTRA}
+        with opening.open_version(self._link, self._name, version, self._storage) as reader:
+            return {key: one for key, one in file.contents(reader, self._link.call).items() if key != file.EXTRA}
 
     def save(self, path: File, version: int | str | None = None, *, weights_only: bool = False) -> Saved:
         """Write a version for plain PyTorch, atomically.
@@ -129,8 +102,8 @@ class Versions:
         """
         from paramserver.worker.adapters.pytorch.run.store import file
 
-        with self._open(version) as reader:
-            return file.save(reader, self._call, Path(path).expanduser(), weights_only=weights_only)
+        with opening.open_version(self._link, self._name, version, self._storage) as reader:
+            return file.save(reader, self._link.call, Path(path).expanduser(), weights_only=weights_only)
 
     def load(self, path: File) -> Version:
         """Create the run from a file or directory that `save` wrote, or from a run's file in a backup.
@@ -141,32 +114,42 @@ class Versions:
         """
         from paramserver.worker.adapters.pytorch.run.store.saved import read_saved
 
-        to, data = connection_of(self._client), read_saved(Path(path).expanduser()).to_bytes()
-        self._call(write_bytes(to, self._name, data, None, self._storage, new=True))
+        data = read_saved(Path(path).expanduser()).to_bytes()
+        opening.write_bytes(self._link, self._name, data, None, self._storage, new=True)
         return self.list()[-1]
 
     def rollback(self, to: int | str) -> Version:
-        """Make the next job resume from an earlier version. Later versions are deleted, unless they are milestones.
+        """Verify a version, and make the next job resume from it.
+
+        In files, the later versions remain until a job stores a new one, so another rollback can undo this one.
 
         Raises:
             Gone: The version is not kept.
-            RankTaken: A job is running.
+            CheckpointError: A file of the version is missing or corrupted.
+            RankTaken: A job holds the run's lease on the servers.
         """
-        context = connection_of(self._client)
-        return once_free(lambda: self._call(roll_back(context, self._name, to, self._storage)))
+        return once_free(lambda: opening.roll_back(self._link, self._name, to, self._storage))
+
+    def remove(self, version: int | str) -> Version:
+        """Delete one version of a run in files, even while its job is running or its disk is full.
+
+        A milestone's version stays if it has another name, or if the job resumes from it.
+
+        Raises:
+            Gone: The version is not kept.
+            FailedPrecondition: The run resumes from that step, or is stored on the servers.
+            CheckpointError: A file cannot be deleted.
+        """
+        return opening.remove_version(self._link, self._name, version, self._storage)
 
     def delete(self, *, force: bool = False) -> None:
         """Delete the run and its files. With `force`, do so even if a job is running.
 
         Raises:
-            FailedPrecondition: A job is running, or this process may not open the run's storage.
+            FailedPrecondition: A job holds the run's lease, or this process may not open the run's storage.
+            CheckpointError: The files cannot be found or deleted. With `force`, the servers then forget the run.
         """
-        kept, files = self._kept(), None
-        with contextlib.suppress(CheckpointError):  # The files are gone already.
-            files = kept.files(self._storage) if kept.history else None
-        self._client.delete(self._name, force=force, timeout=self._timeout)
-        if files is not None:
-            files.remove()
+        opening.delete_run(self._link, self._name, self._storage, force=force)
 
     def close(self) -> None:
         """Disconnect from the servers. This raises no error if they are unreachable."""
