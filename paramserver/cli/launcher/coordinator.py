@@ -23,6 +23,7 @@ import time
 from typing import Any
 
 from paramserver.cli import codes
+from paramserver.cli.launcher.memory import TAKEN_OVER, forbids_restart
 from paramserver.cli.launcher.plan import JobPlan
 from paramserver.cli.launcher.workers import READ_BYTES
 
@@ -187,6 +188,8 @@ class Coordinator:
                 self._end(0, "")
         elif kind == "stopping":
             self._order("stop", *fields)
+        elif kind == "failed" and forbids_restart(self._plan.memory):
+            self._end(fields[0], f"{fields[1]}: {TAKEN_OVER}")
         elif kind == "failed" and self._restarts >= self._plan.max_restarts:
             self._end(fields[0], f"{fields[1]}: restart limit of {self._plan.max_restarts} reached")
         elif kind == "failed":

@@ -28,6 +28,7 @@ from types import FrameType
 from typing import BinaryIO, Protocol
 
 from paramserver.cli.launcher import guard, standby
+from paramserver.cli.launcher.memory import TAKEN_OVER, forbids_restart
 from paramserver.cli.launcher.plan import JobPlan
 from paramserver.cli.launcher.workers import READ_BYTES, Worker, how_it_ended
 from paramserver.processes import tree
@@ -199,6 +200,8 @@ class Job:
         how = f"rank {worker.rank} {how_it_ended(code)} after {now_s - worker.started_s:.1f} s"
         if code == 0 or self.code is not None or local in self._due:
             self._retire(worker, code)
+        elif forbids_restart(plan.memory):
+            self.fail(128 - code if code < 0 else code, f"{how}: {TAKEN_OVER},")
         elif self._restarts >= plan.max_restarts:
             if self._restarts:
                 self._say("read the output before the first restart, because later errors may only be its consequences")

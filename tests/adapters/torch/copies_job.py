@@ -23,8 +23,8 @@ from paramserver.lab.cluster import wait_for
 from paramserver.torch import Versions
 from paramserver.worker.adapters.pytorch.run.job import pacing
 from paramserver.worker.adapters.pytorch.run.store import slots
+from paramserver.worker.publish.runs.file_store import FileStore
 from paramserver.worker.publish.runs.storage import Storage
-from paramserver.worker.publish.runs.writer import RunWriter
 
 
 def main(directory, wrap, *stages):
@@ -65,7 +65,7 @@ def main(directory, wrap, *stages):
 
         def after_step(steps):
             nonlocal durable_due
-            durable_due = steps == 1
+            durable_due = steps == 2
             run._job.wait()
             if steps == first + (1 if stage == "first step" else 3 if first else 4) and stage:
                 run._job._local.wait()
@@ -82,7 +82,7 @@ def main(directory, wrap, *stages):
                 run.flush()
 
         if stage == "final":
-            RunWriter.add = lambda *_: os._exit(1)
+            FileStore.commit = lambda *_, **__: os._exit(1)
             stage = ""
         job.by_epochs(run, after_step)
     outcome = {"result": job.result(), "expected": train(wrap=wrap if last else None)[1]}

@@ -14,7 +14,8 @@ import torch.distributed as dist
 
 from benchmarks.common.gloo import exit_without_teardown
 from paramserver.lab.cluster import wait_for
-from paramserver.worker.adapters.pytorch.run.store.upload import Upload
+from paramserver.worker.publish.runs.manifest import Manifest
+from paramserver.worker.publish.runs.server_store import ServerShares, ServerStore
 from tests.adapters.torch.runs import Training, train
 
 
@@ -26,20 +27,21 @@ def stop_in_uploads(directory, stages, pids):
             (directory / "pids").rename(directory / f"stop{number}")
             wait_for((directory / f"resume{number}").exists, "the fault", 120)
 
-    def observe(name, before, after):
-        method = getattr(Upload, name)
+    def observe(owner, name, before, after):
+        method = getattr(owner, name)
 
-        def observed(upload, *arguments):
-            reach(before, upload.manifest.step)
-            result = method(upload, *arguments)
-            reach(after, upload.manifest.step)
+        def observed(*arguments, **options):
+            step = next(one.step for one in arguments if isinstance(one, Manifest))
+            reach(before, step)
+            result = method(*arguments, **options)
+            reach(after, step)
             return result
 
-        setattr(Upload, name, observed)
+        setattr(owner, name, observed)
 
-    observe("_stage", "copied", None)
-    observe("_send", "partly sent", None)  # The other ranks send their blocks meanwhile.
-    observe("_commit", "sent", "committed")
+    observe(ServerStore, "begin", "copied", None)
+    observe(ServerShares, "write", "partly sent", None)  # The other ranks send their blocks meanwhile.
+    observe(ServerStore, "commit", "sent", "committed")
 
 
 def main(directory, wrap, *stages):

@@ -29,9 +29,10 @@ from paramserver.common import checksum
 from paramserver.lab.cluster import Cluster, wait_for
 from paramserver.torch import Run
 from paramserver.worker.adapters.pytorch.run.job import pacing
-from paramserver.worker.publish.connection import connection_of
 from paramserver.worker.publish.runs.manifest import manifest_size
-from paramserver.worker.publish.runs.writer import RunWriter, write_bytes
+from paramserver.worker.publish.runs.opening import write_bytes
+from paramserver.worker.publish.runs.store import Link
+from paramserver.worker.publish.runs.writer import RunWriter
 from tests.adapters.torch.runs import Training, digest, train
 
 
@@ -314,7 +315,7 @@ def test_training_continues_without_servers_but_a_start_fails(name, caplog, monk
             take_step(**job)
             if step == 2:
                 wait_for(lambda: run.durable_step or None, "the version", 60)
-                monkeypatch.setattr("paramserver.worker.adapters.pytorch.run.job.job.STALL_S", 0.2)
+                monkeypatch.setattr(run._job.destination.store, "_stall_s", 0.2)
                 cluster.kill(1)
             if step == 9:
                 assert "could not store step 4, so a restart would resume at step 2" in caplog.text
@@ -442,7 +443,7 @@ def test_a_version_in_format_1_is_restored(servers, name):
     data, values = np.fromfile(Path(__file__).parents[2] / "compat" / "run-1.bin", np.uint8), {}
     expected = checksum.digest([data.data[-manifest_size(data.data) :]])
     with paramserver.connect(servers) as client:
-        client._calls.start(write_bytes(connection_of(client), name, data, expected), None, "the upload").result()
+        write_bytes(Link(client, 60), name, data, expected)
     with Run(name, servers=servers, values=values) as run:
         assert (run.step, values["weights"].tolist(), values["best"]) == (3, [0, 1, 2], 0.25)
 

@@ -72,14 +72,14 @@ def test_watchdog_prints_the_stack_of_a_hung_loop_and_restarts_it():
 
 def hang_before_a_version(name, servers):
     with Run(name, servers=servers, every=2, values={"step": 0}) as run:
-        inherited = internals.timeout_of(run._job._votes).total_seconds()
+        inherited = internals.timeout_of(run._job.ballots._group).total_seconds()
         try:
             for step in run.steps(9):
                 if step == 1 and dist.get_rank() == 0:
                     dist.barrier()  # This stands for a hang, which ends when rank 1 has given up.
                     return [inherited, ""]
                 if step == 1:
-                    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=0.2), run._job._votes)
+                    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=0.2), run._job.ballots._group)
         except RuntimeError as error:
             dist.barrier()
             return [inherited, str(error)]

@@ -11,6 +11,7 @@ import copy
 import logging
 import signal
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import lightning.pytorch as pl
@@ -23,8 +24,9 @@ from paramserver.worker.adapters.pytorch.resume import resizing
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
 from paramserver.worker.adapters.pytorch.resume.objects import State
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state, set_random_state
-from paramserver.worker.adapters.pytorch.run.job.job import TIMEOUT_S, Job
-from paramserver.worker.adapters.pytorch.run.job.options import separate
+from paramserver.worker.adapters.pytorch.run.job.job import Job
+from paramserver.worker.adapters.pytorch.run.job.milestones import Request, check_storage
+from paramserver.worker.adapters.pytorch.run.job.options import TIMEOUT_S, separate
 from paramserver.worker.adapters.pytorch.run.loop.wrapping import wrapped_method
 from paramserver.worker.adapters.pytorch.run.state import changes
 from paramserver.worker.adapters.pytorch.run.state.state import ACCEPT
@@ -40,7 +42,7 @@ _UNSUPPORTED = {
 
 
 class RunCallback(pl.Callback):
-    """Makes `Trainer.fit` resume from the servers, and store its state there in the background.
+    """Makes `Trainer.fit` resume from the run's newest version, and store its state in the background.
 
     Example:
         ```python
@@ -60,12 +62,14 @@ class RunCallback(pl.Callback):
         keep: Any = None,
         start_from: Any = None,
         without: Any = None,
+        keep_best: Any = None,
+        keep_best_mode: str = "min",
         **objects: Any,
     ) -> None:
         """Create the callback. `fit` connects, and raises the errors of `paramserver.torch.Run`.
 
         Args:
-            name: The run's name on the servers.
+            name: The run's name.
             every: Store a version every this many steps. None chooses the interval as `Run` does.
             servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`.
             timeout: Seconds to wait for the servers.
@@ -74,9 +78,17 @@ class RunCallback(pl.Callback):
             keep: How many versions to keep, as for `Run`.
             start_from: The version or saved file with which a new run begins, as for `Run`.
             without: The objects that are not taken from `start_from`.
+            keep_best: The name of a logged metric. After each validation, the version with its best value becomes the
+                milestone `best`. Rank 0's value counts.
+            keep_best_mode: "min" if lower values are better, or "max".
             **objects: State that Lightning does not know about, as for `Run`.
         """
         options, objects = separate(objects, storage=storage, keep=keep, start_from=start_from, without=without)
+        if not isinstance(keep_best, str | bool | None):  # A script may have an object of this name.
+            objects, keep_best = objects | {"keep_best": keep_best}, None
+        if keep_best is True:
+            raise InvalidArgument("keep_best needs the name of a logged metric", 'pass one, such as "val_loss"')
+        self._monitor, self._request = keep_best, Request.best(0, keep_best_mode)
         self._arguments, self._objects = (name, servers, every, timeout, accept_changes, options), objects
         self._tuned = False
         self._fit: _Fit | None = None
@@ -98,6 +110,8 @@ class RunCallback(pl.Callback):
         if is_param_in_hook_signature(pl_module.training_step, "dataloader_iter", explicit=True):
             raise InvalidArgument("RunCallback does not support training_step(dataloader_iter)", "take a batch instead")
         self._fit = _Fit(trainer, Job(*self._arguments))
+        if self._monitor:
+            check_storage(self._fit.job.destination)
 
     def on_fit_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         """Restore the run's state."""
@@ -110,6 +124,21 @@ class RunCallback(pl.Callback):
         """Delay Lightning's signal handlers until the current step is stored."""
         if self._fit is not None:
             self._fit.start()
+
+    def on_validation_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
+        """Keep the best version.
+
+        Raises:
+            InvalidArgument: The metric has not been logged.
+        """
+        if self._fit is None or not self._monitor or trainer.sanity_checking:
+            return
+        if self._monitor not in (metrics := trainer.callback_metrics):
+            raise InvalidArgument(
+                f"keep_best={self._monitor!r} is not logged", f"the metrics are: {', '.join(metrics)}"
+            )
+        request = replace(self._request, metric=float(metrics[self._monitor]))
+        self._fit.job.keep(request, trainer.global_step, self._fit.position(last=False))
 
     def on_train_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         """Store the last step."""
@@ -138,7 +167,7 @@ class _Fit:
     """One call of `Trainer.fit`."""
 
     def __init__(self, trainer: pl.Trainer, job: Job) -> None:
-        self._trainer, self._job, self.progress = trainer, job, _RunProgress(trainer)
+        self._trainer, self.job, self.progress = trainer, job, _RunProgress(trainer)
         self._mid_epoch = job.position.get("mid_epoch", False)
         self._ranks = len(job.stored.manifest.objects) if job.stored else job.group.size
         self._step = 0
@@ -156,7 +185,7 @@ class _Fit:
         self.closing.enter_context(wrapped_method(trainer.strategy, "process_dataloader", self._process_loader))
 
     def restore(self, extra: dict[str, Any]) -> None:
-        trainer, job, loop = self._trainer, self._job, self._trainer.fit_loop.epoch_loop
+        trainer, job, loop = self._trainer, self.job, self._trainer.fit_loop.epoch_loop
         if job.stored is not None:  # The run is newer than the checkpoint that it began with.
             trainer._checkpoint_connector.resume_end()
         objects = {"net": trainer.model, "precision": trainer.precision_plugin, "hooks": _CheckpointHooks(trainer)}
@@ -177,16 +206,16 @@ class _Fit:
 
     def start(self) -> None:
         self._step = self._trainer.global_step
-        self._job.state.restore_loaders()
-        self._job.enter_loop()
+        self.job.state.restore_loaders()
+        self.job.enter_loop()
         if not self._mid_epoch:
-            self._job.resume()
+            self.job.resume()
 
     def _process_loader(self, process: Callable[[Any], Any], loader: Any) -> Any:
         return self.progress.position.track(process(loader)) if self._trainer.training else process(loader)
 
     def _adapt(self, loader: LoaderState, state: State) -> State:
-        job, cause = self._job, resizing.change(loader, state.facts)
+        job, cause = self.job, resizing.change(loader, state.facts)
         if cause and state.facts["pass"] and not (job.resized or job.accepts_changes):
             raise SpecMismatch(f"run {job.name!r} cannot resume: {cause}", ACCEPT)
         if cause and not job.resized and job.group.leads:
@@ -195,22 +224,22 @@ class _Fit:
         return resizing.resized(loader, state, self._ranks, job.group.index) if cause or job.resized else state
 
     def report_ignored_changes(self) -> None:
-        job, position = self._job, self.progress.position
+        job, position = self.job, self.progress.position
         for loader, facts in zip(position.loaders, (position.ended or {}).get("loaders", ()), strict=False):
             if (cause := resizing.change(loader, facts)) and not job.resized and job.group.leads:
                 log.warning("run %r has already ended, so it ignores this change: %s", job.name, cause)
 
     def _begin_epoch(self, begin: Callable[[], None]) -> None:
-        self._job.state.hold_rates()  # A hook may have set another rate in `on_train_start`.
+        self.job.state.hold_rates()  # A hook may have set another rate in `on_train_start`.
         begin()
 
     def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
         trainer = self._trainer
         if self._mid_epoch:
             self._mid_epoch = False
-            self._job.state.undo()  # This undoes the hooks that ran again at the start of the epoch.
+            self.job.state.undo()  # This undoes the hooks that ran again at the start of the epoch.
             self.progress.enter_step(fetcher)
-            self._job.resume()
+            self.job.resume()
             set_random_state(self.progress.random)
         elif trainer.global_step > self._step:
             self.boundary(last=False)
@@ -225,11 +254,13 @@ class _Fit:
         if self._trainer.fit_loop.done and not self._trainer.fit_loop.epoch_loop._num_ready_batches_reached():
             self.progress.interrupt(self._random or random_state())
 
+    def position(self, *, last: bool) -> dict[str, Any]:
+        directories = {one.state_key: one.dirpath for one in self._checkpoints}
+        return {"epoch": self._trainer.current_epoch, "mid_epoch": not last, "directories": directories}
+
     def boundary(self, *, last: bool) -> None:
         self._step, self.progress.is_last = self._trainer.global_step, last
-        directories = {one.state_key: one.dirpath for one in self._checkpoints}
-        position = {"epoch": self._trainer.current_epoch, "mid_epoch": not last, "directories": directories}
-        self._job.boundary(self._step, position, last=last)
+        self.job.boundary(self._step, self.position(last=last), last=last)
         if self._trainer.received_sigterm:  # Lightning would exit with 0, which a launcher takes for success.
             raise SIGTERMException(128 + signal.SIGTERM)
 

@@ -21,8 +21,9 @@ import transformers
 from transformers.trainer_callback import ExportableState
 
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
-from paramserver.worker.adapters.pytorch.run.job.job import TIMEOUT_S, Job
-from paramserver.worker.adapters.pytorch.run.job.options import separate
+from paramserver.worker.adapters.pytorch.run.job.job import Job
+from paramserver.worker.adapters.pytorch.run.job.milestones import Request, check_storage
+from paramserver.worker.adapters.pytorch.run.job.options import TIMEOUT_S, separate
 from paramserver.worker.adapters.pytorch.run.loop.wrapping import wrapped_method
 from paramserver.worker.adapters.transformers.data_place import DataPlace
 from paramserver.worker.api.client import Client
@@ -46,13 +47,14 @@ def train(
     keep: Any = None,
     start_from: Any = None,
     without: Any = None,
+    keep_best: Any = False,
     **objects: Any,
 ) -> Any:
-    """Call `trainer.train()`, resuming from the servers and storing the state there in the background.
+    """Call `trainer.train()`, resuming from the run's newest version and storing its state in the background.
 
     Args:
         trainer: An ordinary `transformers.Trainer`, or an instance of any subclass.
-        name: The run's name on the servers.
+        name: The run's name.
         resume_from_checkpoint: The checkpoint that a new run begins with. A run that has a stored version ignores it.
         every: Store a version every this many steps. None chooses the interval as `paramserver.torch.Run` does.
         servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`.
@@ -62,6 +64,8 @@ def train(
         keep: How many versions to keep, as for `Run`.
         start_from: The version or saved file with which a new run begins, as for `Run`.
         without: The objects that are not taken from `start_from`.
+        keep_best: After each evaluation, keep the best version as the milestone `best`. It is chosen by the Trainer's
+            `metric_for_best_model` and `greater_is_better`, or else by the lowest `eval_loss`.
         **objects: State that the Trainer does not know about, as for `Run`.
 
     Returns:
@@ -77,12 +81,19 @@ def train(
     if trainer.is_fsdp_enabled and hasattr(trainer.model, "peft_config"):
         raise InvalidArgument("paramserver.transformers.train does not support PEFT with FSDP", "use DDP")
     options, objects = separate(objects, storage=storage, keep=keep, start_from=start_from, without=without)
+    if not isinstance(keep_best, bool | str):  # A script may have an object of this name.
+        objects, keep_best = objects | {"keep_best": keep_best}, False
+    if isinstance(keep_best, str) or (keep_best and trainer.args.eval_strategy == "no"):
+        hint = "pass keep_best=True, and set eval_strategy and metric_for_best_model in the Trainer's arguments"
+        raise InvalidArgument("keep_best uses the Trainer's own evaluations and metric", hint)
     with contextlib.ExitStack() as stack:
         job = stack.enter_context(contextlib.closing(Job(name, servers, every, timeout, accept_changes, options)))
         if job.group.size > trainer.args.world_size == 1 and job.group.leads:
             message = "the job has %d ranks, but the Trainer does not synchronize them; without GPUs, set use_cpu=True"
             log.warning(message, job.group.size)
-        callback = _RunCallback(trainer, job, objects)
+        if keep_best:
+            check_storage(job.destination)
+        callback = _RunCallback(trainer, job, objects, keeps_best=keep_best)
         stack.callback(callback.loading.close)
         if job.stored is not None:
             resume_from_checkpoint = stack.enter_context(_checkpoint(trainer, job))
@@ -126,8 +137,9 @@ def _checkpoint(trainer: transformers.Trainer, job: Job) -> Iterator[str]:
 
 
 class _RunCallback(transformers.TrainerCallback):
-    def __init__(self, trainer: transformers.Trainer, job: Job, objects: dict[str, Any]) -> None:
-        self._trainer, self._job, self._objects = trainer, job, objects
+    def __init__(self, trainer: transformers.Trainer, job: Job, objects: dict[str, Any], *, keeps_best: bool) -> None:
+        self._trainer, self._job, self._objects, self._keeps_best = trainer, job, objects, keeps_best
+        self._metrics: set[str] = set()
         self.loading = contextlib.ExitStack()
         self.place = DataPlace(trainer, job)
         self._step = 0
@@ -215,9 +227,21 @@ class _RunCallback(transformers.TrainerCallback):
     def _boundary(self, *, last: bool, mid_epoch: bool = False) -> None:
         state = self._trainer.state
         self._step, self._ended, stopped = state.global_step, last, last and state.global_step < state.max_steps
-        position = {"epoch": int(state.epoch or 0), "mid_epoch": mid_epoch or not last, "stopped": stopped}
-        position["data"] = self.place.stored
-        self._job.boundary(self._step, position, last=last)
+        self._job.boundary(self._step, self._position(mid_epoch=mid_epoch or not last, stopped=stopped), last=last)
+
+    def _position(self, *, mid_epoch: bool, stopped: bool = False) -> dict[str, Any]:
+        epoch = int(self._trainer.state.epoch or 0)
+        return {"epoch": epoch, "mid_epoch": mid_epoch, "stopped": stopped, "data": self.place.stored}
+
+    @property
+    def _metric(self) -> str:
+        return "eval_" + (self._trainer.args.metric_for_best_model or "loss").removeprefix("eval_")
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
+        self._metrics.update(metrics or ())
+        if self._keeps_best and self._metric in (metrics or ()):  # Other data sets have other names.
+            request = Request.best(metrics[self._metric], "max" if args.greater_is_better else "min")
+            self._job.keep(request, state.global_step, self._position(mid_epoch=bool(state.global_step)))
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         self._within_step = False
@@ -241,3 +265,6 @@ class _RunCallback(transformers.TrainerCallback):
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if not self._ended:
             self._boundary(last=True)
+        if self._keeps_best and self._metrics and self._metric not in self._metrics and self._job.group.leads:
+            self._keeps_best, message = False, "run %r kept no best version, because no evaluation reported %s"
+            log.warning(message + "; set metric_for_best_model", self._job.name, self._metric)

@@ -143,7 +143,7 @@ class FileReader(RunReader):
     """The constructor blocks. All methods raise CheckpointError if a file is missing or corrupted."""
 
     def __init__(self, files: Storage, version: Version) -> None:
-        self._files, self._version = files, version
+        self._files, self.version = files, version
         names = files.names(version.path) if VERSION.fullmatch(version.path) else []
         self._firsts = sorted(int(one.removeprefix(SHARE)) for one in names if re.fullmatch(rf"{SHARE}\d+", one))
         if MANIFEST not in names or 0 not in self._firsts:
@@ -154,7 +154,7 @@ class FileReader(RunReader):
 
     def _lost(self, name: str, how: str) -> CheckpointError:
         return CheckpointError(
-            f"step {self._version.step} cannot be read: {self._files.url}/{self._version.path}/{name} {how}",
+            f"step {self.version.step} cannot be read: {self._files.url}/{self.version.path}/{name} {how}",
             "restore the file, or return to an older version with `paramserver model rollback`",
         )
 
@@ -166,7 +166,7 @@ class FileReader(RunReader):
 
         for (first, _), pairs in groupby(enumerate(blocks), stretch):  # Read adjacent blocks of a file at once.
             some, name = [block for _, block in pairs], f"{SHARE}{first}"
-            data = self._files.read(f"{self._version.path}/{name}", (some[0] - first) * size, len(some) * size)
+            data = self._files.read(f"{self.version.path}/{name}", (some[0] - first) * size, len(some) * size)
             if len(data) != len(some) * size:
                 raise self._lost(name, "is truncated, or the file after it is missing")
             own = dict(zip(some, np.frombuffer(data, np.uint8).reshape(-1, size), strict=True))

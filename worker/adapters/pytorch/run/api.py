@@ -6,15 +6,16 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
-from paramserver.worker.adapters.pytorch.run.job.job import TIMEOUT_S, Job
-from paramserver.worker.adapters.pytorch.run.job.options import separate
+from paramserver.worker.adapters.pytorch.run.job.job import Job
+from paramserver.worker.adapters.pytorch.run.job.milestones import Request
+from paramserver.worker.adapters.pytorch.run.job.options import TIMEOUT_S, separate
 from paramserver.worker.adapters.pytorch.run.loop.progress import Progress
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 
 class Run:
-    """Stores the state of a DDP, FSDP2 or single-process job on the servers, while the job trains at its own speed.
+    """Stores the state of a DDP, FSDP2 or single-process job in files or on the servers, while the job trains.
 
     After a failure, the job resumes from the last stored version, and repeats the steps since then. Every rank must
     create the run, after it has wrapped the module and created the other objects.
@@ -44,11 +45,13 @@ class Run:
         """Open the run, and restore the objects if it has a stored version.
 
         Args:
-            name: The run's name on the servers. A job that uses an existing name continues that run.
-            every: Store a version every this many steps. None stores as often as 2% of the job's time (up to 5% just
-                after a restart) and 1 TB of versions per server and day allow.
+            name: The run's name. A job that uses an existing name and storage continues that run.
+            every: Store a version every this many steps, and make no local copies. None stores as often as 2% of the
+                job's time (up to 5% just after a restart) and 1 TB per machine or server and day allow.
             servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`, which `paramserver launch` sets.
-            timeout: Seconds to wait for the servers at the start, and for a version that must be stored.
+                A run with a storage needs no servers.
+            timeout: Seconds to wait for a response from the servers or the storage, and to retry a version that must
+                be stored.
             accept_changes: Continue a stored run although the script has other settings, data or objects.
             storage: A directory or an fsspec URL for the versions, which all ranks can reach, or "servers". None
                 leaves an existing run where it is. A new run then uses `PARAMSERVER_STORAGE`, or else the servers.
@@ -91,7 +94,7 @@ class Run:
 
     @property
     def durable_step(self) -> int:
-        """The step at which the job would resume if it failed now."""
+        """The step of the newest durable version. A restart may resume from a newer local copy."""
         return self._job.durable_step
 
     def steps(self, count: int) -> Iterator[int]:
@@ -185,18 +188,18 @@ class Run:
             )
 
     def keep(self, name: str) -> None:
-        """Keep the state at the end of this iteration as a milestone, which does not expire.
+        """Store the current state as a milestone, which does not expire, and return when it is durable.
 
-        Call this on every rank, after the iteration's optimizer step or after the loop. Training waits for the upload.
+        Call this on every rank. With DDP, a call on rank 0 alone is enough.
 
         Args:
             name: The milestone's name. An older version with this name loses it.
 
         Raises:
-            FailedPrecondition: The run is stored on the servers, or the current step cannot be stored.
+            FailedPrecondition: The run is stored on the servers, or some ranks have not made the call.
+            ParameterServerError: The storage is full, or has failed for `timeout` seconds.
         """
-        self._job.milestones.add(name)
-        self._job.keep(self.step, in_loop=self._progress.phase == "looping")
+        self._progress.keep(Request.named(name))
 
     def keep_best(self, value: float, mode: str = "min") -> None:
         """Like `keep("best")`, but only if the metric is finite and better than that of the current best version.
@@ -206,10 +209,9 @@ class Run:
             mode: "min" if lower values are better, or "max".
 
         Raises:
-            FailedPrecondition: The same causes as for `keep`.
+            ParameterServerError: The same errors as `keep`.
         """
-        self._job.milestones.add_metric(value, mode)
-        self._job.keep(self.step, in_loop=self._progress.phase == "looping")
+        self._progress.keep(Request.best(value, mode))
 
     def close(self) -> None:
         """Release the run's name and disconnect, without storing anything. This also happens when the process exits.

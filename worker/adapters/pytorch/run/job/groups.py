@@ -59,7 +59,7 @@ def _interface(world: TorchGroup, servers: str | Sequence[str] | Client | None, 
     servers = servers or os.environ.get(SERVERS, "")
     endpoints = servers.split(",") if isinstance(servers, str) else servers
     master = internals.store_host(dist.group.WORLD)
-    own = address_towards([master] if master else (host_of(str(one).strip()) for one in endpoints))
+    own = address_towards([master] if master else (host_of(str(one).strip()) for one in endpoints if one))
     # The machine of rank 0 may know its own name only as a loopback address, so it needs the address of another rank.
     others = [one.decode() for one in world._meet("Run's groups", own.encode(), timeout) if one]
     return {} if GLOO_INTERFACE in os.environ else gloo_settings([own] if own else others)

@@ -1,7 +1,8 @@
-"""Checks the arguments that choose where a run keeps its versions, and where a new run begins."""
+"""Checks the arguments of a run, and separates its options from the objects that it stores."""
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -9,10 +10,13 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.common import rehearsal
+from paramserver.model.versions import SEPARATOR
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.publish.runs.storage import SERVERS, normalized
+from paramserver.worker.types.spec import check_name
 
 KEEP_MAX = 1000
+TIMEOUT_S = 600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +26,16 @@ class Options:
     start_from: str | Path | None = None
     """A saved file or directory, or `RUN` or `RUN@VERSION`."""
     without: tuple[str, ...] = ()
+
+
+def check_arguments(name: str, every: int | None, timeout: float) -> None:
+    check_name("name", name)
+    if SEPARATOR in name:
+        raise InvalidArgument(f"name {name!r} contains {SEPARATOR!r}", "choose a name without it")
+    if every is not None and (type(every) is not int or every < 1):
+        raise InvalidArgument(f"every={every!r}", "expected a positive number of steps, or None")
+    if not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
+        raise InvalidArgument(f"timeout={timeout!r}", "expected a positive number of seconds")
 
 
 def separate(objects: Mapping[str, Any], **given: Any) -> tuple[Options, dict[str, Any]]:

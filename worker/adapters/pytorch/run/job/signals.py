@@ -1,4 +1,4 @@
-"""Delays SIGTERM and SIGUSR1 until the run has stored its current step."""
+"""Delays SIGTERM and SIGUSR1 until the run has stored its current step, and reports steps to the watchdog."""
 
 from __future__ import annotations
 
@@ -6,10 +6,33 @@ import multiprocessing.util
 import os
 import signal
 import threading
+import time
 from types import FrameType
 from typing import Any
 
 from paramserver.worker.adapters.pytorch.run.job.loader_shield import SIGNALS, shield_while_alive
+from paramserver.worker.environment import PULSE
+
+
+class Pulse:
+    """Reports the steps between `begin` and `end` to the launcher's watchdog, if there is one."""
+
+    _file: int | None = None
+
+    def begin(self) -> None:
+        if self._file is None and (path := os.environ.get(PULSE)):
+            self._file = os.open(path, os.O_WRONLY)
+        self.beat()
+
+    def beat(self) -> None:
+        if self._file is not None:
+            os.pwrite(self._file, time.monotonic_ns().to_bytes(8), 0)
+
+    def end(self) -> None:
+        if (file := self._file) is not None:
+            self._file = None
+            os.ftruncate(file, 0)
+            os.close(file)
 
 
 class Notices:

@@ -14,11 +14,13 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from types import FrameType
+from typing import Any
 
 from paramserver.worker.adapters.pytorch.resume import frames
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, Pass
 from paramserver.worker.adapters.pytorch.resume.variables import LostVariables, contents
 from paramserver.worker.adapters.pytorch.run.job.job import Job
+from paramserver.worker.adapters.pytorch.run.job.milestones import Request
 from paramserver.worker.errors import Closed, FailedPrecondition, RankTaken
 
 log = logging.getLogger("paramserver")
@@ -39,6 +41,7 @@ class _Epoch:
     """The frame and the instruction that run the loop over the epochs."""
     passes: int
     """The number of passes over the training loader that began before this epoch."""
+    first_step: int
     fetched: bool = False
     trained_in: int | None = None
     """The number of the pass in which the epoch's first step was taken."""
@@ -70,6 +73,8 @@ class Progress:
         self._current: _Epoch | None = None
         self._thread = threading.current_thread()
         self._marking: contextlib.ExitStack | None = None
+        self._left_at: dict[str, Any] | None = None
+        """The position at which the script has left its loop."""
         self._variables = LostVariables("Run")
         self._fetch_counts: list[int] = []
         self._skipped_loop = self._sets_rates = False
@@ -120,7 +125,7 @@ class Progress:
         frame = sys._getframe()
         while frame.f_back is not None and (frames.is_ours(frame) or frames.is_generator(frame)):
             frame = frame.f_back
-        self._current = _Epoch(frame, frame.f_lasti, self._loader.passes if self._loader else 0)
+        self._current = _Epoch(frame, frame.f_lasti, self._loader.passes if self._loader else 0, self.step)
         self._obstacle = "it sees no loader within an epoch; pass the loader, or call run.boundary() before each step"
         if not self._mid_epoch:
             self._resume()
@@ -141,7 +146,7 @@ class Progress:
         self.epoch += 1
         self.step += self.stepped or not (took_steps or self._current.fetched)
         if self._state.buckets.joining:
-            self.step = self._job.largest(self.step)
+            self.step = self._job.ballots.largest(self.step)
         if (
             (resumed := self._current.resumed)
             and not resumed.finished
@@ -182,11 +187,8 @@ class Progress:
 
     @contextlib.contextmanager
     def _loop(self, count: int, *, epochs: bool) -> Iterator[None]:
-        job = self._job
-        if job.replaced:
-            raise RankTaken(f"another job in this process has taken over run {job.name!r}", "use the newer Run")
-        if self.phase == "closed":
-            raise Closed(f"run {job.name!r} is closed", "create a new Run")
+        job, self._left_at = self._job, None
+        self._check_open()
         if self.phase == "looping" or (self.step and epochs != (self.epoch is not None)):
             raise FailedPrecondition(f"run {job.name!r} mixes or nests its loops", "use either steps() or epochs()")
         self._check_scheduler()
@@ -202,12 +204,19 @@ class Progress:
             yield
             ended = "idle"
         finally:
+            self._left_at = self._expected_position()
             self.phase, self._current = ended if self.phase == "looping" else self.phase, None
             self._obstacle = ""
             job.leave_loop()
             if self.phase == "left" and job.durable_step < self.step + self.stepped and job.group.leads:
                 message = "run %r left its loop early, which stores nothing; step %d is stored"
                 log.warning(message, job.name, job.durable_step)
+
+    def _check_open(self) -> None:
+        if self._job.replaced:
+            raise RankTaken(f"another job in this process has taken over run {self._job.name!r}", "use the newer Run")
+        if self.phase == "closed":
+            raise Closed(f"run {self._job.name!r} is closed", "create a new Run")
 
     def _current_rates(self) -> list[float]:
         return [float(group.get("lr") or 0) for one in self._state.gradients.optimizers for group in one.param_groups]
@@ -235,7 +244,7 @@ class Progress:
     # --- steps
 
     def _after_step(self) -> None:
-        self._job.pulse()  # Some loops have no boundary within an epoch.
+        self._job.pulse.beat()  # Some loops have no boundary within an epoch.
         if self.phase == "looping" and not self._marks:
             self.stepped = True
             self._others.clear()
@@ -296,15 +305,32 @@ class Progress:
         if self.stepped and len(self._fetch_counts) < 2:
             self._check_loader()
         self.stepped = False
-        position = {"epoch": self.epoch, "mid_epoch": mid_epoch, "marks": self._marks, "continues": self._continues}
-        position["sets_rates"] = self._sets_rates
-        if mid_epoch and self._loader and self._current:
-            position["peeks"] = max(0, self._loader.passes - self._current.passes - 1)
-        self._job.boundary(self.step, position, last=last, ready=ready)
+        self._job.boundary(self.step, self._position(self.epoch, mid_epoch=mid_epoch), last=last, ready=ready)
         if ready:
             self._ready_at, self._waited = time.monotonic(), 0
         else:
             self._note_waiting()
+
+    def _position(self, epoch: int | None, *, mid_epoch: bool) -> dict[str, Any]:
+        position = {"epoch": epoch, "mid_epoch": mid_epoch, "marks": self._marks, "continues": self._continues}
+        position["sets_rates"] = self._sets_rates
+        if mid_epoch and self._loader and self._current:
+            position["peeks"] = max(0, self._loader.passes - self._current.passes - 1)
+        return position
+
+    def _expected_position(self) -> dict[str, Any]:
+        if (current := self._current) is None or self.epoch is None or self._mid_epoch:
+            return self._position(self.epoch, mid_epoch=self._mid_epoch)
+        trained = self.stepped or current.fetched or self.step > current.first_step
+        within = trained and (self._marks or bool(current.fetched and self._loader and self._loader.open_pass))
+        return self._position(self.epoch + (trained and not within), mid_epoch=within)
+
+    def keep(self, request: Request) -> None:
+        """Store a milestone, with the step and the position that the next boundary will probably have."""
+        self._check_open()
+        # Before its first loop, a restarted job may still find a better value for the weights that it has restored.
+        repeated = self._resuming and (request.metric is None or self._rates is None)
+        self._job.keep(request, self.step + self.stepped, self._left_at or self._expected_position(), repeated=repeated)
 
     def _note_waiting(self) -> None:
         self._waited += 1
@@ -317,7 +343,7 @@ class Progress:
     # --- checks of the first steps
 
     def _check_counts(self, count: int) -> None:
-        if self._state.buckets.joining and self._job.largest(count) != -self._job.largest(-count):
+        if self._state.buckets.joining and self._job.ballots.largest(count) != -self._job.ballots.largest(-count):
             raise FailedPrecondition(
                 f"the ranks of run {self._job.name!r} pass different numbers of steps to steps()",
                 "with DDP's join(), use run.epochs(), and enter join() within each epoch",

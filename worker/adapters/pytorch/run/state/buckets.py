@@ -37,6 +37,10 @@ class Buckets(Stateful):
         """Whether the script uses `join()`, with which the ranks may take different numbers of steps."""
         return any(map(internals.is_joining, self._wrappers))
 
+    def replicates(self, ranks: int) -> bool:
+        complete = (one.process_group.size() == ranks and not one.parameters_to_ignore for one in self._wrappers)
+        return bool(self._wrappers) and all(complete)
+
     def get(self) -> State:
         for at, wrapper in enumerate(self._wrappers):
             if at not in self._orders and _can_replay(wrapper) and (buckets := internals.rebuilt_buckets(wrapper)):

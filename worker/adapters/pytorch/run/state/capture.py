@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -18,7 +18,7 @@ from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.common.fingerprint import fingerprints
 from paramserver.worker.adapters.pytorch.common.process_group import check_supported, is_sharded, local_part, region
 from paramserver.worker.adapters.pytorch.resume.nested import TENSOR, replace_tensors, tensors_in
-from paramserver.worker.adapters.pytorch.resume.objects import Stateful
+from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State, Stateful
 from paramserver.worker.api import plain_data
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.device.arrays import bytes_of
@@ -71,34 +71,63 @@ class Captured:
     events: list[Any]
     division: Division
     objects: list[dict[str, str]]
+    weights: list[str]
+    """The result of `Copier.weights` on each rank."""
 
 
 class Copier:
     """Copies this rank's share."""
 
-    def __init__(self, group: WorkerGroup, objects: Mapping[str, Stateful], memory: Memory) -> None:
+    def __init__(
+        self, group: WorkerGroup, objects: Mapping[str, Stateful], memory: Memory, weighted: Collection[str] = ()
+    ) -> None:
+        """`weighted` names the objects that hold the weights. Without any, all values of plain objects count."""
         self._group, self._objects, self._memory = group, objects, memory
+        self._plain = [] if weighted else [name for name, one in objects.items() if isinstance(one, ObjectState)]
+        self._weighted = [*weighted, *self._plain]
         modules = {name: one for name, one in objects.items() if isinstance(one.target, torch.nn.Module)}
         buffers = {(name, path): tensor for name, one in modules.items() for path, tensor in _untrained(one).items()}
         self._exempt = set(_non_finite(buffers))
         """The tensors that were not finite from the start, such as an attention mask."""
 
-    @torch.no_grad()
     def capture(self, step: int) -> Captured | None:
         """Copy the share. All ranks must call this together, and all raise if the state of any rank is invalid."""
+        return self._capture(step, self._group, self._memory)
+
+    def capture_aside(self, step: int, group: WorkerGroup) -> Captured:
+        """Copy the state of `group`, which may be this rank alone, into new memory."""
+        share = self._capture(step, group, lambda size, *_: torch.empty(size, dtype=torch.uint8, device="cpu"))
+        assert share is not None
+        return share
+
+    @torch.no_grad()
+    def weights(self) -> str:
+        """Return a fingerprint of this rank's weights. A single rank may call this."""
+        for name in self._weighted:
+            self._objects[name].agree(WorkerGroup())
+        states = {name: self._objects[name].get() for name in self._weighted}
+        tensors = (one for state in states.values() for one in tensors_in(state.values).values())
+        return self._joined(blob_keys(dict(enumerate(tensors))).values(), states)
+
+    def _joined(self, blobs: Iterable[str], states: Mapping[str, State]) -> str:
+        values = [replace_tensors(states[name].values, lambda *_: None) for name in self._plain]
+        return digest([plain_data.dumps([*blobs, *values], "the weights", sys.maxsize)]).hex()
+
+    @torch.no_grad()
+    def _capture(self, step: int, group: WorkerGroup, memory: Memory) -> Captured | None:
         guarded: dict[str, tuple[str, str]] = {}
         blobs: dict[str, torch.Tensor] = {}
         for one in self._objects.values():
-            one.agree(self._group)
-        reports = self._group.collect(lambda: self._report(blobs, guarded))
-        division, rank = Division([one["sizes"] for one in reports]), self._group.index
+            one.agree(group)
+        reports = group.collect(lambda: self._report(blobs, guarded))
+        division, rank = Division([one["sizes"] for one in reports]), group.index
         # Of the ranks that hold a tensor, only the one that copies its beginning checks it.
         own = (one.blob for one in division.pieces[rank] if not one.start and one.blob in guarded)
-        self._group.collect(lambda: _check_finite({guarded[blob]: blobs[blob] for blob in own}, step))
+        group.collect(lambda: _check_finite({guarded[blob]: blobs[blob] for blob in own}, step))
         _check_replicas([one["replicas"] for one in reports], step)
         gpus = {one.device for one in blobs.values() if one.device.type == "cuda"}
         sizes = [len(one) * division.block_bytes for one in division.blocks]
-        if (share := self._memory(sizes[rank], max(sizes), next(iter(gpus), None))) is None:
+        if (share := memory(sizes[rank], max(sizes), next(iter(gpus), None))) is None:
             return None
         share[division.sizes[rank] :].zero_()
         for blob, start, size, offset in sorted(division.pieces[rank], key=lambda one: not blobs[one.blob].is_cpu):
@@ -106,7 +135,9 @@ class Copier:
             source = bytes_of(blobs[blob])[start : start + size]
             share[offset : offset + size].copy_(source, non_blocking=source.device in gpus)
         events = [torch.cuda.current_stream(gpu).record_event(torch.cuda.Event(blocking=True)) for gpu in gpus]
-        return Captured(share.numpy(), events, division, [one["objects"] for one in reports])
+        return Captured(
+            share.numpy(), events, division, *([one[key] for one in reports] for key in ("objects", "weights"))
+        )
 
     @torch.no_grad()
     def check(self) -> None:
@@ -145,7 +176,9 @@ class Copier:
             data = plain_data.dumps(description, name, sys.maxsize)
             objects[name] = digest([data]).hex()
             blobs[objects[name]] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-        return {"objects": objects, "replicas": replicas, "sizes": {key: one.nbytes for key, one in blobs.items()}}
+        weights = self._joined((part.blob for name in self._weighted for part in parts[name].values()), states)
+        sizes = {key: one.nbytes for key, one in blobs.items()}
+        return {"objects": objects, "replicas": replicas, "weights": weights, "sizes": sizes}
 
 
 def _check_dense(name: str, path: str, tensor: torch.Tensor) -> None:

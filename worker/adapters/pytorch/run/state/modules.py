@@ -105,7 +105,7 @@ class ModuleState(Stateful):
             now = blob_keys({name: state[name] for name in self._initial if name in state})
             return {name for name, key in now.items() if key == self._initial[name]}, self._small
 
-        if self._initial:
+        if self._portable or self._small:  # Unlike `_initial`, this is the same after a rank has called this alone.
             same, small = zip(*group.collect(unchanged), strict=True)
             everywhere, self._small = set.intersection(*same), set.union(*small)
             self._initial = {name: key for name, key in self._initial.items() if name in everywhere}

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, local_part
+from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, is_sharded, local_part
 from paramserver.worker.adapters.pytorch.resume import resizing
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, base_loader
 from paramserver.worker.adapters.pytorch.resume.nested import leaves
@@ -76,6 +76,9 @@ class RunState:
         self.loaders = self._track_loaders(closing)
         self.networks = nets | {name: one for name in self._plain for one in self._inner(name, torch.nn.Module)[:1]}
         """The modules, including those within other objects."""
+        self.weighted = [name for name in self.targets if name in self.networks or name in known]
+        """The objects that hold the weights."""
+        self._sharded = any(map(is_sharded, known.values()))
         self.gradients = self._watch_gradients(known)
         closing.callback(self.gradients.close)
         workers = closing.enter_context(contextlib.closing(OtherWorkers()))
@@ -91,6 +94,10 @@ class RunState:
         self._loaded: dict[str, State] = {}
         self._flags: dict[str, Any] = {}
         self._held: dict[str, State] = {}
+
+    def is_replicated(self, ranks: int) -> bool:
+        """Return whether DDP gives this rank all weights."""
+        return not self._sharded and self.buckets.replicates(ranks)
 
     def _track_loaders(self, closing: contextlib.ExitStack) -> dict[str, LoaderState]:
         """Track the DataLoaders first, because the first loader is the training loader."""

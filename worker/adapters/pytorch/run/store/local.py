@@ -25,7 +25,7 @@ class LocalCopies:
 
     Args:
         job: Identifies this start of the job. Its versions have this value in their position.
-        lineage: `RunWriter.lineage`.
+        lineage: `Store.lineage`.
         durable: The newest durable version, if there is one.
     """
 
@@ -57,10 +57,10 @@ class LocalCopies:
         self._on_trial = reader is not None
         return reader
 
-    def prepare(self, gpu: torch.device | None) -> None:
+    def prepare(self) -> None:
         """Map the slots that an earlier process has filled, so that the first copy does not wait for that."""
         if self.slots is not None and (size := self.slots.share_bytes):
-            self.slots.prepare(size, gpu)
+            self.slots.prepare(size)
 
     def step_ended(self) -> None:
         if self._on_trial and self.slots is not None:
@@ -100,7 +100,7 @@ class LocalCopies:
                 slots.close(free=True)
                 return self._private.memory(size, gpu)
             self._reserved = largest
-            slots.prepare(size, gpu)
+            slots.prepare(size)
         return buffer.memory(size, gpu)
 
     def seal(self, share: Captured, manifest: Manifest, following: Callable[[], Any] | None) -> None:

@@ -23,7 +23,7 @@ import torch
 
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.api import plain_data
-from paramserver.worker.environment import LOCAL_RANK, MEMORY
+from paramserver.worker.environment import FINAL_NOTE, LOCAL_RANK, MEMORY
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.manifest import Manifest
 from paramserver.worker.publish.runs.reader import BATCH_BLOCKS, Blobs, RunReader
@@ -34,6 +34,8 @@ _HEADER = struct.Struct("<QQ?")
 _START = mmap.ALLOCATIONGRANULARITY
 _ROOM = 1 << 20
 """Shares grow a little from version to version, for example with a list of losses."""
+_GROUPS, _OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+_noting = threading.Lock()
 
 
 def _paths() -> list[str]:
@@ -42,21 +44,28 @@ def _paths() -> list[str]:
 
 def leave_note(run: str, text: str | None) -> None:
     """Set or remove the line that the launcher prints about this run when it exits."""
-    with contextlib.suppress(OSError, IndexError, ValueError):
+    if int(os.environ.get(LOCAL_RANK, 0)):
+        return
+    with _noting, contextlib.suppress(OSError, IndexError, ValueError):
         notes = json.loads((path := Path(_paths()[0])).read_text() or "{}") | {run: text}
         path.write_text(json.dumps({name: one for name, one in notes.items() if one}))
 
 
+def forbid_restarts(cause: str) -> None:
+    leave_note(FINAL_NOTE, cause)
+
+
 def available_bytes() -> int:
-    """Return how much more memory this machine and this container can provide."""
+    """Return how much more memory this machine and this process's control groups can provide."""
     found = [1024 * int(re.findall(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())[0])]
-    own = Path("/sys/fs/cgroup", Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip())
-    groups = [(one, "max", "current") for one in (own, *own.parents)]
-    for group, limit, used in [*groups, (Path("/sys/fs/cgroup/memory"), "limit_in_bytes", "usage_in_bytes")]:
-        with contextlib.suppress(OSError, ValueError):
-            cache = re.findall(r"(?m)^(?:in)?active_file (\d+)", (group / "memory.stat").read_text())
-            most, now = (int((group / f"memory.{name}").read_text()) for name in (limit, used))
-            found.append(most - now + sum(map(int, cache)))
+    for version_1, place in re.findall(r"(?m)^\d+:(?:|[^:]*\b(memory)\b[^:]*):/(.*)$", _OWN_GROUPS.read_text()):
+        own = _GROUPS / version_1 / place
+        total, *names = ("total_", "limit_in_bytes", "usage_in_bytes") if version_1 else ("", "max", "current")
+        for group in (own, *own.parents):
+            with contextlib.suppress(OSError, ValueError):
+                cache = re.findall(rf"(?m)^{total}(?:in)?active_file (\d+)", (group / "memory.stat").read_text())
+                most, now = (int((group / f"memory.{name}").read_text()) for name in names)
+                found.append(most - now + sum(map(int, cache)))
     return min(found)
 
 
@@ -67,14 +76,20 @@ class Buffer:
         self.descriptor = descriptor
         self._tensor = torch.empty(0, dtype=torch.uint8, device="cpu")
         self._unlock: Callable[[], object] | None = None
-        self._turn = threading.Lock()
+        self._turn, self._is_new = threading.Lock(), False
 
     def memory(self, size: int, gpu: torch.device | None) -> torch.Tensor:
-        """Return `size` bytes, which are page-locked if they receive copies from `gpu`."""
+        """Return `size` bytes, which are page-locked if they receive copies from `gpu`.
+
+        Only the training thread may pass `gpu`. Locking on another thread would break a CUDA graph's capture.
+        """
         with self._turn:
             if size > len(self._tensor):
                 self._release()
-                self._tensor = self._allocate(size + _ROOM, gpu)
+                self._tensor, self._is_new = self._allocate(size + _ROOM, gpu), True
+            if gpu is not None and self._is_new:
+                self._is_new = False
+                self._lock(self._tensor, gpu)
             return self._tensor[:size]
 
     def _allocate(self, size: int, gpu: torch.device | None) -> torch.Tensor:
@@ -83,16 +98,16 @@ class Buffer:
             os.posix_fallocate(self.descriptor, 0, _START + size)  # Touching a page without room would be SIGBUS.
         # A fork would copy private memory that is page-locked, or detach it from the GPU.
         flags = (mmap.MAP_SHARED if shared or gpu else mmap.MAP_PRIVATE) | getattr(mmap, "MAP_POPULATE", 0)
-        tensor = torch.frombuffer(mmap.mmap(self.descriptor, size, flags, offset=_START * shared), dtype=torch.uint8)
-        if gpu is not None:
-            # PyTorch's own page-locked memory cannot be shared, and its size is rounded up to a power of two.
-            with torch.cuda.device(gpu), contextlib.suppress(AttributeError, AssertionError, RuntimeError):
-                runtime = torch.cuda.cudart()
-                if int(runtime.cudaHostRegister(tensor.data_ptr(), size, 1)):
-                    torch.zeros(1, device=gpu)  # CUDA reports the failure once more, from the next kernel.
-                else:
-                    self._unlock = lambda: runtime.cudaHostUnregister(tensor.data_ptr())
-        return tensor
+        return torch.frombuffer(mmap.mmap(self.descriptor, size, flags, offset=_START * shared), dtype=torch.uint8)
+
+    def _lock(self, tensor: torch.Tensor, gpu: torch.device) -> None:
+        # PyTorch's own page-locked memory cannot be shared, and its size is rounded up to a power of two.
+        with torch.cuda.device(gpu), contextlib.suppress(AttributeError, AssertionError, RuntimeError):
+            runtime = torch.cuda.cudart()
+            if int(runtime.cudaHostRegister(tensor.data_ptr(), len(tensor), 1)):
+                torch.zeros(1, device=gpu)  # CUDA reports the failure once more, from the next kernel.
+            else:
+                self._unlock = lambda: runtime.cudaHostUnregister(tensor.data_ptr())
 
     @property
     def locked(self) -> bool:
@@ -142,9 +157,9 @@ class Slots:
         os.pwrite(self.buffers[self.newest].descriptor, bytes(_HEADER.size), 0)
         return self.newest
 
-    def prepare(self, size: int, gpu: torch.device | None) -> None:
+    def prepare(self, size: int) -> None:
         """Reserve both slots in the background, because the first write to a page is slow."""
-        self._start(lambda: [one.memory(size, gpu) for one in self.buffers])
+        self._start(lambda: [one.memory(size, None) for one in self.buffers if not one.locked])
 
     def seal(self, size: int, record: Callable[[], Mapping[str, Any]]) -> None:
         """Complete the newest slot in the background. `record` returns when the copy has finished."""

@@ -1,175 +1,169 @@
-"""Uploads one version on a background thread, together with the same thread of every other rank."""
+"""Uploads one version from all ranks together, usually on a background thread."""
 
 from __future__ import annotations
 
-import asyncio
-import logging
+import contextlib
 import threading
 import time
-from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import replace
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
-
-import numpy as np
+from typing import Any, NamedTuple
 
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.run.state.capture import Captured
-from paramserver.worker.api.client import Client
+from paramserver.worker.adapters.pytorch.run.store.slots import forbid_restarts
+from paramserver.worker.adapters.pytorch.run.store.watch import STALL_S, Watch
 from paramserver.worker.api.group import WorkerGroup
-from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.errors import DeadlineExceeded, ParameterServerError, ResourceExhausted
-from paramserver.worker.publish.connection import calls_of, connection_of
+from paramserver.worker.errors import Closed, DeadlineExceeded, RankTaken
+from paramserver.worker.publish.runs.history import Version
 from paramserver.worker.publish.runs.manifest import Manifest
-from paramserver.worker.publish.runs.storage import MANIFEST, SHARE, Storage
-from paramserver.worker.publish.runs.writer import RunWriter, send
-from paramserver.worker.publish.staging import Staging
-from paramserver.worker.transport.retry import TIMEOUT_S_MAX
+from paramserver.worker.publish.runs.store import Shares, Store
 
-log = logging.getLogger("paramserver")
+_MEASUREMENTS = {"costs": None, "pauses": None}
 
-T = TypeVar("T")
 
-SENDERS_MAX = 32
-"""How many ranks send to the servers at once. A server admits 64 streams per identity, and a share can need two."""
+class Label(NamedTuple):
+    """The milestone names for a version, and the metric if one of them is "best"."""
+
+    names: tuple[str, ...] = ()
+    metric: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """A copy of the state that is to become a version. Its manifest has no digests yet."""
+
+    share: Captured
+    manifest: Manifest
+    label: Label = Label()  # noqa: RUF009
+    resumable: bool = True
+    following: Callable[[], Any] | None = None
+    """Waits for what the next step has seen, which is stored with the version."""
+
+
+class Destination:
+    """The servers or the files that hold a run's versions. Only rank 0 has `store` and `newest`.
+
+    All ranks of a watch's group must call a method together. It succeeds or fails on all of them alike.
+    """
+
+    store: Store
+
+    def __init__(self, name: str, shares: Shares, timeout: float) -> None:
+        self.name, self.timeout, self._shares, self.location = name, timeout, shares, shares.location
+        self.place = shares.location or "the servers"
+        self.newest: tuple[Manifest, Any] | None = None
+        """The version that this job has last stored or restored, and its path."""
+        self.closed = False
+
+    def watch(self, group: WorkerGroup) -> Watch:
+        return Watch(group, self.name, self.place, self.timeout)
+
+    def upload(self, watch: Watch, draft: Draft) -> None:
+        group, share = watch.group, draft.share
+        if draft.label.names and draft.resumable and group.decide(lambda: self._has(draft.manifest)):
+            self.rename(watch, draft.label, promote=True)
+            return
+        digests = [one for own in group.collect(lambda: _digests(share)) for one in own]
+        if draft.following is not None:
+            draft.manifest.position["following"] = group.collect(draft.following)
+        manifest = replace(draft.manifest, digests=digests)
+
+        def begin() -> Any:
+            # An earlier attempt, whose response was lost, may have stored this step.
+            return None if draft.resumable and self.store.stored_step() >= manifest.step else self.store.begin(manifest)
+
+        def write(wave: int) -> None:
+            if group.index // self._shares.senders == wave:
+                first = share.division.blocks[group.index].start
+                self._shares.write(target, first, share.data, manifest if group.leads else None, watch.progress)
+
+        def commit() -> None:
+            if self.closed:  # Another run may have reused the share's memory.
+                raise Closed(f"run {self.name!r} was closed during the upload")
+            self.store.commit(target, manifest, *draft.label, resumable=draft.resumable)
+            self.newest = manifest, target
+
+        if (target := self._change(watch, begin)) is None:
+            return
+        try:
+            for wave in range(-(-group.size // self._shares.senders)):
+                watch.collect(partial(write, wave))
+            self._change(watch, commit)
+        except Exception:
+            if group.leads:
+                (cleaning := threading.Thread(target=self.store.abandon, args=(target,), daemon=True)).start()
+                cleaning.join(0 if watch.stalled else min(STALL_S, self.timeout))
+            raise
+        self._tidy(watch)
+
+    def rename(self, watch: Watch, label: Label, *, promote: bool = False) -> None:
+        """Give the names to `newest`. With `promote`, a restart also resumes from it."""
+
+        def change() -> None:
+            assert self.newest is not None
+            self.store.give_names(self.newest[1], *label, promote=promote)
+
+        self._change(watch, change)
+        self._tidy(watch)
+
+    def listed(self) -> tuple[Manifest, Version] | None:
+        """Return `newest` and its entry in the list, unless it has expired."""
+        newest = self.newest
+        return newest and next(((newest[0], one) for one in self.store.versions if one.path == newest[1]), None)
+
+    def _has(self, manifest: Manifest) -> bool:
+        """Return whether a milestone from within the iteration already has this complete state."""
+        both = (manifest, newest[0]) if (newest := self.listed()) else ()
+        states = [(one.step, one.objects, one.position | _MEASUREMENTS) for one in both]
+        return bool(states) and states[0] == states[1]
+
+    def _change(self, watch: Watch, work: Callable[[], Any]) -> Any:
+        def change() -> Any:
+            try:
+                return work()
+            except RankTaken as taken:
+                if self.location is not None:  # A restart would take the run back from the other job.
+                    forbid_restarts(taken.cause)
+                raise
+
+        return watch.decide(change)
+
+    def _tidy(self, watch: Watch) -> None:
+        with contextlib.suppress(DeadlineExceeded):  # The watch has warned, and the next version tries again.
+            watch.decide(lambda: self.store.tidy())
+
+
+def _digests(share: Captured) -> list[str]:
+    for event in share.events:
+        event.synchronize()
+    return [digest([block.data]).hex() for block in share.data.reshape(-1, share.division.block_bytes)]
 
 
 class Upload(threading.Thread):
-    """One attempt to store a version. It succeeds or fails on all ranks alike.
+    """One attempt to store a version in the background. The training thread must not use `group` until it has ended."""
 
-    The training thread must not use `group` until this thread has ended. The attempt fails if the servers make no
-    progress for `stall_s` seconds.
-    """
-
-    def __init__(
-        self,
-        client: Client,
-        writer: RunWriter,
-        group: WorkerGroup,
-        share: Captured,
-        manifest: Manifest,
-        stall_s: float,
-        following: Callable[[], Any] | None = None,
-        *,
-        files: Storage | None = None,
-        milestone: tuple[Sequence[str], float | None] = ((), None),
-    ) -> None:
-        """`following` waits for what the next step has seen, which is stored with the version.
-
-        Without `files`, the version goes to the servers. `milestone` has its names and its metric.
-        """
+    def __init__(self, destination: Destination, group: WorkerGroup, draft: Draft) -> None:
         super().__init__(name="paramserver-run", daemon=True)
-        self._client, self._writer, self._group, self._stall_s = client, writer, group, stall_s
-        self.share, self.manifest = share, manifest
-        self._following, self._files, self.milestone = following, files, milestone
+        self._destination, self._watch, self.draft = destination, destination.watch(group), draft
         self.stored = False
         self.error: Exception | None = None
         self.seconds = 0.0
-        self._staging: Staging | None = None
-        self._renewal: Future[None] | None = None
-        self._trailer = b""
-        """The manifest's bytes, which only rank 0 has."""
+        self._settled = threading.Event()
+        self._watch.on_stall = self._settled.set
 
     def run(self) -> None:
-        began, group = time.monotonic(), self._group
+        began = time.monotonic()
         try:
-            digests = [one for own in group.collect(self._digests) for one in own]
-            if self._following is not None:
-                self.manifest.position["following"] = group.collect(self._following)
-            if self._files is not None:
-                self._to_files(self._files, replace(self.manifest, digests=digests))
-            elif target := group.decide(lambda: self._stage(digests)):
-                for wave in range(-(-group.size // SENDERS_MAX)):
-                    group.collect(partial(self._send_in, wave, *target, len(digests)))
-                group.decide(self._commit)
+            self._destination.upload(self._watch, self.draft)
             self.stored = True
         except Exception as error:
             self.error = error
         self.seconds = time.monotonic() - began
-        if self._renewal is not None and self._staging is not None and not calls_of(self._client).closed:
-            self._renewal._job.end()
-            if not self.stored:
-                self._start(self._staging.give_up(), TIMEOUT_S_MAX).exception()
+        self._settled.set()
 
-    def _to_files(self, files: Storage, manifest: Manifest) -> None:
-        group, writer, blocks = self._group, self._writer, self.share.division.blocks
-
-        def prepare() -> str | None:
-            if self._call(writer.stored_step()) >= manifest.step:
-                return None  # An earlier attempt, whose response was lost, stored this step.
-            self._tidy()
-            self._call(writer.check_room(manifest.step, manifest.size, manifest.block_bytes))
-            return writer.new_path(manifest.step)
-
-        def write() -> None:
-            if own := blocks[group.index]:
-                files.write(f"{path}/{SHARE}{own.start}", self.share.data.data)
-            if group.leads:
-                files.write(f"{path}/{MANIFEST}", manifest.to_bytes())
-
-        if (path := group.decide(prepare)) is None:
-            return
-        try:
-            group.collect(write)
-            group.decide(lambda: self._call(writer.add(path, manifest, *self.milestone)))
-        except ResourceExhausted:
-            if group.leads:  # Do not leave the disk full.
-                self._tidy()
-            raise
-        self.stored = True
-        if group.leads:
-            self._tidy()
-
-    def _tidy(self) -> None:
-        try:
-            self._call(self._writer.unlisted())()
-        except ParameterServerError as error:  # The next version tries again.
-            log.warning("run %r could not delete its expired versions: %s", self._writer.name, error.cause)
-
-    def _start(self, work: Coroutine[Any, Any, T], timeout: float) -> Future[T]:
-        what = f"storing step {self.manifest.step}"
-        return calls_of(self._client).start(work, timeout, what, lambda: self._client._catalogue.problem)
-
-    def _call(self, work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
-        return calls_of(self._client).result(self._start(work, timeout or self._stall_s))
-
-    def _digests(self) -> list[str]:
-        for event in self.share.events:
-            event.synchronize()
-        return [digest([block.data]).hex() for block in self.share.data.reshape(-1, self.manifest.block_bytes)]
-
-    def _stage(self, digests: list[str]) -> tuple[int, int] | None:
-        """Create the staging model. Return None if an earlier attempt, whose response was lost, stored this step."""
-        step, block_bytes = self.manifest.step, self.manifest.block_bytes
-        if self._call(self._writer.stored_step()) >= step:
-            return None
-        self._trailer = replace(self.manifest, digests=digests).to_bytes()
-        size = len(digests) * block_bytes + len(self._trailer)
-        self._call(self._writer.check_room(step, size, block_bytes))
-        self._staging = self._call(self._writer.stage(step, size, block_bytes))
-        self._renewal = self._start(self._staging.keep(), TIMEOUT_S_MAX)
-        return self._staging.model, self._staging.epoch
-
-    def _send_in(self, wave: int, model: int, epoch: int, blocks: int) -> None:
-        if self._group.index // SENDERS_MAX == wave:
-            self._call(self._send(model, epoch, blocks), TIMEOUT_S_MAX)
-
-    async def _send(self, model: int, epoch: int, blocks: int) -> None:
-        parts = [(self.share.division.blocks[self._group.index].start, self.share.data)]
-        parts += [(blocks, np.frombuffer(self._trailer, np.uint8))] if self._trailer else []
-        to, limit = connection_of(self._client), asyncio.timeout(self._stall_s)
-
-        def progress(_size: int) -> None:
-            if not limit.expired():
-                limit.reschedule(asyncio.get_running_loop().time() + self._stall_s)
-
-        try:
-            async with limit:
-                await all_of(send(to, model, epoch, first, data, progress) for first, data in parts)
-        except TimeoutError:
-            raise DeadlineExceeded(f"the servers stored no block for {self._stall_s:g} s") from None
-
-    def _commit(self) -> None:
-        assert self._staging is not None
-        self._call(self._writer.commit(self._staging, self.manifest.step, digest([self._trailer])))
+    def stalls(self) -> bool:
+        """Wait until the upload has ended or stalled. All ranks get the same result."""
+        self._settled.wait()
+        return self._watch.stalled

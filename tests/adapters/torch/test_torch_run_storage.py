@@ -1,0 +1,263 @@
+"""A `Run` that has only a storage: other jobs on it, its local copies, and a storage that hangs."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+import threading
+import types
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from paramserver import errors
+from paramserver.cli.launcher.memory import WorkerMemory, forbids_restart
+from paramserver.lab.cluster import wait_for
+from paramserver.torch import Run, Versions
+from paramserver.worker.adapters.pytorch.run.job import pacing
+from paramserver.worker.adapters.pytorch.run.store import slots, watch
+from paramserver.worker.publish.runs.storage import Storage
+from tests.adapters.torch.processes import Processes
+from tests.adapters.torch.runs import Crash, Training, train
+
+
+def count(storage, steps, name="job", after=lambda run, step: None, by=1, **options):
+    """Add `by` to a weight in each step. Return the first step, and the weight with which the job began."""
+    with Run(name, storage=storage, weight=(weight := torch.zeros(())), **options) as run, contextlib.suppress(Crash):
+        first = run.step, weight.item()
+        for step in run.steps(steps):
+            weight += by
+            after(run, step + 1)
+    return first
+
+
+def in_another_thread(function, *arguments, **options):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function, *arguments, **options).result()
+
+
+@pytest.fixture(scope="module")
+def two(tmp_path_factory):
+    with contextlib.closing(Processes(2, tmp_path_factory.mktemp("two"))) as processes:
+        yield processes
+
+
+def train_in(storage, **settings):
+    os.environ["PARAMSERVER_STORAGE"] = storage
+    try:
+        return train("job", None, **settings)
+    finally:
+        del os.environ["PARAMSERVER_STORAGE"]
+
+
+def test_two_ranks_resume_exactly_without_servers(two, tmp_path):
+    two.run(train_in, storage=str(tmp_path), wrap="ddp", crash=8)
+    expected = [(7, result) for _, result in two.run(train, wrap="ddp")]
+    assert two.run(train_in, storage=str(tmp_path), wrap="ddp") == expected
+
+
+def in_own_directory(parent):
+    os.chdir(os.path.join(parent, str(dist.get_rank())))
+    Run("job", storage="/proc/self/cwd/store", values={}).close()
+
+
+def test_a_directory_that_only_rank_0_sees_is_rejected(two, tmp_path):
+    for rank in "01":
+        (tmp_path / rank).mkdir()
+    assert all("rank 1 does not see the files" in one for one in two.errors(in_own_directory, parent=str(tmp_path)))
+
+
+@pytest.mark.parametrize("options", [{}, {"storage": "servers"}])
+def test_a_run_needs_servers_or_a_storage(options):
+    with pytest.raises(errors.InvalidArgument, match="PARAMSERVER_SERVERS is not set") as raised:
+        Run("job", values={}, **options)
+    assert "storage=" in raised.value.hint
+
+
+def test_two_jobs_of_a_sweep_fork_each_other_while_both_run(tmp_path):
+    def after(run, step):
+        if step == 2:
+            run.keep("warm")
+        if step == 4:
+            assert count(tmp_path, 5, "b", by=10, start_from="a@warm") == (2, 2)
+
+    count(tmp_path, 6, "a", after)
+    assert count(tmp_path, 6, "c", start_from="b") == (5, 32)
+    assert [count(tmp_path, 6, name, start_from="c") for name in "ab"] == [(6, 6), (5, 32)]
+
+
+@pytest.fixture
+def memory(monkeypatch):
+    with contextlib.closing(WorkerMemory(1)) as one:
+        monkeypatch.setenv("PARAMSERVER_MEMORY", one.paths)
+        yield one
+
+
+@pytest.mark.parametrize("with_servers", [False, True])
+def test_a_job_that_loses_its_run_stops_with_the_cause_and_forbids_a_restart(tmp_path, memory, request, with_servers):
+    def after(run, step):
+        if step == 3:
+            run._job.wait()
+            assert not forbids_restart(memory.paths)
+            assert in_another_thread(count, tmp_path, 4, by=10, every=1) == (2, 2)
+
+    with pytest.raises(errors.RankTaken, match="has taken over run 'job'"):
+        count(
+            tmp_path, 9, after=after, every=1, servers=request.getfixturevalue("one_server") if with_servers else None
+        )
+    assert forbids_restart(memory.paths)
+    assert count(tmp_path, 4) == (4, 22)
+
+
+@pytest.mark.parametrize("flags", [[], ["--restart-together"]])
+def test_the_launcher_does_not_restart_a_job_that_has_lost_its_run(one_server, flags):
+    script = """import os; open(os.environ["PARAMSERVER_MEMORY"].split(",")[0], "w").write('{"": "lost"}'); exit(1)"""
+    line = [sys.executable, "-m", "paramserver", "launch", *flags, "--servers", one_server, "--max-restarts", "3"]
+    done = subprocess.run([*line, "--", sys.executable, "-c", script], capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "no restart, because another job has taken over" in done.stderr
+    assert "restart 1 of" not in done.stderr
+
+
+@pytest.fixture
+def copies(memory, monkeypatch):
+    """Every step gets a local copy, and only `flush` stores a durable version."""
+    monkeypatch.setattr(pacing.Pacer, "local_due", lambda *_: True)
+    monkeypatch.setattr(pacing.Pacer, "due", lambda *_, **__: False)
+
+
+def flush_2_and_crash_in_6(run, step):
+    if step == 2:
+        run.flush()
+    if step == 6:
+        raise Crash
+
+
+@pytest.mark.parametrize(
+    ("event", "expected"),
+    [
+        ("nothing", (5, 5)),
+        ("moved", (5, 5)),
+        ("rolled back", (2, 2)),
+        ("another job", (3, 12)),
+        ("deleted", (0, 0)),
+        ("another storage", (0, 0)),
+        ("another name", (0, 0)),
+    ],
+)
+def test_a_local_copy_is_used_only_if_it_descends_from_the_durable_version(tmp_path, copies, event, expected):
+    """The copy is at step 5, and the durable version at step 2."""
+    store, name = tmp_path / "store", "other" if event == "another name" else "job"
+    count(store, 9, after=flush_2_and_crash_in_6)
+    if event == "rolled back":
+        Versions("job", storage=store).rollback(2)
+    elif event == "another job":
+        count(store, 3, by=10, every=1)
+    elif event == "deleted":
+        Versions("job", storage=store).delete()
+    elif event in ("moved", "another storage"):
+        store = shutil.move(store, tmp_path / "new") if event == "moved" else tmp_path / "new"
+    assert count(store, 9, name) == expected
+
+
+def test_a_copy_never_overwrites_the_slot_that_is_being_uploaded_or_the_only_complete_one(memory):
+    with contextlib.closing(slots.Slots()) as own:
+        assert [own.next() for _ in range(3)] == [1, 0, 1]
+        own.uploading = own.newest
+        assert [own.next() for _ in range(2)] == [0, 0]
+
+
+@pytest.mark.parametrize(
+    ("groups", "place", "files"),
+    [
+        ("4:memory:/slurm/job/step\n0::/", "memory/slurm/job", ("limit_in_bytes", "usage_in_bytes", "total_")),
+        ("4:cpu,memory:/docker/1", "memory", ("limit_in_bytes", "usage_in_bytes", "total_")),
+        ("0::/slurm/job/step", "slurm/job", ("max", "current", "")),
+    ],
+)
+def test_the_memory_limit_of_an_enclosing_control_group_counts(tmp_path, monkeypatch, groups, place, files):
+    (tmp_path / "own").write_text(groups + "\n")
+    (tmp_path / place).mkdir(parents=True)
+    for name, text in {files[0]: "1000", files[1]: "900", "stat": f"{files[2]}inactive_file 50"}.items():
+        (tmp_path / place / f"memory.{name}").write_text(text + "\n")
+    monkeypatch.setattr(slots, "_GROUPS", tmp_path)
+    monkeypatch.setattr(slots, "_OWN_GROUPS", tmp_path / "own")
+    assert slots.available_bytes() == 150
+
+
+def test_only_the_training_thread_locks_memory_for_the_gpu(memory, monkeypatch):
+    """A call from another thread would invalidate a CUDA graph that the script is capturing."""
+    threads, gpu = [], torch.device("cuda", 0)
+    runtime = types.SimpleNamespace(cudaHostUnregister=lambda _: threads.append(threading.current_thread()))
+    runtime.cudaHostRegister = lambda *_: threads.append(threading.current_thread()) or 0
+    monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
+    monkeypatch.setattr(torch.cuda, "device", contextlib.nullcontext)
+    with contextlib.closing(slots.Slots()) as own:
+        for size in (100, 1 << 22):
+            own.prepare(size)
+            own.join()
+            for one in own.buffers * 2:
+                one.memory(size, gpu)
+                assert one.locked
+    assert threads == [threading.current_thread()] * 8
+
+
+@contextlib.contextmanager
+def hanging(method, stall_s=0.05):
+    """Yield an event. While it is clear, that method of the storage blocks."""
+    (responds := threading.Event()).set()
+    original = getattr(Storage, method)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(watch, "STALL_S", stall_s)
+        patch.setattr(Storage, method, lambda *all_, **more: responds.wait() and original(*all_, **more))
+        try:
+            yield responds
+        finally:
+            responds.set()
+
+
+@pytest.mark.parametrize(("method", "every"), [("write", 2), ("write", None), ("create", 2), ("remove", 2)])
+def test_training_continues_with_a_warning_while_the_storage_hangs(tmp_path, caplog, monkeypatch, method, every):
+    monkeypatch.setattr(pacing, "TIME_SHARE", 1e9)
+
+    def after(run, step):
+        if step == 1:
+            responds.clear()
+        if step == 20:
+            wait_for(lambda: f"no response from {tmp_path}" in caplog.text or None, "the warning", 60)
+            assert run.durable_step == 0
+            responds.set()
+
+    with hanging(method) as responds:
+        count(tmp_path, 30, after=after, every=every)
+    assert count(tmp_path, 30) == (30, 30)
+
+
+def hang_on_rank_1(storage):
+    job = Training("ddp")
+    with hanging("write") as responds, job.run("job", None, storage=storage, every=1) as run:
+        job.by_steps(run, lambda steps: responds.clear() if dist.get_rank() and steps < 9 else responds.set())
+    return run.durable_step
+
+
+def test_all_ranks_continue_if_the_storage_hangs_for_one(two, tmp_path):
+    assert two.run(hang_on_rank_1, storage=str(tmp_path)) == [15, 15]
+
+
+@pytest.mark.parametrize("call", ["start", "keep", "flush", "end"])
+def test_a_wait_for_hanging_storage_ends_after_the_timeout(tmp_path, caplog, monkeypatch, call):
+    def after(run, step):
+        responds.clear()
+        run._job.destination.timeout = run._job._timeout = 0.1
+        {"keep": lambda: run.keep("one"), "flush": run.flush}.get(call, lambda: None)()
+
+    raises = pytest.raises(errors.DeadlineExceeded, match="no response") if call != "end" else contextlib.nullcontext()
+    with hanging("create") as responds, raises:
+        responds.clear() if call == "start" else None
+        count(tmp_path, 1, after=after, timeout=0.1 if call == "start" else 60)
+    assert "no response" in caplog.text
