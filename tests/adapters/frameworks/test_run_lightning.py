@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import signal
 import uuid
 
@@ -258,3 +259,50 @@ def test_a_fit_starts_from_an_older_version_in_files(servers, name, tmp_path):
     result, samples = fit(RunCallback(f"{name}-fork", servers=servers, start_from=f"{name}@4"))
     torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=0)
     assert (0 < samples < all_samples, len(list(tmp_path.glob("*/*/manifest")))) == (True, 3)
+
+
+class Validations(L.Callback):
+    """Records the loss and the weights of each validation."""
+
+    def __init__(self):
+        self.seen = {}
+
+    def on_validation_end(self, trainer, module):
+        if not trainer.sanity_checking:
+            self.seen[trainer.global_step] = (
+                trainer.callback_metrics["val_loss"].item(),
+                copy.deepcopy(module.state_dict()),
+            )
+
+
+class CrashAfterValidation(L.Callback):
+    def on_validation_end(self, trainer, module):
+        if not trainer.sanity_checking:
+            raise Crash
+
+
+@pytest.mark.parametrize(("mode", "settings"), [("min", {}), ("max", {"val_check_interval": 2})])
+def test_the_best_validation_is_kept_across_a_crash_and_can_be_forked(tmp_path, mode, settings):
+    validations, options = Validations(), {"storage": tmp_path, "every": 100, "keep_best": "val_loss"}
+
+    def check_best():
+        step, (loss, weights) = {"min": min, "max": max}[mode](validations.seen.items(), key=lambda item: item[1][0])
+        with paramserver.torch.Versions("job", storage=tmp_path) as versions:
+            assert [(one.step, one.metric) for one in versions.list() if one.names] == [(step, loss)]
+            torch.testing.assert_close(dict(versions.read("best")["net"]), dict(weights), rtol=0, atol=0)
+
+    with pytest.raises(Crash):
+        fit(validations, RunCallback("job", keep_best_mode=mode, **options), CrashAfterValidation(), **settings)
+    check_best()
+    assert fit(RunCallback("early", storage=tmp_path, start_from="job@best"), **settings)[0]["step"] == 9
+    result = fit(validations, RunCallback("job", keep_best_mode=mode, **options), **settings)[0]
+    check_best()
+    forked = fit(RunCallback("fork", storage=tmp_path, start_from="job@best"), **settings)[0]
+    for one in (result, forked):
+        torch.testing.assert_close(one["weights"], fit(**settings)[0]["weights"], rtol=0, atol=0)
+
+
+def test_keep_best_names_the_logged_metrics(tmp_path):
+    with pytest.raises(errors.InvalidArgument, match="'accuracy' is not logged") as raised:
+        fit(RunCallback("job", storage=tmp_path, keep_best="accuracy"))
+    assert "val_loss" in raised.value.hint

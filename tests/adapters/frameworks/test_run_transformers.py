@@ -274,3 +274,42 @@ def test_a_trainer_starts_from_an_older_version_in_files(servers, tmp_path):
     train(fork, f"{name}-fork", servers=servers, start_from=f"{name}@4")
     assert (steps.count, digest(fork.model.parameters())) == (5, digest(trainer.model.parameters()))
     assert len(list(tmp_path.glob("runs/*/*/manifest"))) == 3
+
+
+class Evaluations(transformers.TrainerCallback):
+    """Records the loss and the weights of each evaluation."""
+
+    def __init__(self):
+        self.seen = {}
+
+    def on_evaluate(self, args, state, control, metrics, model, **_):
+        self.seen[state.global_step] = metrics["eval_loss"], digest(model.state_dict().values())
+
+
+@pytest.mark.parametrize("higher", [False, True])
+def test_the_best_evaluation_is_kept_across_a_crash_and_can_be_forked(tmp_path, higher):
+    settings = {"eval_strategy": "steps", "eval_steps": 2, "metric_for_best_model": "loss", "greater_is_better": higher}
+    evaluations, storage = Evaluations(), tmp_path / "runs"
+    for crash in (5, None):
+        trainer = new_trainer(tmp_path, **settings)
+        for callback in (evaluations, Steps(crash)):
+            trainer.add_callback(callback)
+        with contextlib.suppress(Crash):
+            train(trainer, "job", storage=storage, every=100, keep_best=True)
+    step, (loss, weights) = (max if higher else min)(evaluations.seen.items(), key=lambda item: item[1][0])
+    with paramserver.torch.Versions("job", storage=storage) as versions:
+        assert [(one.step, one.metric) for one in versions.list() if one.names] == [(step, loss)]
+        assert digest(versions.read("best")["net"].values()) == weights
+    train(fork := new_trainer(tmp_path, **settings), "fork", storage=storage, start_from="job@best")
+    assert (
+        digest(fork.model.parameters())
+        == digest(trainer.model.parameters())
+        == with_trainer(tmp_path, **settings)[1][0]
+    )
+
+
+def test_keep_best_needs_evaluations_and_a_storage(tmp_path, servers):
+    with pytest.raises(errors.InvalidArgument, match="own evaluations"):
+        train(new_trainer(tmp_path), "job", storage=tmp_path, keep_best=True)
+    with pytest.raises(errors.FailedPrecondition, match="keep no milestones"):
+        train(new_trainer(tmp_path, eval_strategy="epoch"), uuid.uuid4().hex, servers=servers, keep_best=True)

@@ -49,7 +49,7 @@ def finished(tmp_path, *launchers):
 @pytest.mark.timeout(300)
 def test_kills_during_an_upload_a_commit_and_a_deletion_leave_only_listed_files(tmp_path, launch, cluster):
     job = launch("-n 2", "ddp", "share written", "manifest written", "committed", "deleted")
-    assert finished(tmp_path, job) == [(0, 0), (3, 2), (5, 2), (8, 8), (10, 8)]
+    assert finished(tmp_path, job) == [(0, 0), (3, 2), (5, 2), (8, 8), (11, 11)]
     with Versions("job", servers=cluster.endpoints) as versions:
         assert [one.name for one in tmp_path.glob("store/*/[0-9]*")] == [one.path for one in versions.list()]
 

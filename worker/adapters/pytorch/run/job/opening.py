@@ -8,7 +8,7 @@ import math
 import os
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -120,8 +120,11 @@ class Opening:
             log.warning(message, self._name)
         return readers[0]
 
+    def _read(self, work: Coroutine[Any, Any, Any]) -> Any:
+        return self._watch(WorkerGroup()).decide(lambda: self._link.call(work))
+
     def _describe(self, reader: RunReader, without: Sequence[str]) -> None:
-        self.stored = StoredState(reader, self._link.call, self._group.index)
+        self.stored = StoredState(reader, self._read, self._group.index)
         for name in without:
             if self.stored.objects.pop(name, None) is None:
                 known = ", ".join(one for one in self.stored.objects if not one.startswith("."))
