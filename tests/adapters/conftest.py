@@ -10,6 +10,9 @@ from tests.adapters.forked import python
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "cuda: make test-cuda runs this test on a CUDA device")
+    config.addinivalue_line("markers", "replicated: in this module, the fixture `servers` has three servers")
+    config.addinivalue_line("markers", "libraries: needs more than PyTorch, so make test-newest-python omits it")
+    os.environ.setdefault("PARAMSERVER_SEGMENT_BYTES", str(8 << 20))  # Each server would first zero 64 MiB files.
     has_gpus = devices.CUDA and not devices.SIMULATED  # A fork cannot use its parent's CUDA context.
     if python.VARIABLE not in os.environ and importlib.util.find_spec("torch") and not has_gpus:
         if not config.getoption("--no-forks"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import uuid
+from pathlib import Path
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ import torch
 import paramserver
 from paramserver.lab.cluster import Cluster
 from paramserver.torch import Run
-from tests.adapters.frameworks.grammar import data, loops
+from tests.adapters.frameworks.grammar import causes, data, loops
 from tests.adapters.frameworks.grammar.cases import Case, generate, outcome
 from tests.adapters.frameworks.grammar.stored_by_release import with_track
 from tests.adapters.torch.runs import Crash
@@ -25,9 +26,41 @@ def client():
         yield client
 
 
-@pytest.mark.parametrize("seed", range(60))
-def test_a_generated_job_is_exact_or_names_the_cause(client, seed):
-    assert outcome(generate(seed), client) in ("exact", "rejected", "warned")
+SEEDS = 300
+LINES = (Path(__file__).parent / "grammar/outcomes.txt").read_text().splitlines()
+RECORDED = {int(seed): found for seed, found in (line.split(" ", 1) for line in LINES)}
+"""The expected outcome of each seed below `SEEDS` that is not exact."""
+SAMPLE = {*range(30), *{found: seed for seed, found in reversed(RECORDED.items())}.values()}
+"""The first seeds, and the first seed of each outcome. `make test-long` runs the others."""
+
+
+def differences(case):
+    return "-".join(str(value) for value, default in zip(case, Case(), strict=True) if value != default)
+
+
+def parameter(case, *expected, name=None, long=False):
+    needs_more = case.framework != "PyTorch" or "Accelerate" in case.loader or "Hugging Face" in case.sampler
+    marks = [pytest.mark.libraries] * needs_more + [pytest.mark.long] * long
+    return pytest.param(case, *expected, id=name or differences(case), marks=marks)
+
+
+@pytest.mark.parametrize(
+    ("case", "expected"),
+    [
+        parameter(generate(seed), RECORDED.get(seed, "exact"), name=str(seed), long=seed not in SAMPLE)
+        for seed in range(SEEDS)
+    ],
+)
+def test_a_generated_job_has_its_recorded_outcome(client, case, expected):
+    assert outcome(case, client) == expected
+
+
+def test_a_message_counts_only_if_the_job_has_its_cause():
+    message = "loader resumed at batch 3; if the loop needs the batch's index, use run.enumerate(loader)"
+    assert causes.named_by(message, Case(loop="builtin_enumerate")) == "batch index"
+    for text, case in ((message, Case(loop="cycle")), ("the loader is slow", Case(loop="builtin_enumerate"))):
+        with pytest.raises(AssertionError, match="names none"):
+            causes.named_by(text, case)
 
 
 ORDINARY = [
@@ -45,35 +78,38 @@ ORDINARY = [
 ]
 
 
-def differences(case):
-    return "-".join(str(value) for value, default in zip(case, Case(), strict=True) if value != default)
-
-
-@pytest.mark.parametrize("case", ORDINARY, ids=differences)
+@pytest.mark.parametrize("case", [parameter(case) for case in ORDINARY])
 def test_an_ordinary_job_is_exact(client, case):
     assert outcome(case, client) == "exact"
 
 
 @pytest.mark.parametrize(
-    "case",
+    ("case", "cause"),
     [
-        Case(loop="steps", forgets_loader=True),
-        Case(loop="builtin_enumerate"),
-        Case(workers="persistent", extra="draws data", change="more steps"),
-        Case("Lightning", "steps", change="batch size", failure="stop", failures=(7,)),
+        parameter(Case(loop="steps", forgets_loader=True), "forgotten loader"),
+        parameter(Case(loop="builtin_enumerate"), "batch index"),
+        parameter(Case(workers="persistent", extra="draws data", change="more steps"), "changed dataset"),
+        parameter(Case("Lightning", "steps", change="batch size", failure="stop", failures=(7,)), "batch size"),
     ],
-    ids=differences,
 )
-def test_a_job_that_cannot_be_exact_gets_a_warning(client, case):
-    assert outcome(case, client) == "warned"
+def test_a_job_that_cannot_be_exact_gets_a_warning(client, case, cause):
+    kind, _, named = outcome(case, client).partition(": ")
+    assert (kind, cause in named.split(", ")) == ("warned", True)
 
 
-@pytest.mark.parametrize("framework", ["PyTorch", "Lightning", "Trainer"])
-def test_a_finished_run_names_another_batch_size(client, framework):
+@pytest.mark.parametrize(
+    ("case", "kind"),
+    [
+        parameter(Case(framework, change="batch size", failures=(99,)), kind)
+        for framework, kind in (("PyTorch", "rejected"), ("Lightning", "warned"), ("Trainer", "rejected"))
+    ],
+)
+def test_a_finished_run_names_another_batch_size(client, case, kind):
     """The second job has nothing left to train, so it would look like a trial with the new size."""
-    assert outcome(Case(framework, change="batch size", failures=(99,)), client) in ("rejected", "warned")
+    assert outcome(case, client) == f"{kind}: batch size"
 
 
+@pytest.mark.libraries
 def test_litdata_continues_its_second_epoch_through_its_state_dict(client, tmp_path):
     import litdata
 

@@ -1,6 +1,8 @@
 """Generates jobs from a grammar, fails and resumes each, and compares it with the same job without paramserver.
 
 python -m tests.adapters.frameworks.grammar.cases FIRST_SEED COUNT
+
+That command prints the seeds that are not exact, in the form of `outcomes.txt`.
 """
 
 from __future__ import annotations
@@ -9,7 +11,6 @@ import collections
 import gc
 import logging.handlers
 import random
-import re
 import sys
 import traceback
 import uuid
@@ -18,13 +19,7 @@ from typing import NamedTuple
 from unittest import mock
 
 import paramserver
-from tests.adapters.frameworks.grammar import data, jobs, loops
-
-NOTICES = re.compile("resumes at step|left its loop early|continues with changes")
-"""The messages of every restart. They report no difference."""
-REJECTED = {"rate": "lr=", "schedule": "gamma=", "batch size": "samples per (batch|step)"}
-"""The changes that are made without `accept_changes`, and what the error must name."""
-CAUSES = "loader|random state|learning rate|input of|would reset"
+from tests.adapters.frameworks.grammar import causes, data, jobs, loops
 
 
 class Case(NamedTuple):
@@ -59,7 +54,7 @@ def generate(seed):
         draw.choice(jobs.EXTRAS),
         framework == "PyTorch" and draw.random() < 0.04,
         draw.choice(
-            [None] * 9 + ["more steps", "more steps", "weight decay", "frozen layer", "rate after Run", *REJECTED]
+            [None] * 9 + ["more steps", "more steps", "weight decay", "frozen layer", "rate after Run", *causes.CHANGES]
         ),
         draw.choice(["exception", "stop"]),
         tuple(failures),
@@ -92,7 +87,7 @@ def patient():
 
 
 def outcome(case, client):
-    """Return "exact", "rejected" or "warned". Raise AssertionError for a silent difference or a false alarm."""
+    """Return "exact", "rejected: CAUSE" or "warned: CAUSES". Raise for a silent difference or a false alarm."""
     with patient(), mock.patch("paramserver.worker.adapters.pytorch.run.state.witness.WAIT_S", 60):
         return _outcome(case, client)
 
@@ -109,21 +104,20 @@ def _outcome(case, client):
         accepts = change in ("weight decay", "frozen layer")
         result, first = job(case, options | {"accept_changes": accepts}, change=change)
     except paramserver.errors.ParameterServerError as error:
-        assert re.search(REJECTED.get(case.change, CAUSES), str(error)), error  # noqa: PT017
-        return "rejected"
+        return f"rejected: {causes.named_by(str(error), case)}"
     finally:
         logging.getLogger("paramserver").removeHandler(messages)
         client.delete(options["name"])
-    warned = [text for one in messages.buffer if not NOTICES.search(text := one.getMessage())]
-    if change in REJECTED:
-        assert any("has changed" in one.getMessage() for one in messages.buffer), "the change was not reported"
-        return "warned"
-    if result == job(case, None, change=change, changed_at=first)[0]:
+    warned = [text for one in messages.buffer if not causes.NOTICES.search(text := one.getMessage())]
+    named = {causes.named_by(text, case) for text in warned}
+    if change in causes.CHANGES:
+        assert change in named, "the change was not reported"
+    elif result == job(case, None, change=change, changed_at=first)[0]:
         # A job without its loader is exact only by chance, so the warning at its first start is true.
-        assert all(case.forgets_loader and "would reset" in text for text in warned), f"false alarm: {warned}"
-        return "warned" if warned else "exact"
-    assert any(re.search(CAUSES, text) for text in warned), f"silent difference: {warned}"
-    return "warned"
+        assert named <= {"forgotten loader"}, f"false alarm: {warned}"
+    else:
+        assert named, "silent difference"
+    return f"warned: {', '.join(sorted(named))}" if named else "exact"
 
 
 def main(first, count):
@@ -141,8 +135,8 @@ def main(first, count):
             gc.freeze()  # The Trainer collects garbage at each start, which would take most of the time.
             counts[found.partition(":")[0]] += 1
             if found != "exact":
-                print(seed, found, *generate(seed), sep=" | ", flush=True)
-    print(dict(counts))
+                print(seed, found, flush=True)
+    print(dict(counts), file=sys.stderr)
     return 1 if counts["failed"] else 0
 
 
