@@ -30,7 +30,8 @@ def serving(modules):
     """Start the servers, which also import `modules`. Subprocesses, such as those of pytest-xdist, share them."""
     with tempfile.TemporaryDirectory(prefix="forked-") as directory, contextlib.ExitStack() as stack:
         command = tied([sys.executable, "-u", "-m", "tests.adapters.forked.server", *modules])
-        environment = os.environ | {"OMP_NUM_THREADS": "1"}
+        # Threads would not survive a fork.
+        environment = os.environ | {"OMP_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
         for number in range(SERVERS):
             with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
                 listener.bind(f"{directory}/{number}")

@@ -6,12 +6,15 @@ import json
 import sys
 from pathlib import Path
 
+import pytest
+
 from benchmarks.recipe import report
 from paramserver.processes.child import completed
 
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.mark.long
 def test_a_partial_run_is_merged_into_the_stored_results(tmp_path: Path) -> None:
     """`--only agreement` adds its row and keeps the stored row. The report marks the other rows as unmeasured."""
     out = tmp_path / "recipe.json"

@@ -136,6 +136,7 @@ SETTINGS = {
 @pytest.mark.parametrize("settings", SETTINGS.values(), ids=SETTINGS)
 def test_a_run_resumes_exactly_from_any_point(servers, tmp_path, settings, monkeypatch):
     """A run is interrupted at ten points. It finishes with bit-identical results and no duplicate checkpoints."""
+    new_process(monkeypatch)
     expected = Run(servers, tmp_path, accumulate_grad_batches=2, **settings).fit()
     run = Run(servers, tmp_path, accumulate_grad_batches=2, **settings)
     for _ in POINTS:

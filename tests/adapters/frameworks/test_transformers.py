@@ -38,7 +38,7 @@ pytestmark = pytest.mark.timeout(600)
 
 @pytest.fixture(scope="module")
 def servers() -> Iterator[str]:
-    with Cluster() as cluster:
+    with Cluster(1) as cluster:
         yield cluster.endpoints
 
 

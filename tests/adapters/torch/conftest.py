@@ -4,13 +4,17 @@ from collections.abc import Iterator
 
 import pytest
 
-from paramserver.lab.cluster import Cluster
+from paramserver.lab.cluster import Cluster, ServerOptions
 
 
-@pytest.fixture(scope="session")
-def servers() -> Iterator[str]:
-    """The addresses of three real servers that no test kills."""
-    with Cluster() as cluster:
+@pytest.fixture(scope="module")
+def servers(request: pytest.FixtureRequest) -> Iterator[str]:
+    """The addresses of real servers with three data groups, which no test kills.
+
+    Replicas would triple the CPU time of most tests, so only a module that is marked `replicated` gets them.
+    """
+    nodes = 3 if request.node.get_closest_marker("replicated") else 1
+    with Cluster(nodes, options=ServerOptions(flags=("--groups", "3"))) as cluster:
         yield cluster.endpoints
 
 

@@ -13,6 +13,8 @@ import paramserver
 from paramserver.torch import DistributedOptimizer
 from tests.adapters.torch.processes import Processes
 
+pytestmark = pytest.mark.replicated
+
 
 def network():
     torch.manual_seed(0)

@@ -14,6 +14,8 @@ import pytest
 
 from tests.adapters.forked.python import python
 
+pytestmark = pytest.mark.replicated
+
 EXAMPLE = Path(__file__).parents[3] / "examples" / "recommender.py"
 RATINGS = [(str(user), str(10 * user), user / 2) for user in range(1, 7)]
 

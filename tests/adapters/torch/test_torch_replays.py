@@ -11,6 +11,8 @@ from paramserver.errors import InvalidArgument
 from tests.adapters.torch.own import Killed, assert_same
 from tests.adapters.torch.ranks import Job, Net, step_once
 
+pytestmark = pytest.mark.replicated
+
 
 def peek(loader, **_):
     next(iter(loader))

@@ -18,6 +18,8 @@ from paramserver.torch import Run
 from tests.adapters.torch.processes import Processes
 from tests.adapters.torch.runs import Training, digest, train
 
+pytestmark = pytest.mark.replicated
+
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory):
