@@ -30,12 +30,12 @@ class Mutation:
         return int(match.group())
 
 
+def names() -> list[str]:
+    return sorted(path.stem.removeprefix("mutation_") for path in FOLDER.glob("mutation_*.py"))
+
+
 def load_all() -> list[Mutation]:
-    mutations = []
-    for path in sorted(FOLDER.glob("mutation_*.py")):
-        module = importlib.import_module(f"tests.mutations.{path.stem}")
-        mutations.append(Mutation(module.NAME, module.HAZARD, tuple(module.CAUGHT_BY), module.install))
-    return mutations
+    return [find(name) for name in names()]
 
 
 def table() -> str:
@@ -49,7 +49,7 @@ def table() -> str:
 
 
 def find(name: str) -> Mutation:
-    mutations = {mutation.name: mutation for mutation in load_all()}
-    if name not in mutations:
-        raise KeyError(f"no mutation {name!r}; there are: {', '.join(mutations) or 'none'}")
-    return mutations[name]
+    if not (FOLDER / f"mutation_{name}.py").exists():
+        raise KeyError(f"no mutation {name!r}; there are: {', '.join(names())}")
+    module = importlib.import_module(f"tests.mutations.mutation_{name}")
+    return Mutation(module.NAME, module.HAZARD, tuple(module.CAUGHT_BY), module.install)

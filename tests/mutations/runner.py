@@ -7,6 +7,7 @@ one line per mutation and a final `N caught, M missed`, and exits with 1 if a mu
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
 import re
 import subprocess
@@ -43,10 +44,17 @@ class Verdict:
         return f"{outcome}  {self.mutation.name:<36} hazard {self.mutation.hazard}; {by} ({self.seconds:.1f} s)"
 
 
-def pytest_run(*arguments: str, seconds: float) -> subprocess.CompletedProcess[str]:
+def python_for(test: str) -> str:
+    return str(ROOT / ".venv-torch/bin/python") if test.startswith("tests/adapters/") else sys.executable
+
+
+def pytest_run(tests: Sequence[str], *options: str, seconds: float) -> subprocess.CompletedProcess[str]:
+    """Run tests of one environment. Long tests are omitted, because CI must catch each mutation without them."""
     # The child must not inherit this process's pytest options or its pytest-xdist worker identity.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
+    environment["OMP_NUM_THREADS"] = "1"
+    (python,) = set(map(python_for, tests))
+    command = [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "not long", *options, *tests]
     patience = Patience(seconds)
     with subprocess.Popen(
         command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -65,7 +73,7 @@ def judge(mutation: Mutation) -> Verdict:
     """Run the mutation's tests. Only a test failure counts as caught; a collection or setup error does not."""
     began = time.monotonic()
     try:
-        result = pytest_run("-x", "--mutation", mutation.name, *mutation.caught_by, seconds=MUTATION_S_MAX)
+        result = pytest_run(mutation.caught_by, "-x", "--mutation", mutation.name, seconds=MUTATION_S_MAX)
     except subprocess.TimeoutExpired as error:
         return Verdict(mutation, "", time.monotonic() - began, f"timed out after {MUTATION_S_MAX} s\n{error.output}")
     failed = _FAILED.search(result.stdout) if result.returncode == 1 else None
@@ -83,11 +91,12 @@ def main(args: Sequence[str] | None = None) -> int:
     options = parser.parse_args(args)
     mutations = [catalogue.find(name) for name in options.names] if options.names else catalogue.load_all()
     began = time.monotonic()
-    clean = pytest_run("-n", str(options.jobs), *named_tests(mutations), seconds=CLEAN_S_MAX)
-    if clean.returncode != 0:
-        print(clean.stdout)
-        print("these tests fail without a mutation; fix them before you test mutations")
-        return 1
+    for _, tests in itertools.groupby(sorted(named_tests(mutations), key=python_for), python_for):
+        clean = pytest_run(list(tests), "-n", str(options.jobs), seconds=CLEAN_S_MAX)
+        if clean.returncode != 0:
+            print(clean.stdout)
+            print("these tests fail without a mutation; fix them before you test mutations")
+            return 1
     missed = 0
     with ThreadPoolExecutor(options.jobs) as pool:
         for verdict in pool.map(judge, mutations):

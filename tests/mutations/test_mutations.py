@@ -1,16 +1,18 @@
 """Checks the mutation catalogue and runs every sixth mutation. `make mutants` runs all of them."""
 
-from collections import Counter
+import sys
 
 import pytest
 
 from tests.mutations import catalogue
 from tests.mutations.catalogue import Mutation
 from tests.mutations.hazards import KNOWN_BUGS, NOT_YET
-from tests.mutations.runner import judge, named_tests, pytest_run
+from tests.mutations.runner import judge, named_tests, pytest_run, python_for
 
 MUTATIONS = catalogue.load_all()
-SLICE = MUTATIONS[::6]
+CORE = [mutation for mutation in MUTATIONS if python_for(mutation.caught_by[0]) == sys.executable]
+"""The mutations that need no PyTorch."""
+SLICE = CORE[::6]
 
 
 def test_every_hazard_has_a_mutation() -> None:
@@ -19,15 +21,16 @@ def test_every_hazard_has_a_mutation() -> None:
     assert sorted(numbers & set(NOT_YET)) == [], "these hazards have a mutation; remove them from NOT_YET"
 
 
-def test_names_are_unique() -> None:
-    assert [name for name, count in Counter(mutation.name for mutation in MUTATIONS).items() if count > 1] == []
+def test_each_mutation_has_the_name_of_its_file() -> None:
+    assert [mutation.name for mutation in MUTATIONS] == catalogue.names()
 
 
+@pytest.mark.slow
 def test_named_tests_exist() -> None:
-    """Every mutation names at least one test, and pytest can collect all the named tests."""
-    assert [mutation.name for mutation in MUTATIONS if not mutation.caught_by] == []
-    result = pytest_run("--collect-only", *named_tests(MUTATIONS), seconds=60)
+    """pytest can collect all the named tests, and each mutation names one that CI runs."""
+    result = pytest_run(named_tests(CORE), "--collect-only", seconds=60)
     assert result.returncode == 0, result.stdout
+    assert [one.name for one in CORE if not any(test in result.stdout for test in one.caught_by)] == []
 
 
 @pytest.mark.slow
