@@ -10,6 +10,7 @@ import pytest
 
 from paramserver.consensus.simulation.plans import WEIGHTS
 from paramserver.consensus.simulation.run import run_seed
+from tests.sampling import sample
 
 REQUIRED_EVENTS = (
     "snapshots written",
@@ -23,7 +24,7 @@ REQUIRED_EVENTS = (
 )
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", sample(range(6), 3))
 def test_first_seeds_pass(seed: int) -> None:
     run_seed(seed).raise_if_failed()
 

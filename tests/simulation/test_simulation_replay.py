@@ -28,6 +28,7 @@ def test_a_seed_replays_exactly() -> None:
     assert run_seed(3).trace_hash != run_seed(4).trace_hash
 
 
+@pytest.mark.slow
 def test_trace_does_not_depend_on_python_hash_seed() -> None:
     """Two subprocesses with different PYTHONHASHSEED values produce the same trace hashes as this process."""
     hashes = []

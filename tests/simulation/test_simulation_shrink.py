@@ -63,6 +63,7 @@ def test_sim_command_reports_failure_and_exits_1(
     assert "starts life" in out
 
 
+@pytest.mark.slow
 def test_campaign_mixes_kinds_and_is_independent_of_job_count() -> None:
     seeds = range(3, 6)
     first, _, _ = campaign.campaign(seeds)

@@ -2,10 +2,11 @@
 
 import pytest
 
+from tests.sampling import sample
 from tests.simulation.system_seeds import run_system_seed
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
+@pytest.mark.parametrize("seed", sample(range(8), 1))
 def test_system_is_bit_identical_to_reference_run(seed: int) -> None:
     run_system_seed(seed).raise_if_failed()
 

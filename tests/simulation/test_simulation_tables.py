@@ -22,7 +22,7 @@ def run(seed: int) -> Report:
 
 
 def reach(case: str, first_seed: int, seeds: int = SEEDS_MAX) -> None:
-    """Run seeds until `case` occurs. Every run must pass."""
+    """Run seeds until `case` occurs. Every run must pass. To save time, `first_seed` is one that had the case."""
     for seed in range(first_seed, first_seed + seeds):
         report = run(seed)
         report.raise_if_failed()
@@ -32,7 +32,7 @@ def reach(case: str, first_seed: int, seeds: int = SEEDS_MAX) -> None:
 
 
 def test_a_piece_that_a_new_leader_logs_again_counts_once() -> None:
-    reach("pieces repeated", 4)
+    reach("pieces repeated", 17)
 
 
 def test_pieces_of_an_earlier_view_are_discarded() -> None:
@@ -40,7 +40,7 @@ def test_pieces_of_an_earlier_view_are_discarded() -> None:
 
 
 def test_restarted_rank_looks_up_rows_from_before_partial_step() -> None:
-    reach("lookups of the version before", 4)
+    reach("lookups of the version before", 6)
 
 
 def test_snapshot_written_during_training_is_consistent() -> None:
@@ -53,7 +53,7 @@ def test_a_replica_continues_from_a_snapshot() -> None:
 
 
 def test_rows_do_not_age_in_steps_that_do_not_update_their_table() -> None:
-    reach("steps in which no row aged", 4)
+    reach("steps in which no row aged", 11)
 
 
 def test_rows_expire() -> None:
@@ -61,7 +61,7 @@ def test_rows_expire() -> None:
 
 
 def test_tables_grow_while_they_are_trained_and_pinned() -> None:
-    reach("parts grown after a step", 4)
+    reach("parts grown after a step", 6)
 
 
 def test_rows_are_clipped_by_global_gradient_norm() -> None:

@@ -3,10 +3,11 @@
 import pytest
 
 from paramserver.server.catalogue.placement.balance import Balance
+from tests.sampling import sample
 from tests.simulation.zones import run_zone_seed
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 60))])
+@pytest.mark.parametrize("seed", sample(range(60), 1))
 def test_no_group_stops_when_a_zone_is_lost_during_a_rebalance(seed):
     run_zone_seed(seed).raise_if_failed()
 

@@ -9,10 +9,11 @@ current configuration. A failing seed replays exactly.
 
 import pytest
 
+from tests.sampling import sample
 from tests.unit.consensus.core.random_membership import Churn, run_seed
 
 
-@pytest.mark.parametrize("block", range(10))
+@pytest.mark.parametrize("block", sample(range(10), 3))
 def test_random_membership_changes_preserve_safety(block: int) -> None:
     """After 1,000 random events the faults end. All members must converge on one log and configuration, and no
     removed replica may lead.

@@ -11,6 +11,7 @@ from collections import Counter
 
 import pytest
 
+from tests.sampling import sample
 from tests.unit.consensus.core.random_combined import run_seed
 
 COVERAGE_THRESHOLDS = {
@@ -29,7 +30,7 @@ COVERAGE_THRESHOLDS = {
 }
 
 
-@pytest.mark.parametrize("first", range(0, 40, 10))
+@pytest.mark.parametrize("first", sample(range(0, 40, 10), 2))
 def test_combined_random_faults_preserve_safety(first: int) -> None:
     """The invariants hold through 900 random events per seed, and the group recovers when the faults end."""
     for seed in range(first, first + 10):

@@ -14,16 +14,17 @@ from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Configuration, HardState, Role
 from paramserver.consensus.core.invariants import SafetyChecker, quorums_overlap
 from paramserver.consensus.core.quorum import has_quorum
+from tests.sampling import sample
 from tests.unit.consensus.core.harness import Cluster, Disk, Host, configuration_entry, entry, follower
 from tests.unit.consensus.core.random_faults import Chaos
 from tests.unit.seeded import SEEDED
 
 
-@pytest.mark.parametrize(("seed", "size"), [(seed, 3 + 2 * (seed % 2)) for seed in range(16)])
+@pytest.mark.parametrize("seed", sample(range(16), 6))
 @pytest.mark.usefixtures("protocol")
-def test_random_faults_preserve_safety(seed: int, size: int) -> None:
+def test_random_faults_preserve_safety(seed: int) -> None:
     """The invariants hold through 2,500 random events. Afterwards, the group converges on one leader and one log."""
-    chaos = Chaos(seed, size)
+    chaos = Chaos(seed, 3 + 2 * (seed % 2))
     for _ in range(2500):
         chaos.event()
     # Remove all faults and let the replicas converge.

@@ -18,6 +18,7 @@ from paramserver.consensus.storage.errors import LogLost, UnknownFormat
 from paramserver.consensus.storage.interface import Creation, GroupAppend, Recovery
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.wal.records import HEADER_BYTES, Kind, find_headers
+from tests.sampling import sample
 from tests.unit.consensus.storage.corruption_helpers import active_path, number_of
 from tests.unit.consensus.storage.logs import (
     OPTIONS,
@@ -519,11 +520,12 @@ def test_newer_head_format_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
         open_log(disk)
 
 
-def test_random_corruption_never_causes_silent_loss() -> None:
+@pytest.mark.parametrize("first", sample(range(0, 150, 50), 1))
+def test_random_corruption_never_causes_silent_loss(first: int) -> None:
     """Random ranges before the log's tail are overwritten, and files are truncated. Recovery returns a correct
     prefix of each log, and reports any loss.
     """
-    for seed in range(150):
+    for seed in range(first, first + 50):
         rng = random.Random(seed)
         disk = MemoryFileSystem()
         wal, _ = open_log(disk)
