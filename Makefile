@@ -33,6 +33,7 @@ endef
 	@$(BIN)/python -c 'import paramserver.server.process, paramserver.worker.bundled.training.train, numpy.random, rich.live'
 
 install: .venv/.installed ## Set up .venv for the demo, the core tests and the benchmarks
+install-ci: $(foreach one,torch jax flower newest-python docs nvrtc,$(call env,$(one))) ## Set up the other environments of CI
 install-peers: install $(call env,peers) ## Set up the systems that the benchmarks compare with
 install-torchft: install $(call env,torchft) ## Set up torchft for the DiLoCo benchmark
 
@@ -62,13 +63,14 @@ test: ## Run lint and the core tests, except the slow and long ones (about ten m
 	@$(MAKE) --no-print-directory --silent --jobs=2 install $(call env,protoc)
 	@tools/test.sh
 
-test-slow: install ## Run the core tests that take over ten seconds each
+test-slow: install ## Run the core tests that take longest
 	@tools/test.sh slow
 
-test-long: install ## Run the simulator's long seed sweeps (up to 20 minutes)
-	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS)
+test-long: install $(call env,torch) ## Run the complete sweeps, of which CI runs samples
+	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS); core=$$?; \
+		$(call pytest,.venv-torch/bin/python,torch frameworks,$(PARALLEL) -m long) && exit $$core
 
-mutants: install ## Reintroduce each known bug, and check that a test fails
+mutants: install $(call env,torch) ## Reintroduce each known bug, and check that a test fails
 	@$(BIN)/python -m tests.mutations.runner $(ARGS)
 
 chaos-mutants: install ## Check that fault injection detects deliberately broken servers
@@ -78,17 +80,21 @@ chaos-mutants: install ## Check that fault injection detects deliberately broken
 
 # $(call pytest,PYTHON,DIRECTORIES,OPTIONS) tests directories under tests/adapters, unless ARGS names other paths.
 # The libraries use one thread, because the tests expect bit-identical results.
-pytest = OMP_NUM_THREADS=1 $(1) -m pytest -o testpaths='$(addprefix tests/adapters/,$(2))' $(3) $(ARGS)
+pytest = OMP_NUM_THREADS=1 $(1) -m pytest -o testpaths='$(addprefix tests/adapters/,$(2))' -m 'not long' $(3) $(ARGS)
 PARALLEL ?= -n 2 --dist loadfile
 
 test-torch: $(call env,torch) ## Test the PyTorch adapter, and Keras on PyTorch
 	@KERAS_BACKEND=torch $(call pytest,.venv-torch/bin/python,torch keras,$(PARALLEL))
 
 test-frameworks: $(call env,torch) ## Test the Transformers, Lightning and Accelerate integrations
-	@$(call pytest,.venv-torch/bin/python,frameworks,$(PARALLEL))
+	@PRELOAD=transformers.trainer $(call pytest,.venv-torch/bin/python,frameworks,$(PARALLEL))
 
 test-cuda: $(if $(CUDA_PYTHON),,$(call env,torch)) ## Run the main PyTorch tests on real or simulated GPUs; CUDA_PYTHON selects a Python
-	@PARAMSERVER_TEST_CUDA=1 $(call pytest,$(or $(CUDA_PYTHON),.venv-torch/bin/python),cuda torch frameworks,-m cuda)
+	@PARAMSERVER_TEST_CUDA=1 $(call pytest,$(or $(CUDA_PYTHON),.venv-torch/bin/python),cuda torch frameworks,-m 'cuda and not long')
+
+RESUME_TESTS = $(addprefix torch/test_torch_,boundaries.py run.py run_resuming.py) frameworks/test_run_grammar.py
+test-newest-python: $(call env,newest-python) ## Test resuming, which reads bytecode, on a newer Python; needs conda
+	@$(call pytest,.venv-newest-python/bin/python,$(RESUME_TESTS),-m 'not long and not libraries')
 
 test-jax: $(call env,jax) ## Test the JAX adapter, and Keras on JAX
 	@KERAS_BACKEND=jax JAX_PLATFORMS=cpu XLA_FLAGS="$$XLA_FLAGS --xla_cpu_multi_thread_eigen=false" \

@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import fcntl
 import json
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -24,6 +25,8 @@ GROUPS = tomllib.loads(PROJECT.read_text())["dependency-groups"]
 ENVIRONMENTS = [name for name in GROUPS if not name.startswith("with-") and not name.endswith("-no-deps")]
 OF_A_TORCH_BUILD = ("cuda-", "nvidia-", "triton")
 """Each build of PyTorch requires other versions of these packages, so its environments do not lock them."""
+FROM_CONDA = {"newest-python": ("python=3.14", "pip", "pytorch-cpu=2.10", "libblas=*=*openblas")}
+"""The environments that have a Python of their own. This is the newest one for which conda-forge builds PyTorch."""
 
 
 def requirements(group: str) -> list[str]:
@@ -40,16 +43,25 @@ def _pip_requirements(group: str) -> str:
     return "\n".join(one.replace("paramserver", "-e .") for one in requirements(group))
 
 
+def _create(group: str, directory: Path) -> None:
+    if group not in FROM_CONDA:
+        subprocess.run([sys.executable, "-m", "venv", directory], check=True)
+    elif conda := next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None):
+        command = [conda, "create", "-qy", "-p", directory, "--override-channels", "-c", "conda-forge"]
+        subprocess.run([*command, *FROM_CONDA[group]], check=True)
+    else:
+        sys.exit(f"the environment {group} comes from conda-forge; install micromamba, mamba or conda")
+
+
 def install(group: str, directory: Path) -> None:
     """Create or update an environment. Of two concurrent calls, the second waits and then finds nothing to do."""
-    directory.mkdir(exist_ok=True)
     stamp, wanted, versions = (directory / name for name in (".installed", "requirements.txt", "constraints.txt"))
-    with (directory / ".lock").open("w") as mutex:
+    with directory.with_name(f".venv-{group}.lock").open("w") as mutex:
         fcntl.flock(mutex, fcntl.LOCK_EX)
         if stamp.exists() and all(one.stat().st_mtime <= stamp.stat().st_mtime for one in (PROJECT, LOCK)):
             return
         if not (directory / "bin/pip").exists():
-            subprocess.run([sys.executable, "-m", "venv", directory], check=True)
+            _create(group, directory)
         print(f"installing into {directory.name} ...", flush=True)
         wanted.write_text(_pip_requirements(group))
         versions.write_text("\n".join(locked()[group]))

@@ -1,0 +1,58 @@
+"""`.ci/run` passes only if every target has run and passed. Mocks replace make and apt-get."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+MAKE = """#!/bin/sh
+for target; do :; done
+echo "$target" >> "$CALLS"
+echo "1.50s call     tests/$target.py::test_one"
+echo "SKIPPED [2] tests/one.py:3: ${SKIP:-this CPU has no avx512}"
+[ "$target" != "$KILLED" ] || kill -9 $PPID
+[ "$target" != "$FAILING" ]
+"""
+
+
+def documented_targets():
+    rows = re.findall(r"^\| (`make .*?) \|.*\| yes \|$", (ROOT / "CONTRIBUTING.md").read_text(), re.MULTILINE)
+    return sorted(name for row in rows for name in re.findall(r"`(?:make )?([a-z-]+)`", row))
+
+
+def run_ci(directory, **environment):
+    for program, text in {"make": MAKE, "apt-get": "#!/bin/sh\n"}.items():
+        (directory / program).write_text(text)
+        (directory / program).chmod(0o700)
+    environment |= {"PATH": f"{directory}:{os.environ['PATH']}", "CALLS": str(directory / "calls")}
+    done = subprocess.run(["bash", ROOT / ".ci/run"], env=environment, capture_output=True, text=True)
+    table = dict(line.split()[:2] for line in done.stdout.partition("=== Targets\n")[2].splitlines())
+    return done, table, sorted(set((directory / "calls").read_text().split()) - {"install-ci"})
+
+
+def test_every_documented_target_runs_and_is_reported(tmp_path):
+    done, table, called = run_ci(tmp_path)
+    assert (done.returncode, called) == (0, documented_targets())
+    assert table == dict.fromkeys([*called, "total"], "passed")
+    assert "tests/test-slow.py::test_one" in done.stdout.partition("=== The slowest tests")[2]
+
+
+@pytest.mark.parametrize("target", ["test", "test-slow", "test-nvrtc"])
+def test_a_failed_target_fails_the_run_but_stops_no_other(tmp_path, target):
+    done, table, called = run_ci(tmp_path, FAILING=target)
+    assert (done.returncode, called) == (1, documented_targets())
+    assert {name for name, result in table.items() if result != "passed"} == {target, "total"}
+
+
+def test_a_target_without_a_result_fails_the_run(tmp_path):
+    done, table, _ = run_ci(tmp_path, KILLED="test-cuda")
+    assert (done.returncode, table["test-cuda"]) == (1, "MISSING")
+
+
+def test_a_test_that_lacks_a_program_fails_the_run(tmp_path):
+    done, table, _ = run_ci(tmp_path, SKIP="minio is not on PATH")
+    assert (done.returncode, table["total"]) == (1, "FAILED")
+    assert "minio is not on PATH" in done.stdout.partition("=== Skipped tests")[2]
