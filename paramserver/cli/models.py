@@ -20,7 +20,7 @@ from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb
 from paramserver.cli.codes import CommandError
 from paramserver.cli.connecting import connected, told
 from paramserver.cli.flags import Flag
-from paramserver.cli.text import SENTENCE_MAX, escape, listing
+from paramserver.cli.text import SENTENCE_MAX, escape, listing, terminal_width
 
 if TYPE_CHECKING:
     from paramserver.wire.table_usage import TableUsage
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 SOME = "--servers 127.0.0.1:7101"
 MODEL = Flag("MODEL", "the model's name", flags.name_value, metavar="MODEL", required=True)
+VERSIONED = MODEL._replace(help=f"the model's name; {runs.AT}")
 PATH = Flag(
     "PATH",
     "a .safetensors or .npz file, or for a Run a .pt file or a new directory; it is written atomically",
@@ -56,7 +57,7 @@ MAX_ROWS = Flag(
     repeats=True,
 )
 YES = Flag("--yes", "do not ask for confirmation")
-FORCE = Flag("--force", "delete the model even if workers hold ranks")
+FORCE = Flag("--force", "delete the model even if workers hold ranks, or a Run whose files cannot be found")
 TENSORS_SHOWN = 40
 """The maximum number of tensors that `model show` prints. --json lists all of them."""
 
@@ -105,27 +106,37 @@ def _runs(client: Client, models: list[ModelSummary]) -> dict[str, list[str]]:
 
 
 def _list(values: flags.Values) -> int:
-    with connected(values) as client:
-        models = client.models()
-        split = _runs(client, models)
+    with runs.connection(values) as client:
+        models = client.models() if client else []
+        split = _runs(client, models) if client else {}
+        owners = sorted({one.name.rpartition("@")[0] for one in models} - {""})
+        stored = runs.summaries(values["servers"], owners, values["timeout"]) if owners else []
+        names = {one["name"] for one in stored}
+        if values["storage"] or client is None:  # The storage's own list is newer than the servers' copy.
+            active = {one["storage"]: one["active"] for one in stored}
+            found = {one["storage"]: one | {"active": active.get(one["storage"])} for one in runs.in_storage(values)}
+            stored = [*(one for one in stored if one["storage"] not in found), *found.values()]
+    models = [one for one in models if one.name.rpartition("@")[0] not in names]
     if values["json"]:
         from paramserver.model.spec import optimizer_fields
 
         shown = [asdict(one) | {"optimizer_parameters": optimizer_fields(one.optimizer)} for one in models]
-        print(json.dumps({"models": shown, "runs": split}))
+        print(json.dumps({"models": shown, "runs": split, "stored_runs": stored}))
         return codes.OK
-    by_name = {one.name: one for one in models}
-    for run, names in split.items():
-        first, *others = map(by_name.pop, names)
+    by_name = {one.name: one for one in models if one.name not in names}
+    for run, parts in split.items():
+        first, *others = map(by_name.pop, parts)
         parameters = first.parameters + sum(one.parameters for one in others)
-        by_name[run] = replace(first, name=f"{run} ({len(names)} fragments)", parameters=parameters)
+        by_name[run] = replace(first, name=f"{run} ({len(parts)} fragments)", parameters=parameters)
     models = [one for _, one in sorted(by_name.items())]
     rows = [
         (escape(one.name), str(one.model), str(one.generation), str(one.parameters), f"{one.ranks_held}/{one.ranks}",
          "open" if one.open else "uninitialized", escape(one.optimizer, SENTENCE_MAX))
         for one in models
     ]  # fmt: skip
-    print("\n".join(listing(("model", "id", "generation", "parameters", "ranks held", "state", "optimizer"), rows)))
+    lines = listing(("model", "id", "generation", "parameters", "ranks held", "state", "optimizer"), rows)
+    overview = runs.overview(stored, terminal_width() if sys.stdout.isatty() else None)
+    print("\n".join(lines + overview if rows or (client and not stored) else overview[1:] or ["no runs"]))
     return codes.OK
 
 
@@ -249,7 +260,7 @@ def _save(values: flags.Values) -> int:
     if suffix not in ("", ".pt", ".pth", ".dcp") or os.path.isdir(values["PATH"]):
         _check_path(values, reading=False)
     with runs.connection(values) as client, progress_bar("saving") as progress:
-        if client is not None and _run_version(client.fragments(name)[0]) is None:
+        if client is not None and not runs.is_run(values, client, name):
             if values["milestone"]:
                 raise CommandError(f"{escape(name)} is not a run", "omit --milestone", code=codes.USAGE)
             saved = client.save(name, values["PATH"], progress=progress, **options)
@@ -261,12 +272,12 @@ def _save(values: flags.Values) -> int:
             )
         else:
             runs.require_torch()
-            versions, version = runs.opened(values, client, name), values["milestone"] or values["step"]
-            saved = versions.save(values["PATH"], version, weights_only=values["weights_only"])
+            name, version = runs.selected(name, values["milestone"], values["step"])
+            saved = runs.opened(values, client, name).save(values["PATH"], version, weights_only=values["weights_only"])
     if values["json"]:
-        print(json.dumps({"model": values["MODEL"], **asdict(saved)}))
+        print(json.dumps({"model": name, **asdict(saved)}))
     else:
-        print(f"saved version {saved.step} of {escape(values['MODEL'])} to {escape(saved.path)}, {saved.size} bytes")
+        print(f"saved version {saved.step} of {escape(name)} to {escape(saved.path)}, {saved.size} bytes")
     return codes.OK
 
 
@@ -310,9 +321,9 @@ def _load_run(values: flags.Values) -> int:
     if not (name := values["name"]):
         raise CommandError("a saved run has no name", "choose one with --name", code=codes.USAGE)
     runs.require_torch()
-    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
-        step, model = runs.opened(values, client, name).load(values["PATH"]).step, client.describe(name)
-    loaded = {"name": name, "model": model.model, "generation": model.generation, "step": step}
+    with runs.connection(values) as client:
+        step, model = runs.opened(values, client, name).load(values["PATH"]).step, client and client.describe(name)
+    loaded = {"name": name, "model": model and model.model, "generation": model and model.generation, "step": step}
     print(json.dumps(loaded) if values["json"] else f"run {escape(name)} will resume at step {step}")
     return codes.OK
 
@@ -321,6 +332,8 @@ def _load(values: flags.Values) -> int:
     path = Path(values["PATH"]).expanduser()
     if path.suffix.lower() in (".pt", ".pth") or path.match("run-*.bin") or os.path.isfile(path / ".metadata"):
         return _load_run(values)
+    if not values["servers"]:
+        raise CommandError("only a saved run can be loaded without servers", "pass --servers", code=codes.USAGE)
     _check_path(values, reading=True)
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client, progress_bar("loading") as progress:
         loaded = client.load(
@@ -351,29 +364,31 @@ def _grow(values: flags.Values) -> int:
 
 def _delete(values: flags.Values) -> int:
     name = values["MODEL"]
-    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
-        if not values["yes"]:
-            _confirm(client, name)
-        if _run_version(client.fragments(name)[0]):
-            runs.opened(values, client, name).delete(force=values["force"])
-        else:
+    with runs.connection(values) as client:
+        if client is not None and not runs.is_run(values, client, name):
+            if not values["yes"]:
+                count = sum(one.spec.parameters for one in client.fragments(name))
+                _confirm(f"{escape(name)}, {count} parameters, on all servers")
             client.delete(name, force=values["force"], timeout=values["timeout"])
+        else:
+            run, version = runs.selected(name)
+            versions = runs.opened(values, client, run)
+            if not values["yes"]:
+                _confirm(escape(name) if version else f"the run {escape(name)}, with all its versions and milestones")
+            versions.delete(force=values["force"]) if version is None else versions.remove(version)
     print(json.dumps({"deleted": name}) if values["json"] else f"deleted {escape(name)}")
     return codes.OK
 
 
-def _confirm(client: Client, name: str) -> None:
+def _confirm(what: str) -> None:
     """Ask the user to confirm the deletion. Raise `CommandError` if the user declines or there is no terminal."""
-    models = client.fragments(name)
-    version = _run_version(models[0])
-    what = f"a run at step {version.version}" if version else f"{sum(one.spec.parameters for one in models)} parameters"
     if not sys.stdin.isatty():
         raise CommandError(
             "cannot ask for confirmation without a terminal",
             "pass --yes to delete without confirmation",
             code=codes.USAGE,
         )
-    print(f"delete {escape(name)}, {what}, on all servers? [y/N] ", end="", file=sys.stderr)
+    print(f"delete {what}? [y/N] ", end="", file=sys.stderr)
     sys.stderr.flush()
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise CommandError("nothing was deleted", code=codes.REFUSED)
@@ -396,10 +411,10 @@ def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
         yield lambda done, total: bar.update(task, completed=done, total=total)
 
 
-LIST = Verb(
-    "List the models of a cluster.",
-    f"example:\n  paramserver model list {SOME}\n",
-    LOOKING,
+LIST = runs.StorageVerb(
+    "List the models and runs of a cluster, or the runs in a storage.",
+    f"examples:\n  paramserver model list {SOME}\n  paramserver model list --storage s3://bucket/runs\n",
+    (*LOOKING, runs.STORAGE),
     "model list",
     _list,
 )
@@ -417,15 +432,15 @@ ROUNDS = Verb(
     "model rounds",
     _rounds,
 )
-SAVE = runs.ReadingVerb(
+SAVE = runs.StorageVerb(
     "Save a checkpoint of a model while it trains: weights, optimizer state, learning rates and tracked state.",
     f"example:\n  paramserver model save digits digits.safetensors {SOME}\n",
-    (MODEL, PATH, SERVERS, STEP, MILESTONE, WEIGHTS_ONLY, runs.STORAGE, TIMEOUT, JSON),
+    (VERSIONED, PATH, SERVERS, STEP, MILESTONE, WEIGHTS_ONLY, runs.STORAGE, TIMEOUT, JSON),
     "model save",
     _save,
     _check_save,
 )
-LOAD = Verb(
+LOAD = runs.StorageVerb(
     "Load a checkpoint as a new model, or replace the model of that name, which must have the same spec.",
     f"example:\n  paramserver model load digits.safetensors --name digits {SOME}\n",
     (FILE, SERVERS, NAME, MAX_ROWS, runs.STORAGE, TIMEOUT, JSON),
@@ -439,10 +454,10 @@ GROW = Verb(
     "model grow",
     _grow,
 )
-DELETE = Verb(
-    "Delete a model on all servers, and the files of a Run.",
-    f"example:\n  paramserver model delete digits {SOME}\n",
-    (MODEL, SERVERS, YES, FORCE, runs.STORAGE, TIMEOUT, JSON),
+DELETE = runs.StorageVerb(
+    "Delete a model on all servers, a Run with its files, or one version or milestone of a Run.",
+    f"examples:\n  paramserver model delete digits {SOME}\n  paramserver model delete gpt@warm --storage runs\n",
+    (VERSIONED, SERVERS, YES, FORCE, runs.STORAGE, TIMEOUT, JSON),
     "model delete",
     _delete,
 )

@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import importlib.util
 import json
+import os
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
@@ -16,32 +17,36 @@ from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb
 from paramserver.cli.codes import CommandError
 from paramserver.cli.connecting import connected, told
 from paramserver.cli.flags import Flag
-from paramserver.cli.text import SENTENCE_MAX, escape, listing
+from paramserver.cli.text import SENTENCE_MAX, escape, listing, table
 
 if TYPE_CHECKING:
     from paramserver.worker.adapters.pytorch.run.store.versions import Versions
     from paramserver.worker.api.client import Client
     from paramserver.worker.cluster.catalogue import Description
+    from paramserver.worker.publish.runs.history import History, Version
+    from paramserver.worker.publish.weights import Weights
 
 SOME = "--servers 127.0.0.1:7101"
-RUN = Flag("MODEL", "the run's name", flags.name_value, metavar="RUN", required=True)
+AT = "add @STEP or @MILESTONE to name one version of a Run"
+RUN = Flag("MODEL", f"the run's name; {AT}", flags.name_value, metavar="RUN", required=True)
 STORAGE = Flag("--storage", "the directory or URL of a Run's files (default: PARAMSERVER_STORAGE)", flags.text_value,
                metavar="LOCATION")  # fmt: skip
-TO = Flag("--to", "the step or milestone to return to", flags.text_value, metavar="VERSION", required=True)
+TO = Flag("--to", "the step or milestone to return to, in place of RUN@VERSION", flags.text_value, metavar="VERSION")
 TIMEOUT = Flag("--timeout", "seconds to wait for the operation", flags.number(0.1, 86_400), 600.0, "SECONDS")
 
 
-class ReadingVerb(Verb):
-    """A command that needs no servers if it has --storage."""
+class StorageVerb(Verb):
+    """A command that needs no servers if it has a storage."""
 
     @staticmethod
     def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, ...]:
-        return tuple(one._replace(required=False) if one == SERVERS and parsed.storage else one for one in known)
+        alone = parsed.storage or os.environ.get("PARAMSERVER_STORAGE", "") not in ("", "servers")
+        return tuple(one._replace(required=False) if one == SERVERS and alone else one for one in known)
 
 
 @contextlib.contextmanager
 def connection(values: flags.Values) -> Iterator[Client | None]:
-    """Like `connected`, but yield None if a `ReadingVerb` has no servers."""
+    """Like `connected`, but yield None if a `StorageVerb` has no servers."""
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) if values["servers"] else told() as client:
         yield client
 
@@ -50,6 +55,54 @@ def opened(values: flags.Values, client: Client | None, name: str) -> Versions:
     from paramserver.worker.adapters.pytorch.run.store.versions import Versions
 
     return Versions(name, servers=client, storage=values["storage"], timeout=values["timeout"])
+
+
+def selected(text: str, *others: int | str | None) -> tuple[str, str | None]:
+    """Split `RUN@VERSION`. `others` are the values of the flags that can also name the version."""
+    name, at, version = text.partition("@")
+    given = {str(one) for one in (version if at else None, *others) if one is not None}
+    if len(given) > 1 or "" in given:
+        raise CommandError(f"{escape(text)} must name one version", "use only RUN@VERSION", code=codes.USAGE)
+    return name, given.pop() if given else None
+
+
+def is_run(values: flags.Values, client: Client | None, text: str) -> bool:
+    """Return whether `text` names a run or its version, on the servers or in the storage."""
+    from paramserver.model.spec import Mode
+    from paramserver.worker.errors import NotFound
+    from paramserver.worker.publish.runs import manifest
+    from paramserver.worker.publish.runs.lists import locate
+
+    if client is None:
+        return True
+    with contextlib.suppress(NotFound):
+        model = client.fragments(text.partition("@")[0] or text)[0]
+        if model.published or model.spec.mode is not Mode.PUBLISHED:
+            return manifest.is_run(model.published)
+    return locate(text.partition("@")[0], _storage(values), None, local=False) is not None
+
+
+def _storage(values: flags.Values) -> str | None:
+    from paramserver.worker.publish.runs.storage import normalized
+
+    return None if values["storage"] is None else normalized(values["storage"])
+
+
+def weights(values: flags.Values, client: Client | None, name: str, version: str | None) -> Weights:
+    """Read the first module of a version, with its stored frozen parameters. Wait for a step that is still to come."""
+    from paramserver.worker.publish.runs import opening
+    from paramserver.worker.publish.runs.reader import read_weights
+    from paramserver.worker.publish.runs.store import Link
+    from paramserver.worker.publish.subscriber import Subscriber
+    from paramserver.worker.publish.weights import Weights
+
+    link = Link(client, values["timeout"])
+    kept = opening.find_run(link, name, _storage(values))
+    if client and kept.published and (values["version"] or 0) > max(one.step for one in kept.versions):
+        Subscriber(client, name).pull(version=values["version"], timeout=values["timeout"])
+    with opening.open_version(link, name, version, _storage(values)) as reader:
+        tensors = link.call(read_weights(reader, frozen=True))
+    return Weights(tensors, reader.manifest.step, kept.published[-1].epoch if kept.published else 1, "")
 
 
 def require_torch() -> None:
@@ -64,22 +117,48 @@ def summary(client: Client, model: Description) -> dict[str, Any]:
 
     work = Kept.on_servers(connection_of(client), model.spec.name)
     kept = client._calls.result(client._calls.start(work, None, "listing the versions"))
-    storage = f"{kept.history.location}/{kept.history.directory}" if kept.history else "servers"
-    found = {"name": kept.name, "step": kept.versions[-1].step, "active": model.ranks[0].held, "storage": storage}
-    return found | {"versions": _as_json(kept.versions)}
+    return _summary(kept.name, kept.versions, kept.history, model.ranks[0].held)
+
+
+def _summary(name: str, versions: Sequence[Version], history: History | None, active: bool | None) -> dict[str, Any]:
+    storage = f"{history.location}/{history.directory}" if history else "servers"
+    return {
+        "name": name,
+        "step": versions[-1].step,
+        "active": active,
+        "storage": storage,
+        "versions": _as_json(versions),
+    }
+
+
+def in_storage(values: flags.Values) -> list[dict[str, Any]]:
+    """Describe the runs in the storage. Whether they have a job is unknown."""
+    from paramserver.worker.publish.runs.lists import all_in, default_storage, name_of
+
+    found = all_in(_storage(values) or default_storage() or "")
+    return [_summary(name_of(one), one.versions, one, None) for one in found]
+
+
+def overview(stored: Sequence[dict[str, Any]], width: int | None) -> list[str]:
+    rows = [
+        (escape(one["name"]), str(one["step"]), age(one["versions"][-1]), str(len(one["versions"])),
+         {True: "running", False: "-", None: "unknown"}[one["active"]], escape(one["storage"], SENTENCE_MAX))
+        for one in stored
+    ]  # fmt: skip
+    return ["", *table(("run", "step", "age", "versions", "job", "storage"), rows, width)] if rows else []
 
 
 def summaries(servers: Sequence[str], names: Sequence[str], timeout_s: float) -> list[dict[str, Any]]:
     """Describe the runs among the published models `names`, as far as the servers respond and permit."""
     import paramserver
     from paramserver.worker import errors
-    from paramserver.worker.publish.runs.manifest import is_run
+    from paramserver.worker.publish.runs import manifest
 
     found = []
     with contextlib.suppress(errors.ParameterServerError), paramserver.connect(servers, timeout=timeout_s) as client:
         for name in names:
             with contextlib.suppress(errors.NotFound, errors.FailedPrecondition):
-                if is_run((model := client.describe(name)).published):
+                if manifest.is_run((model := client.describe(name)).published):
                     found.append(summary(client, model))
     return found
 
@@ -111,32 +190,39 @@ def described(run: dict[str, Any]) -> str:
 
 
 def _versions(values: flags.Values) -> int:
+    from paramserver.worker.publish.runs.history import find, undone
+
+    name, which = selected(values["MODEL"])
     with connection(values) as client:
-        versions = _as_json(opened(values, client, values["MODEL"]).list())
-    print(
-        json.dumps({"name": values["MODEL"], "versions": versions}) if values["json"] else "\n".join(_table(versions))
-    )
+        kept = opened(values, client, name).list()
+        versions = _as_json(kept if which is None else [find(name, kept, which)])
+    print(json.dumps({"name": name, "versions": versions}) if values["json"] else "\n".join(_table(versions)))
+    if which is None and not values["json"] and (later := ", ".join(str(one.step) for one in undone(kept))):
+        print(f"the run was rolled back to step {kept[-1].step}; its next version deletes these steps: {later}")
     return codes.OK
 
 
 def _rollback(values: flags.Values) -> int:
+    name, which = selected(values["MODEL"], values["to"])
+    if which is None:
+        raise CommandError("the version to return to is missing", "pass RUN@VERSION or --to", code=codes.USAGE)
     with connection(values) as client:
-        version = opened(values, client, values["MODEL"]).rollback(values["to"])
-    line = f"run {escape(values['MODEL'])} will resume at step {version.step}"
-    print(json.dumps({"name": values["MODEL"], **asdict(version)}) if values["json"] else line)
+        version = opened(values, client, name).rollback(which)
+    line = f"run {escape(name)} will resume at step {version.step}"
+    print(json.dumps({"name": name, **asdict(version)}) if values["json"] else line)
     return codes.OK
 
 
-VERSIONS = ReadingVerb(
+VERSIONS = StorageVerb(
     "List the kept versions of a Run, beginning with the one from which it resumes.",
     f"examples:\n  paramserver model versions gpt {SOME}\n  paramserver model versions gpt --storage state/runs\n",
     (RUN, *LOOKING, STORAGE),
     "model versions",
     _versions,
 )
-ROLLBACK = Verb(
-    "Make a stopped Run resume from an earlier version. Later versions are deleted, unless they are milestones.",
-    f"example:\n  paramserver model rollback gpt --to 1200 {SOME}\n",
+ROLLBACK = StorageVerb(
+    "Make a stopped Run resume from another version. In files, you can undo this until the job stores a new version.",
+    f"examples:\n  paramserver model rollback gpt@1200 {SOME}\n  paramserver model rollback gpt@best --storage runs\n",
     (RUN, TO, SERVERS, STORAGE, TIMEOUT, JSON),
     "model rollback",
     _rollback,

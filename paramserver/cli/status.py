@@ -109,7 +109,7 @@ def lines(
     out = _health(answers, view, models)
     if own or not stored:
         out += ["", *(table(("model", *MODEL_HEAD), own, width) if own else ["no models yet"])]
-    out += _runs(stored, width)
+    out += runs.overview(stored, width)
     out += table_usage.lines(table_usage.usage(answers), width)
     out += ["", f"cluster {escape(nodes[0].cluster)}" if nodes else "cluster unknown"]
     out += [f"protocol {escape(one)}" for one in sorted({node.protocol for node in nodes})] + [""]
@@ -275,15 +275,6 @@ def _models(nodes: Sequence[NodeSnapshot]) -> list[tuple[str, ...]]:
         row = (escape(model.name), str(model.model), str(model.generation), "open" if model.open else "uninitialized")
         rows.append((*row, str(model.parameters), str(model.view), ranks, shards, shown, _digests(blocks)))
     return rows
-
-
-def _runs(stored: Sequence[dict[str, Any]], width: int | None) -> list[str]:
-    rows = [
-        (escape(one["name"]), str(one["step"]), runs.age(one["versions"][-1]), str(len(one["versions"])),
-         "running" if one["active"] else "-", escape(one["storage"], SENTENCE_MAX))
-        for one in stored
-    ]  # fmt: skip
-    return ["", *table(("run", "step", "age", "versions", "job", "storage"), rows, width)] if rows else []
 
 
 def _ranks(ranks: Sequence[RankSnapshot]) -> str:

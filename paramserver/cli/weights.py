@@ -126,7 +126,7 @@ def _rollback(values: flags.Values) -> int:
     with connected(values) as client:
         # Check that the name exists. If it did not, the `Publisher` below would create it instead of failing.
         if is_run(client.describe(name).published):
-            hint = f"use `paramserver model rollback {escape(name)} --to {values['to']}`"
+            hint = f"use `paramserver model rollback {escape(name)}@{values['to']}`"
             raise CommandError(f"{escape(name)} is a run, not published weights", hint, code=codes.REFUSED)
         with Publisher(client, name) as publisher:
             made = publisher.rollback(values["to"])

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
+from typing import BinaryIO
 
 import numpy as np
 
@@ -13,6 +15,7 @@ from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.checkpoints import TORCH, reading
 from paramserver.worker.publish.compression import KEY, Compression, TensorReport, compress, decompress
 from paramserver.worker.publish.contents import NamedTensors
+from paramserver.worker.publish.runs.storage import UNSUPPORTED
 from paramserver.worker.publish.weights import Weights
 
 
@@ -23,12 +26,27 @@ def check_target(path: str | os.PathLike[str]) -> Path:
     return check_path(path, reading=False, library=False)
 
 
+def write_file(path: Path, write: Callable[[BinaryIO], object]) -> None:
+    """Write a file atomically. A mounted bucket cannot rename, but shows a new file only once it is closed."""
+    try:
+        with replacing(path) as temporary, temporary.open("wb") as file:
+            write(file)
+    except OSError as error:
+        if error.errno not in UNSUPPORTED or path.exists():
+            raise
+        try:
+            with path.open("wb") as file:
+                write(file)
+        except BaseException:
+            path.unlink(missing_ok=True)
+            raise
+
+
 def export(weights: Weights, path: Path, how: Compression) -> list[TensorReport]:
     """Write the file atomically. Raises InvalidArgument, NonFinite, CheckpointError."""
     data, reports = compress(weights, how)
     try:
-        with replacing(path) as temporary:
-            temporary.write_bytes(data)
+        write_file(path, lambda file: file.write(data))
     except OSError as error:
         cause = f"{str(path)!r} could not be written: {error.strerror or error}"
         raise CheckpointError(cause, "nothing was changed") from None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from urllib.parse import unquote
 
@@ -61,7 +61,7 @@ def newest_list(files: Storage, recorded: History | None = None) -> tuple[Histor
     if found is None and (orphans := versions_among(files, names)):
         raise CheckpointError(
             f"{files.url} has versions, such as {orphans[0]}, but its list of them is missing or corrupted",
-            f"restore the file {LIST}* or {COPY}*, or move the directory away to begin again",
+            f"restore the file {LIST}* or {COPY}*, or delete the run with `paramserver model delete --force`",
         )
     return found and replace(found, location=files.location, directory=files.directory), names
 
@@ -92,6 +92,16 @@ def directories(location: str, name: str | None = None) -> list[Storage]:
 
 def name_of(history: History) -> str:
     return history.name or unquote(history.directory.rsplit("-", 2)[0])
+
+
+def all_in(location: str) -> Iterator[History]:
+    """Yield the list of each run that has a version, and warn about those that cannot be read."""
+    for files in directories(location):
+        try:
+            if (found := newest_list(files)[0]) and found.versions:
+                yield found
+        except CheckpointError as error:
+            log.warning("%s", error.cause)
 
 
 def find_in(location: str, name: str, recorded: History | None = None) -> History | None:

@@ -22,11 +22,11 @@ from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.file_store import FileShares, FileStore, delete_files
 from paramserver.worker.publish.runs.history import History, Version, find
 from paramserver.worker.publish.runs.kept import Kept
-from paramserver.worker.publish.runs.lists import default_storage, locate
+from paramserver.worker.publish.runs.lists import default_storage, directories, locate
 from paramserver.worker.publish.runs.manifest import Manifest, unframed
 from paramserver.worker.publish.runs.reader import RunReader, ServerReader
 from paramserver.worker.publish.runs.server_store import ServerShares, ServerStore
-from paramserver.worker.publish.runs.storage import SERVERS, prefix_of
+from paramserver.worker.publish.runs.storage import SERVERS, Storage, prefix_of
 from paramserver.worker.publish.runs.store import Link, Shares, Store
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 
@@ -162,30 +162,35 @@ def delete_run(link: Link, name: str, storage: str | None, *, force: bool) -> No
     """Delete a run on the servers, and then its files. If the latter fails, a call with the storage can repeat it."""
     known = on_servers(link, name)
     try:
-        kept = find_run(link, name, storage)
+        history = find_run(link, name, storage).history
     except CheckpointError as error:
-        if not (force and known.published):
+        found = directories(place, name) if force and (place := storage or default_storage()) else []
+        if len(found) == 1 and (known.history is None or known.history.directory == found[0].directory):
+            history = History(found[0].location, found[0].directory)  # The run's list cannot be read.
+        elif force and known.published:
+            history = None
+            log.warning("no files of run %r were deleted: %s", name, error.cause)
+        else:
             raise CheckpointError(f"nothing was deleted: {error.cause}", error.hint) from None
-        log.warning("no files of run %r were deleted: %s", name, error.cause)
-        kept = Kept(name)
-    if link.client is not None:
-        with contextlib.suppress(*[NotFound] * (kept.history is not None)):
-            if known.published or _is_placeholder(link.client, name):
-                link.client.delete(name, force=force, timeout=link.timeout)
-    if kept.history is None:
+    if link.client is not None and (known.published or _is_placeholder(link.client, name)):
+        link.client.delete(name, force=force, timeout=link.timeout)
+    if history is None:
         return
+    files = Storage(history.location, history.directory)
     try:
-        others = delete_files(kept.files)
+        others = delete_files(files)
     except CheckpointError as error:
-        hint = f"check the storage and its permissions, and repeat the deletion with --storage {kept.files.url}"
+        hint = f"check the storage and its permissions, and repeat the deletion with --storage {files.url}"
         raise CheckpointError(f"the files of run {name!r} remain: {error.cause}", hint) from None
     if others:
-        log.warning("%s remains, because it has files that are not the run's: %s", kept.files.url, ", ".join(others))
-    if known.history and known.history.location != kept.history.location:
+        log.warning("%s remains, because it has files that are not the run's: %s", files.url, ", ".join(others))
+    if known.history and known.history.location != history.location:
         log.warning("the files of run %r in %s were not deleted", name, known.history.location)
 
 
 def _is_placeholder(client: Client, name: str) -> bool:
     """Return whether the servers have only the lease of a job that has not reported a version."""
-    model = client.describe(name)
-    return model.spec.mode is Mode.PUBLISHED and not model.published
+    with contextlib.suppress(NotFound):
+        model = client.describe(name)
+        return model.spec.mode is Mode.PUBLISHED and not model.published
+    return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from abc import ABC, abstractmethod
 from bisect import bisect_right
@@ -35,6 +36,8 @@ from paramserver.worker.publish.runs.manifest import (
 from paramserver.worker.publish.runs.storage import MANIFEST, SHARE, VERSION, Storage
 from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.pull.puller import Puller, PullTarget
+
+log = logging.getLogger("paramserver")
 
 BATCH_BLOCKS = 32
 """The number of blocks that are downloaded at once, which limits the temporary memory."""
@@ -179,18 +182,29 @@ class FileReader(RunReader):
         return await run_in_thread(partial(self._read, blocks))
 
 
-async def read_weights(reader: RunReader) -> NamedTensors:
-    """Return the complete tensors of the run's first module, with the buffers of the first rank that has them."""
+async def read_weights(reader: RunReader, *, frozen: bool = False) -> NamedTensors:
+    """Return the complete tensors of the run's first module, with the buffers of the first rank that has them.
+
+    With `frozen`, include the stored frozen parameters that have never changed, and warn about those not stored.
+    """
     if (name := reader.manifest.weights) is None:
         raise InvalidArgument("the run has no weights", "pass a torch.nn.Module to Run")
     keys = [objects[name] for objects in reader.manifest.objects]
     found = await reader.descriptions(keys)
     check_stages(name, ranks := [found[key] for key in keys])
-    trained = [(rank, rank["state"].keys() - rank["facts"].get("unchanged", ())) for rank in ranks]
+    trained = [(rank, rank["state"].keys() - (() if frozen else rank["facts"].get("unchanged", ()))) for rank in ranks]
+    if frozen:
+        warn_if_omitted(name, ranks)
     paths = dict.fromkeys(path for rank, names in trained for path in rank["tensors"] if path in names)
     parts = {path: distinct_parts(ranks, path) for path in paths}
     blobs = await reader.fill(Blobs(reader.manifest, (part.blob for some in parts.values() for part in some)))
     return await run_in_thread(partial(_joined, parts, blobs))
+
+
+def warn_if_omitted(name: str, ranks: Sequence[Mapping[str, Any]]) -> None:
+    if omitted := {key for one in ranks for key in one["facts"].get("omitted", ())}:
+        message = "the version lacks %d large frozen parameters of %s, such as %r; load it with strict=False"
+        log.warning(message + " into a module that has them", len(omitted), name, min(omitted))
 
 
 def _joined(tensors: Mapping[str, Sequence[StoredTensor]], blobs: Blobs) -> NamedTensors:

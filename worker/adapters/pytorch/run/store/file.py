@@ -7,10 +7,10 @@ entries' tensors instead of repeating them. `saved` reads it.
 from __future__ import annotations
 
 import copy
-import logging
 import secrets
 import shutil
 import sys
+import tempfile
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -18,7 +18,6 @@ from typing import Any
 
 import torch
 
-from paramserver.common.atomic_files import replacing
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.resume.nested import replace_tensors, tensors_in
 from paramserver.worker.adapters.pytorch.run.state.restore import Call, TensorPlan
@@ -26,10 +25,10 @@ from paramserver.worker.adapters.pytorch.run.state.state import RANDOM
 from paramserver.worker.api import plain_data
 from paramserver.worker.checkpoint.save import Saved
 from paramserver.worker.errors import CheckpointError, InvalidArgument
+from paramserver.worker.publish.export import write_file
 from paramserver.worker.publish.runs.manifest import StoredTensor, check_stages, distinct_parts
-from paramserver.worker.publish.runs.reader import Blobs, RunReader
-
-log = logging.getLogger("paramserver")
+from paramserver.worker.publish.runs.reader import Blobs, RunReader, warn_if_omitted
+from paramserver.worker.publish.runs.storage import UNSUPPORTED
 
 EXTRA, FORMAT = ".run", 1
 SUFFIXES = (".pt", ".pth")
@@ -75,9 +74,7 @@ def _joined(name: str, ranks: Ranks, by_name: bool) -> Any:
         state = type(ranks[0]["values"])()
         for one in ranks:
             state.update((key, value) for key, value in one["values"].items() if key not in state)
-        if omitted := {key for one in ranks for key in _fact(one, "omitted")}:
-            message = "the version lacks %d large frozen parameters of %s, such as %r; load it with strict=False"
-            log.warning(message + " into a module that has them", len(omitted), name, min(omitted))
+        warn_if_omitted(name, ranks)
         return state
     stages = list({repr(_fact(one, "groups")): one for one in reversed(ranks)}.values())
     stages.sort(key=lambda stage: next(at for at, one in enumerate(ranks) if one is stage))
@@ -161,8 +158,7 @@ def save(reader: RunReader, call: Call, path: Path, *, weights_only: bool) -> Sa
         state = _joined(weights, _read(reader, call, [weights])[weights], by_name=False)
     try:
         if is_file:
-            with replacing(path) as temporary, temporary.open("wb") as file:
-                torch.save(state, file)
+            write_file(path, lambda file: torch.save(state, file))
         else:
             _save_distributed(state, path)
     except (OSError, RuntimeError) as error:
@@ -175,13 +171,26 @@ def _save_distributed(state: dict[str, Any], path: Path) -> None:
     from torch.distributed.checkpoint.api import CheckpointException
     from torch.distributed.checkpoint.state_dict_saver import save
 
+    def write(directory: Path) -> None:
+        try:
+            with warnings.catch_warnings(action="ignore"):  # PyTorch warns that there is only one process.
+                save(state, checkpoint_id=directory, no_dist=True)
+        except CheckpointException as error:
+            cause = error.failures[0][0]
+            raise cause if isinstance(cause, OSError) else RuntimeError(cause) from None
+
     (temporary := path.absolute().with_name(f".{path.name}.{secrets.token_hex(6)}.tmp")).mkdir()
     try:
-        with warnings.catch_warnings(action="ignore"):  # PyTorch warns that there is only one process.
-            save(state, checkpoint_id=temporary, no_dist=True)
+        write(temporary)
         temporary.rename(path)
-    except CheckpointException as error:
-        raise RuntimeError(error.failures[0][0]) from None
+    except OSError as error:
+        if error.errno not in UNSUPPORTED:
+            raise
+        with tempfile.TemporaryDirectory() as local:  # A mounted bucket cannot rename, so `.metadata` goes last.
+            write(Path(local))
+            path.mkdir()
+            for one in sorted(Path(local).iterdir(), reverse=True):
+                shutil.copyfile(one, path / one.name)
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
 
