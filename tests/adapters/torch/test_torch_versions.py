@@ -14,7 +14,6 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -27,14 +26,17 @@ from paramserver import errors
 from paramserver.cli import main
 from paramserver.lab.cluster import PARAMSERVER, Cluster, ServerOptions, wait_for
 from paramserver.torch import Run, Versions
-from paramserver.worker.adapters.pytorch.run.store.origins import shared_storage
+from paramserver.worker.publish.runs import opening
 from paramserver.worker.publish.runs import storage as storage_module
-from paramserver.worker.publish.runs.kept import Kept
-from paramserver.worker.publish.runs.writer import RunWriter
+from paramserver.worker.publish.runs.server_store import ServerStore
+from paramserver.worker.publish.runs.storage import Storage
+from paramserver.worker.publish.runs.store import Link
 from tests.adapters.forked.python import python
 from tests.adapters.torch.runs import Crash, Training, digest, train
-from tests.adapters.torch.s3 import SECRET
+from tests.adapters.torch.s3 import KEY, SECRET
 from tests.adapters.torch.s3 import s3 as s3
+from tests.unit.worker.runs.mocks import upload
+from tests.unit.worker.runs.months import play
 
 COMPAT = Path(__file__).parents[2] / "compat"
 PIPELINE = """
@@ -142,8 +144,9 @@ def test_a_rollback_resumes_exactly_and_keeps_later_milestones(one_server, name,
         assert "model rollback" in command("weights", "rollback", name, "--to", 2, code=3)
         assert "resume at step 2" in command("model", "rollback", name, "--to", 2)
         assert next(following).version == 2
-    assert (kept(name, one_server), steps_in(store)) == ([(1,), (4, "late"), (2,)], [1, 2, 4])
+    assert (kept(name, one_server), steps_in(store)) == ([(1,), (3,), (4, "late"), (5,), (2,)], [1, 2, 3, 4, 5])
     assert fit(name, one_server, 3) == (2, {3: seen[3]})
+    assert (kept(name, one_server), steps_in(store)) == ([(1,), (4, "late"), (2,), (3,)], [1, 2, 3, 4])
     assert fit(name, one_server, 4, lr=0.01, accept_changes=True)[1][4] != seen[4]
     with Versions(name, servers=one_server) as versions:
         assert digest(versions.read("late")["net"].values()) == seen[4]
@@ -228,15 +231,19 @@ def test_foreign_edited_and_executable_files_are_rejected(one_server, name, stor
 
 
 @pytest.mark.parametrize("width", [4, 1 << 21])
-def test_a_saved_file_has_small_frozen_parameters_and_names_the_others(one_server, name, store, caplog, width):
+def test_a_saved_file_has_small_frozen_parameters_and_names_the_others(one_server, name, store, caplog, command, width):
     job = small()
     job["net"].base = nn.Parameter(torch.ones(width), requires_grad=False)
     with Run(name, servers=one_server, storage=store, **job) as run:
         [take_step(**job) for _ in run.steps(1)]
     with Versions(name, storage=store) as versions:
         versions.save(store / "weights.pt", weights_only=True)
+    command("model", "export", f"{name}@1", store / "weights.safetensors", "--storage", store, servers=None)
+    assert paramserver.load_weights(store / "weights.safetensors").keys() == torch.load(store / "weights.pt").keys()
     missing = job["net"].load_state_dict(torch.load(store / "weights.pt"), strict=False).missing_keys
-    assert missing == ["base"] * (width > 4) == re.findall(r"lacks 1 large frozen .* such as '(\w+)'", caplog.text)
+    assert (
+        missing * 2 == ["base"] * 2 * (width > 4) == re.findall(r"lacks 1 large frozen .* such as '(\w+)'", caplog.text)
+    )
 
 
 def test_objects_may_have_the_names_of_options(one_server, name):
@@ -357,42 +364,55 @@ def test_leaders_that_die_at_each_stage_lose_no_version(name, store, monkeypatch
             assert [digest(versions.read(one)["net"].values()) for one in ("first", "last")] == [seen[1], seen[4]]
 
 
-def test_a_directory_that_only_rank_0_sees_is_rejected(store):
-    group = SimpleNamespace(decide=lambda function: function(), collect=lambda function: [function(), False])
-    with pytest.raises(errors.FailedPrecondition, match="rank 1 does not see the files"):
-        shared_storage(group, str(store), "job-00000000-1", "0-1-00")
-    assert steps_in(store) == []
+def test_a_rank_notices_that_it_sees_another_directory(store, tmp_path):
+    (own := opening.open_store(Link(None, 1), "job", str(store), None)).take_over()
+    assert opening.shares_at(None, own.address).is_visible()
+    assert not opening.shares_at(None, (str(tmp_path), *own.address[1:])).is_visible()
 
 
-def test_a_superseded_job_neither_commits_nor_deletes(one_server, name, store):
-    """The old job has already decided what to delete when its successor stores versions."""
+def test_a_job_on_another_cluster_takes_over_and_the_first_stops_with_the_cause(one_server, name, store):
+    """The second cluster knows nothing of the run. Afterwards, the first cluster has an old copy of the list."""
+    with Cluster(1) as cluster, Run(name, servers=one_server, storage=store, every=1, **(job := small())) as old:
+        [take_step(**job) for _ in old.steps(1)]
+        old.keep("warm")
+        assert fit(name, cluster.endpoints, 3, storage=store)[0] == 1
+        with pytest.raises(errors.RankTaken, match=r"another job .* at step 3"):
+            [take_step(**job) for _ in old.steps(9)]
+    assert (kept(name, one_server), steps_in(store)) == ([(1, "warm"), (2,), (3,)], [1, 2, 3])
+    assert fit(name, one_server, 3) == (3, {})
     with paramserver.connect(one_server) as client:
-        with Run(name, servers=client, storage=store, keep=1, **(job := small())) as old:
-            [take_step(**job) for _ in old.steps(1)]
-            tidy = old._job._call(old._job._writer.unlisted())
-            with ThreadPoolExecutor(1) as pool:
-                pool.submit(fit, name, client, 3).result()
-            tidy()
-            with pytest.raises(errors.RankTaken, match="another job"):
-                [take_step(**job) for _ in old.steps(9)]
-    assert steps_in(store) == [one[0] for one in kept(name, one_server)] == [1, 2, 3]
-    assert kept(name, None, storage=store) == [(1,), (2,), (3,)]
+        assert paramserver.Subscriber(client, name).pull().version == 3
 
 
-def test_files_of_an_ended_lease_are_uploaded_again(one_server, name, store, monkeypatch, caplog):
-    """A later holder of the lease may have deleted them, although it has stored nothing."""
-    add, calls = RunWriter.add, []
+def test_a_version_counts_although_the_servers_miss_it(one_server, name, store, monkeypatch, caplog):
+    def unreachable(*_):
+        raise errors.Unavailable("no leader")
 
-    async def after_a_pause(writer, *arguments):
-        if not calls:
-            await writer._lease.claim_again()
-        calls.append(arguments[0])
-        await add(writer, *arguments)
+    fit(name, one_server, 1, storage=store, keep=1)
+    monkeypatch.setattr(ServerStore, "report", unreachable)
+    fit(name, one_server, 2, keep=1)
+    assert (kept(name, one_server), "could not report" in caplog.text) == ([(2,)], True)
+    with paramserver.connect(one_server) as client, pytest.raises(errors.CheckpointError, match="no longer does"):
+        paramserver.Subscriber(client, name).pull()
 
-    monkeypatch.setattr(RunWriter, "add", after_a_pause)
-    fit(name, one_server, 1, storage=store)
-    assert "lease expired" in caplog.text
-    assert [one.name for one in store.glob("*/1-*")] == calls[1:]
+
+def test_a_run_on_the_servers_is_not_replaced_by_a_namesake_in_the_storage(one_server, name, store):
+    fit(name, one_server, 2)
+    (other := opening.open_store(Link(None, 1), name, str(store), None)).take_over()
+    upload(other, 5, 5)
+    with pytest.raises(errors.FailedPrecondition, match=r"at step 2 on the servers.*at step 5"):
+        fit(name, one_server, 3, storage=store)
+    assert kept(name, one_server) == [(2,)]
+
+
+def test_a_version_is_deleted_while_its_job_runs(one_server, name, store, command):
+    def after(run, step):
+        if step == 4:
+            run.flush()
+            command("model", "delete", f"{name}@1", "--yes")
+
+    fit(name, one_server, 5, after, storage=store)
+    assert steps_in(store) == [one[0] for one in kept(name, one_server)] == [2, 3, 4, 5]
 
 
 def test_readers_open_a_url_or_a_remote_clusters_path_only_with_consent(
@@ -403,30 +423,28 @@ def test_readers_open_a_url_or_a_remote_clusters_path_only_with_consent(
     assert "PARAMSERVER_STORAGE" in command("model", "export", name, tmp_path / "w.safetensors", code=3)
     assert "PARAMSERVER_STORAGE" in command("model", "delete", name, "--yes", code=3)
     fit(f"{name}-local", one_server, 1, storage=tmp_path)
-    with paramserver.connect(one_server) as client, Versions(f"{name}-local", servers=client) as versions:
-        run = versions._kept()
-        remote = SimpleNamespace(cluster=SimpleNamespace(nodes={1: SimpleNamespace(address="server.invalid:7101")}))
+    with paramserver.connect(one_server) as client:
+        remote = replace(opening.on_servers(Link(client, 60), f"{name}-local"), local=False)
         with pytest.raises(errors.FailedPrecondition, match="keeps its versions in"):
-            replace(run, to=remote).files(None)
+            remote.in_storage(None)
     monkeypatch.setenv("PARAMSERVER_STORAGE", url)
     command("model", "export", name, tmp_path / "w.safetensors")
     command("model", "delete", name, "--yes")
 
 
-def test_a_run_is_shown_backed_up_and_deleted_beside_a_namesake(
-    one_server, name, store, tmp_path, command, monkeypatch
-):
-    """Two clusters keep a run of the same name in one directory. The backup of one moves it to other storage."""
-    fit(name, one_server, 1, storage=store)
+def test_a_run_is_shown_backed_up_and_deleted(one_server, name, store, tmp_path, command, monkeypatch):
+    """The backup moves the run to other storage. A later restore leaves that storage's newer step alone."""
     with Cluster(1, options=ServerOptions(metrics=True)) as cluster:
         own = {"servers": cluster.endpoints}
         seen = fit(name, cluster.endpoints, 4, storage=store)[1]
         fit("elsewhere", cluster.endpoints, 1, storage=f"memory://{name}")
         command("model", "rollback", name, "--to", 3, **own)
         shown = json.loads(command("model", "show", name, "--json", **own))
-        assert (shown["step"], [one["step"] for one in shown["versions"]], shown["active"]) == (3, [1, 2, 3], False)
+        assert (shown["step"], [one["step"] for one in shown["versions"]], shown["active"]) == (3, [1, 2, 4, 3], False)
         assert [one["step"] for one in json.loads(command("status", "--json", **own))["runs"]] == [1, 3]
-        assert re.search(rf"{name} +3 +\d+ \w+ +3 ", command("status", **own))
+        assert re.search(rf"{name} +3 +\d+ \w+ +4 ", command("status", **own))
+        rows = [one.split()[:2] for one in command("model", "list", **own).splitlines()]
+        assert rows == [["run", "step"], ["elsewhere", "1"], [name, "3"]]
         opener, address = urllib.request.build_opener(urllib.request.ProxyHandler({})), cluster.metrics_addresses[1]
         with opener.open(f"http://{address}/metrics") as page:
             metrics = dict(line.rsplit(" ", 1) for line in page.read().decode().splitlines() if f'"{name}"' in line)
@@ -434,32 +452,34 @@ def test_a_run_is_shown_backed_up_and_deleted_beside_a_namesake(
             metrics[f'paramserver_run_{one}{{model="{name}"}}']
             for one in ("step", "versions", "version_timestamp_seconds")
         )
-        assert list(map(float, figures)) == [3, 3, int(shown["versions"][-1]["time"])]
+        assert list(map(float, figures)) == [3, 4, int(shown["versions"][-1]["time"])]
         with opener.open(f"http://{address}/state") as page:
             (card,) = (one for one in json.load(page)["models"] if one["name"] == name)
-        assert [one["version"] for one in card["versions"]] == [3, 2, 1]
-        assert "several runs" in command("model", "versions", name, "--storage", store, servers=None, code=2)
+        assert [one["version"] for one in card["versions"]] == [3, 4, 2, 1]
         assert "elsewhere: NOT INCLUDED" in command("backup", "create", tmp_path / "backup", **own)
         command("model", "delete", name, "--yes", **own)
-    assert steps_in(store) == [1]
+    assert os.listdir(store) == []
     monkeypatch.setenv("PARAMSERVER_STORAGE", str(tmp_path / "new"))
     with Cluster(1) as cluster:
         for _ in range(2):
             command("backup", "restore", tmp_path / "backup", servers=cluster.endpoints)
         assert fit(name, cluster.endpoints, 4) == (3, {4: seen[4]})
+    with Cluster(1) as cluster:
+        for _ in range(2):
+            assert "step 4 of a run" in command("backup", "restore", tmp_path / "backup", servers=cluster.endpoints)
     assert steps_in(tmp_path / "new") == [3, 4]
     command("model", "load", next(tmp_path.glob("backup/run-*")), "--name", f"{name}-copy")
     assert fit(f"{name}-copy", one_server, 4) == (3, {4: seen[4]})
 
 
 def test_a_run_survives_kills_of_its_s3_server(one_server, name, s3, monkeypatch, caplog, command):
-    """MinIO is killed before a share, a manifest, the list's copy and a deletion, and returns after each failure."""
-    url, stages = "s3://bucket/runs", ["write share", "write manifest", "write history", "remove -"]
+    """MinIO is killed before a share, a manifest, a list and a deletion, and returns after each failure."""
+    url, stages = "s3://bucket/runs", ["write share", "write manifest", "create list", "remove -0-"]
 
     def failing(method):
         def call(files, path="", *data):
             verb, _, part = stages[0].partition(" ") if stages else ("", "", "")
-            if verb != method.__name__ or part not in path or path.startswith("0-"):  # Spare the check at the start.
+            if verb != method.__name__ or part not in path or path == "list-1":
                 return method(files, path, *data)
             stages.pop(0)
             s3.kill()
@@ -470,18 +490,68 @@ def test_a_run_survives_kills_of_its_s3_server(one_server, name, s3, monkeypatch
 
         return call
 
-    for method in (storage_module.Storage.write, storage_module.Storage.remove):
+    for method in (Storage.write, Storage.create, Storage.remove):
         monkeypatch.setattr(storage_module.Storage, method.__name__, failing(method))
     seen = fit(f"{name}-plain", one_server, 7)[1]
     for count in range(1, 7):
         assert fit(name, one_server, count, storage=url, keep=1) == (count - 1, {count: seen[count]})
     assert (stages, "could not store" in caplog.text, "could not delete" in caplog.text) == ([], True, True)
     assert fit(name, one_server, 7, storage=url, keep=1) == (6, {7: seen[7]})
-    files = Kept.in_files(name, url).files(None)
-    assert sorted(one.partition("-")[0] for one in files.names()) == ["7", "history"]
+    files = opening.find_run(Link(None, 1), name, url).files
+    assert sorted(one.partition("-")[0] for one in files.names()) == ["7", "history", "list"]
     assert SECRET not in caplog.text + command("model", "show", name, "--json") + command("status")
     command("model", "delete", name, "--yes", "--storage", url)
     assert files.names() == []
+
+
+@pytest.mark.parametrize("protocol", ["local", "memory"])
+def test_versions_expire_at_a_url_with_directories_or_brackets(tmp_path, protocol):
+    url = f"{protocol}://{tmp_path}/layers=[1,2]"
+    (own := opening.open_store(Link(None, 1), "job", url, 1)).take_over()
+    [upload(own, step, step) for step in (1, 2)]
+    assert sorted(one.partition("-")[0] for one in own.files.names()) == ["2", "history", "list"]
+    opening.delete_run(Link(None, 1), "job", url, force=False)
+    assert own.files.names() == []
+
+
+def test_s3_creates_exclusively_gets_equal_parts_reports_refusals_and_rereads_credentials(s3, tmp_path, monkeypatch):
+    """The credentials move to a file, which first has a secret that the server rejects."""
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file := tmp_path / "credentials"))
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    file.write_text(f"[default]\naws_access_key_id = {KEY}\naws_secret_access_key = expired\n")
+    files = Storage("s3://bucket/runs")
+    with pytest.raises(errors.CheckpointError, match="cannot delete"):
+        files.remove("list-1")
+    file.write_text(file.read_text().replace("expired", SECRET))
+    assert [files.create("list-1", b"first"), files.create("list-1", b"second")] == [True, False]
+    assert files.read("list-1") == b"first"
+    monkeypatch.setattr(storage_module, "PART_BYTES", 5 << 20)
+    files.write("share-0", bytes(11 << 20))
+    assert files._remote.info(f"{files.url}/share-0")["ETag"].endswith('-3"')
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("seed", range(8))
+def test_no_sequence_of_actions_and_accidents_breaks_a_promise_on_s3(s3, monkeypatch, seed):
+    print(counts := play("s3://bucket", monkeypatch, 25, seed))
+    assert counts["sequences"] >= 25
+
+
+@pytest.mark.parametrize("path", ["saved.pt", "directory"])
+def test_a_version_is_saved_to_a_mount_that_cannot_rename(one_server, name, store, monkeypatch, path):
+    def rename(source, target, real=os.rename):
+        if str(target).startswith(str(store)):
+            raise OSError(errno.ENOSYS, "Function not implemented")
+        real(source, target)
+
+    seen = fit(name, one_server, 2, storage=store)[1]
+    for function in ("rename", "replace"):
+        monkeypatch.setattr(os, function, rename)
+    with Versions(name, storage=store) as versions:
+        versions.save(store / path, 1)
+    assert fit(f"{name}-new", one_server, 2, start_from=store / path) == (1, {2: seen[2]})
 
 
 def test_files_in_the_first_formats_are_read(one_server, name, store):
@@ -490,6 +560,8 @@ def test_files_in_the_first_formats_are_read(one_server, name, store):
         assert [(one.step, one.names) for one in versions.list()] == [(1, ("first",)), (2, ())]
         assert versions.read("first")["values"]["weights"].tolist() == [1, 2, 3]
     with Run(name, servers=one_server, start_from=COMPAT / "run-saved-1.pt", values=(values := {})) as run:
+        assert (run.step, values["weights"].tolist()) == (2, [2, 3, 4])
+    with Run("old", servers=one_server, storage=store, values=(values := {})) as run:
         assert (run.step, values["weights"].tolist()) == (2, [2, 3, 4])
 
 

@@ -58,12 +58,18 @@ def newest_list(files: Storage, recorded: History | None = None) -> tuple[Histor
     unadopted = recorded and not recorded.sequence and not (found and (found.sequence or found.continues(recorded)))
     if recorded and unadopted and recorded.versions[-1].path in names:
         found = recorded
+    return found and replace(found, location=files.location, directory=files.directory), names
+
+
+def _run_in(files: Storage, recorded: History | None = None) -> History | None:
+    """Return the list if it has a version. Versions without a list must not pass for a new run."""
+    found, names = newest_list(files, recorded)
     if found is None and (orphans := versions_among(files, names)):
         raise CheckpointError(
             f"{files.url} has versions, such as {orphans[0]}, but its list of them is missing or corrupted",
             f"restore the file {LIST}* or {COPY}*, or delete the run with `paramserver model delete --force`",
         )
-    return found and replace(found, location=files.location, directory=files.directory), names
+    return found if found and found.versions else None
 
 
 def _newest(files: Storage, names: Sequence[str]) -> History | None:
@@ -98,7 +104,7 @@ def all_in(location: str) -> Iterator[History]:
     """Yield the list of each run that has a version, and warn about those that cannot be read."""
     for files in directories(location):
         try:
-            if (found := newest_list(files)[0]) and found.versions:
+            if found := _run_in(files):
                 yield found
         except CheckpointError as error:
             log.warning("%s", error.cause)
@@ -108,7 +114,7 @@ def find_in(location: str, name: str, recorded: History | None = None) -> Histor
     """Return the list of the run with this name, or None if the storage has no version of it."""
     all_files = directories(location, name)
     own = [one for one in all_files if recorded and one.directory == recorded.directory]
-    found = [one for files in own or all_files if (one := newest_list(files, recorded)[0]) and one.versions]
+    found = [one for files in own or all_files if (one := _run_in(files, recorded))]
     if len(found) > 1:
         runs = ", ".join(f"{one.directory} at step {one.versions[-1].step}" for one in found)
         cause = f"{location} has several runs named {name!r}: {runs}"
