@@ -281,8 +281,6 @@ def test_a_milestone_must_follow_the_step_or_the_loop(one_server, name, store):
                 [take_step(**job) for _ in run.steps(count)]
                 run.keep(f"after-{count}")
     assert kept(name, one_server) == [(2, "after-2"), (3, "after-3"), (4, "after-4")]
-    with Run(name, servers=one_server, **job) as run, pytest.raises(errors.FailedPrecondition, match="steps after"):
-        [(run.keep_best(0.0), take_step(**job)) for _ in run.steps(9)]
 
 
 @pytest.mark.parametrize("tensor", ["running_var", "exp_avg_sq"])

@@ -157,9 +157,12 @@ class FileStore(Store):
                 message = "run %r has step %d in its storage, but could not report that to the servers: %s"
                 log.warning(message, self.name, history.versions[-1].step, error.cause)
 
-    def _own(self, history: History) -> History:
+    def _check_lease(self) -> None:
         if self._servers is not None:
             self._servers.check_lease()
+
+    def _own(self, history: History) -> History:
+        self._check_lease()
         if history.job != self._job:
             step = history.versions[-1].step if history.versions else 0
             raise RankTaken(
@@ -201,6 +204,7 @@ class FileStore(Store):
 
     def take_over(self) -> None:
         def change(old: History) -> History:
+            self._check_lease()
             identity = self._inherited[-1].digest if self._inherited and not old.head else old.identity
             return old if old.job == self._job else replace(old, job=self._job, identity=identity).retagged()
 

@@ -190,6 +190,7 @@ class Operator(RuleBasedStateMachine):
 
         self.fence(run, False)
         if (outcome := self.attempt(run, work, fault=fault)) is not None:
+            self.fence(run, False)
             if isinstance(outcome, errors.ResourceExhausted):
                 assert self.faults.free is not None
                 assert not reserve or self.interrupted
