@@ -63,6 +63,7 @@ class FileStore(Store):
         self._settled, self._has_stored = True, False
         self._offered: set[str] = set()
         """The uploads that an unconfirmed list may name."""
+        self._abandoned: set[str] = set()
         self._deleted: set[str] = set()
         """A storage may go on listing a directory that has been emptied."""
         self._copied: History | None = None
@@ -255,15 +256,16 @@ class FileStore(Store):
         def add(old: History) -> History:
             if self._own(old).lists(target):
                 return old
-            if tag_of(target) != old.tag:
-                raise Unavailable(f"another version was stored during the upload of step {manifest.step}")
-            self._offered.add(target)
+            self._offered.add(target)  # This comes first, because `abandon` may run while the storage delays this call.
+            if tag_of(target) != old.tag or target in self._abandoned:
+                raise Unavailable(f"the upload of step {manifest.step} was given up, or overtaken by another version")
             return old.with_version(version, names, metric, self.keep if resumable else None).retagged()
 
         self._change(add)
         self._has_stored = True
 
     def abandon(self, target: Any) -> None:
+        self._abandoned.add(target)
         with contextlib.suppress(ParameterServerError):  # The next version or job deletes it.
             if target in self._offered:  # Ending its tag decides whether it has become a version.
                 self._change(lambda old: self._own(old).retagged() if old.tag == tag_of(target) else old)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import os
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -118,6 +120,20 @@ def test_a_job_that_is_taken_over_during_its_commit_changes_nothing_after_that(p
     assert listed(place) == second[1]
     upload(second[0], 20, 20)
     assert len(list(Path(place).glob("*/*"))) == len(listed(place)) + 2
+
+
+@pytest.mark.parametrize("moment", range(8))
+def test_a_commit_that_was_abandoned_while_the_storage_hung_never_lists_deleted_files(place, faults, moment):
+    store = job(place, None, [1])
+    (manifest, blocks), target = version_of(2, 2), store.begin(version_of(2, 2)[0])
+    opening.shares_at(None, store.address).write(target, 0, blocks.reshape(-1), manifest)
+    store._lock = SimpleNamespace(
+        acquire=lambda timeout, lock=store._lock: lock.acquire(False), release=store._lock.release
+    )
+    faults.countdown, faults.fault = moment, lambda: store.abandon(target)
+    with contextlib.suppress(errors.Unavailable):
+        store.commit(target, manifest)
+    assert listed(place)[-1] == (store.stored_step(),) == (1 + (moment >= 4),)
 
 
 def test_only_replaced_versions_and_unfinished_uploads_are_deleted(place, caplog):
