@@ -32,7 +32,7 @@ CLUSTERS = st.sampled_from([0, 0, 1, None])
 PICK = st.integers(0, 11)
 MOMENTS = st.sampled_from(range(30))
 KILLS = st.none() | st.tuples(st.just("kill"), MOMENTS)
-FAULTS = st.none() | st.tuples(st.sampled_from(["kill", "error", "second job", "removal"]), MOMENTS)
+ACCIDENTS = st.none() | st.tuples(st.sampled_from(["kill", "error", "second job", "removal"]), MOMENTS)
 NAMES = st.sampled_from([(), (), ("warm",), ("best",), ("best", "warm")])
 FOREIGN = ("2026-01-15/notes.txt", "7-1-0badcafe/notes.txt")
 
@@ -176,7 +176,7 @@ class Operator(RuleBasedStateMachine):
         self.start("gpt", cluster, keep, None)
         self.train(0, 2, (), False, None)
 
-    @rule(run=RUNS, cluster=CLUSTERS, keep=st.integers(1, 4), fault=FAULTS)
+    @rule(run=RUNS, cluster=CLUSTERS, keep=st.integers(1, 4), fault=ACCIDENTS)
     def start_a_job(self, run, cluster, keep, fault):
         self.start(run, cluster, keep, fault)
 
@@ -219,7 +219,11 @@ class Operator(RuleBasedStateMachine):
         self.read(run)
 
     @rule(
-        pick=st.sampled_from([0, 0, 0, 1, 2]), count=st.integers(1, 3), names=NAMES, within=st.booleans(), fault=FAULTS
+        pick=st.sampled_from([0, 0, 0, 1, 2]),
+        count=st.integers(1, 3),
+        names=NAMES,
+        within=st.booleans(),
+        fault=ACCIDENTS,
     )
     def train(self, pick, count, names, within, fault):
         """The last of `count` versions gets the names. It may be kept within an iteration, and promoted later."""
@@ -228,7 +232,7 @@ class Operator(RuleBasedStateMachine):
             if job in self.jobs:
                 self.store(job, *((), False, None) if left else (names, within and bool(names), fault))
 
-    @rule(names=NAMES.filter(bool), within=st.booleans(), fault=FAULTS)
+    @rule(names=NAMES.filter(bool), within=st.booleans(), fault=ACCIDENTS)
     def keep(self, names, within, fault):
         self.train(0, 1, names, within, fault)
 
