@@ -7,6 +7,7 @@ import errno
 import itertools
 import os
 import shutil
+from unittest import mock
 
 import pytest
 import torch
@@ -189,6 +190,14 @@ def test_a_call_retries_a_passing_failure_and_raises_a_lasting_one(tmp_path, mon
         run.keep("third")
 
 
+def test_a_run_that_has_just_moved_from_the_servers_keeps_its_restored_state(tmp_path, one_server):
+    with (job := Small("servers", servers=one_server)).run as run:
+        [job.step() for _ in run.steps(2)]
+    with Small(tmp_path, servers=one_server).run as run:
+        run.keep("moved")
+    assert milestones(tmp_path) == {"moved": (2, job.weights())}
+
+
 @pytest.fixture(scope="module")
 def two(tmp_path_factory):
     with contextlib.closing(Processes(2, tmp_path_factory.mktemp("two"))) as processes:
@@ -198,7 +207,7 @@ def two(tmp_path_factory):
 def keep_on_ranks(storage, wrap, ranks, barrier="", crash=False, name="job"):
     """The given ranks keep step 7 and the end. A barrier can make rank 1 wait for rank 0, before or without a call."""
     job, seen, rank = Training(wrap), {}, dist.get_rank()
-    ballots.MEETING_S = 0.01 if barrier else 100
+    ballots.MEETING_S = 0.01 if barrier else 100  # The ranks are processes of this module only.
 
     def keep(label):
         seen[label] = digest(job.net.parameters())
@@ -241,6 +250,27 @@ def test_all_ranks_or_rank_0_alone_keep_the_weights(two, tmp_path, wrap, ranks, 
     forked = two.run(keep_on_ranks, **place, ranks=[], name="fork")
     if exact:
         assert [result for _, result in forked] == [result for _, result in outcomes]
+
+
+def keep_before_a_barrier(storage):
+    """Rank 1 makes its call only once rank 0 has warned."""
+    warnings = []
+    with (
+        mock.patch.object(ballots, "PATIENCE_S", 0),
+        mock.patch.object(ballots.log, "warning", lambda text, *_: (warnings.append(text), dist.barrier())),
+        Run("job", storage=storage, values={}) as run,
+    ):
+        if dist.get_rank():
+            dist.barrier()
+        run.keep("one")
+    return warnings
+
+
+def test_rank_0_names_the_cause_while_it_waits_for_ranks_that_do_not_vote(two, tmp_path):
+    assert two.run(keep_before_a_barrier, storage=str(tmp_path)) == [
+        ["run %r waits for every rank to call keep() or keep_best()"],
+        [],
+    ]
 
 
 def keep_on_one_rank(storage, wrap, rank):

@@ -133,11 +133,11 @@ class RunCallback(pl.Callback):
         """
         if self._fit is None or not self._monitor or trainer.sanity_checking:
             return
-        if self._monitor not in (metrics := trainer.callback_metrics):
+        if self._monitor not in (metrics := trainer.callback_metrics) and trainer.is_global_zero:
             raise InvalidArgument(
                 f"keep_best={self._monitor!r} is not logged", f"the metrics are: {', '.join(metrics)}"
             )
-        request = replace(self._request, metric=float(metrics[self._monitor]))
+        request = replace(self._request, metric=float(metrics.get(self._monitor, 0)))
         self._fit.job.keep(request, trainer.global_step, self._fit.position(last=False))
 
     def on_train_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -14,11 +15,14 @@ from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.run.job.decision import Vote
 from paramserver.worker.errors import FailedPrecondition
 
+log = logging.getLogger("paramserver")
+
 SAME_STEPS = "every rank must run the same number of iterations, and step its optimizer in the same ones"
 TOGETHER, ALONE, SKIPPED = "together", "alone", "skipped"
 """All ranks store a milestone, or rank 0 does, or none does."""
 MEETING_S = 1.0
 """How long rank 0 waits for another rank to call `keep()`, before it stores the milestone alone."""
+PATIENCE_S = 10.0
 _LATE = "has not ended its step"
 
 
@@ -69,7 +73,13 @@ class Ballots:
             except dist.DistNetworkError:  # Rank 0 holds the store, and has already finished.
                 return SKIPPED
         if way == TOGETHER:
-            self._result(*self._send(Vote(keeping=1)), "has not called keep() or keep_best(), as every rank must here,")
+            ballot, warn_at = self._send(Vote(keeping=1)), time.monotonic() + PATIENCE_S
+            while self._group and not self._group.rank() and not ballot[0].is_completed():
+                time.sleep(0.002)
+                if time.monotonic() > warn_at:  # The other ranks may be in a barrier, and never vote.
+                    log.warning("run %r waits for every rank to call keep() or keep_best()", self._name)
+                    break
+            self._result(*ballot, "has not called keep() or keep_best(), as every rank must here,")
         return way
 
     def _send(self, vote: Vote) -> tuple[Any, torch.Tensor, int]:

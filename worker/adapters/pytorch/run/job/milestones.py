@@ -16,7 +16,7 @@ from paramserver.worker.adapters.pytorch.run.job.ballots import ALONE, SKIPPED, 
 from paramserver.worker.adapters.pytorch.run.job.uploads import RETRY_S, may_pass
 from paramserver.worker.adapters.pytorch.run.store.upload import Destination, Draft, Label
 from paramserver.worker.api.group import WorkerGroup
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, ParameterServerError, ResourceExhausted
+from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError, ResourceExhausted
 from paramserver.worker.publish.runs.history import BEST, Version
 from paramserver.worker.types.spec import check_name
 
@@ -120,7 +120,7 @@ class Milestones:
                 to.rename(to.watch(group), label) if draft is None else to.upload(to.watch(group), draft)
                 return bool(resumable)
             except ParameterServerError as error:
-                final = not may_pass(error) or isinstance(error, ResourceExhausted | InvalidArgument)
+                final = not may_pass(error) or isinstance(error, ResourceExhausted | InvalidArgument | Gone)
                 if final or not group.decide(lambda: time.monotonic() < deadline):
                     raise
                 if group.leads:
