@@ -1,8 +1,8 @@
-"""A recommender lives through three days. Run each day with the same servers:
+"""A recommender lives through three days. Run each day with the same servers, as often as you like:
 
-    paramserver launch --local-servers state -- python three_days.py 1  # train
-    paramserver launch --local-servers state -- python three_days.py 2  # add the feature "city", and delete a user
-    paramserver launch --local-servers state -- python three_days.py 3  # export to plain TorchRec
+    paramserver launch -n 3 --local-servers state -- python three_days.py 1  # train
+    paramserver launch -n 3 --local-servers state -- python three_days.py 2  # add the feature "city", delete a user
+    paramserver launch -n 3 --local-servers state -- python three_days.py 3  # rename a table, export to plain TorchRec
 
 This example requires TorchRec.
 """
@@ -19,12 +19,26 @@ import paramserver.torch
 SIZES = {"user": 1000, "item": 500, "city": 20}
 STEPS_PER_DAY = 30
 DELETED_USER = 7
+# Every change stays in the script. The model records the changes that it has had, and never repeats one.
+CHANGES = [
+    paramserver.Change(fresh=["mix"]),  # Day 2: the new feature widens this layer.
+    paramserver.Change(rename={"item": "product"}),  # Day 3.
+]
+TABLES = {
+    1: {"user": "user", "item": "item"},
+    2: {"user": "user", "item": "item", "city": "city"},
+    3: {"user": "user", "item": "product", "city": "city"},
+}
+"""The name of each feature's table, by day."""
 
 
 class Clicks(torch.nn.Module):
-    def __init__(self, features: list[str]) -> None:
+    def __init__(self, features: dict[str, str]) -> None:
         super().__init__()
-        tables = [torchrec.EmbeddingBagConfig(SIZES[name], 8, name) for name in features]
+        torch.manual_seed(0)
+        tables = [
+            torchrec.EmbeddingBagConfig(SIZES[one], 8, name, feature_names=[one]) for one, name in features.items()
+        ]
         self.sparse = torchrec.EmbeddingBagCollection(tables, device=torch.device("meta"))
         self.mix = torch.nn.Linear(8 * len(features), 16)
         self.head = torch.nn.Linear(16, 1)
@@ -33,9 +47,9 @@ class Clicks(torch.nn.Module):
         return self.head(self.mix(self.sparse(features).values()).relu()).squeeze(1)
 
 
-def batch(step: int) -> tuple[torchrec.KeyedJaggedTensor, torch.Tensor]:
-    """Return generated features and clicks, which depend only on the step."""
-    random = torch.Generator().manual_seed(step)
+def batch(step: int, rank: int) -> tuple[torchrec.KeyedJaggedTensor, torch.Tensor]:
+    """Return generated features and clicks, which depend only on the step and the rank."""
+    random = torch.Generator().manual_seed(1000 * step + rank)
     keys = torch.stack([torch.randint(size, (256,), generator=random) for size in SIZES.values()])
     if step >= STEPS_PER_DAY:
         keys[0, keys[0] == DELETED_USER] += 1
@@ -46,19 +60,20 @@ def batch(step: int) -> tuple[torchrec.KeyedJaggedTensor, torch.Tensor]:
 
 
 def live(day: int, name: str, export: str) -> None:
-    torch.manual_seed(0)
-    net = paramserver.torch.convert_collections(Clicks(["user", "item"] if day == 1 else list(SIZES)))
+    net = paramserver.torch.convert_collections(Clicks(TABLES[day]))
     adagrad = torch.optim.Adagrad(net.parameters(), lr=0.1)
-    change = paramserver.Change(fresh=["mix"]) if day == 2 else None  # The new feature widens this layer.
-    with paramserver.torch.DistributedOptimizer(adagrad, net, name=name, change=change) as optimizer:
-        if day == 2:
+    with paramserver.torch.DistributedOptimizer(adagrad, net, name=name, change=CHANGES[: day - 1]) as optimizer:
+        rank = optimizer.model.rank or 0
+        if day == 2 and rank == 0:
             optimizer.model.tables["user"].delete([DELETED_USER])
         for step in optimizer.model.steps(day * STEPS_PER_DAY):
-            features, clicks = batch(step)
+            features, clicks = batch(step, rank)
             optimizer.zero_grad()
             torch.nn.functional.binary_cross_entropy_with_logits(net(features), clicks).backward()
             optimizer.step()
-        features, clicks = batch(10**6)
+        if rank != 0:
+            return
+        features, clicks = batch(10**6, 0)
         logits = net(features).detach()
         accuracy, digest = ((logits > 0) == clicks).float().mean(), hashlib.sha256(logits.numpy()).hexdigest()[:16]
         print(f"day {day}: accuracy {accuracy:.2f}, digest of the predictions {digest}")

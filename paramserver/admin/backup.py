@@ -68,6 +68,7 @@ from paramserver.worker.publish.runs.opening import on_servers, write_bytes
 from paramserver.worker.publish.runs.reader import read_bytes
 from paramserver.worker.publish.runs.store import Link
 from paramserver.worker.publish.subscriber import Subscriber
+from paramserver.worker.tables.edits import RowEditor
 
 T = TypeVar("T")
 
@@ -186,7 +187,10 @@ def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, 
 
 
 def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report: BackupProgress) -> Manifest:
-    now = {(one.model, one.generation, cut.step(one), needed_rates(one.rates, cut.step(one))) for one in cut.trained}
+    # An edit of rows keeps the step, so the earlier file of an edited model may be out of date.
+    earlier = {one.model for one in to.manifest.models}
+    same = [one for one in cut.trained if one.model in earlier and not _is_edited(client, one)]
+    now = {(one.model, one.generation, cut.step(one), needed_rates(one.rates, cut.step(one))) for one in same}
     # Choose the published versions to save. The servers store a version either in full or only as a delta from another
     # version. Save all full versions. Also save the versions that belong to the cut, which include each model's newest.
     # Skip the other deltas, because the backup would have to store each of them at full size.
@@ -223,6 +227,12 @@ def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report:
         if all(one.model != model.model for one in to.manifest.models):
             to.put(replace(to.manifest, models=(*to.manifest.models, _save(client, to, cut, model, timeout_s, report))))
     return to.finish()
+
+
+def _is_edited(client: Client, model: Description) -> bool:
+    """Return whether rows were written or deleted since the model was created or loaded."""
+    editor, calls = RowEditor(client._network, client._cluster, client._routes, client._catalogue), client._calls
+    return any(calls.result(calls.start(editor.counts(model), None, f"model {model.spec.name!r}")))
 
 
 def _run_to_save(
@@ -488,7 +498,7 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
 def _is(client: Client, model: Description, path: Path) -> bool:
     """Return whether the model is bit-identical to the checkpoint file and has not been trained since."""
     checkpoint = files.read(path)
-    if not model.open or model.spec != checkpoint.spec:
+    if not model.open or model.spec != checkpoint.spec or _is_edited(client, model):
         return False
     compared = _compared(client, checkpoint)
     return bool(compared.nodes) and not compared.differing and not compared.trained

@@ -180,6 +180,9 @@ def _as_json(model: Description, used: Sequence[TableUsage] = ()) -> dict[str, o
         "shards": [asdict(shard) for shard in model.shards],
         "ranks_held": [one.rank for one in model.ranks if one.held],
         "tensors": [{"name": one.name, "shape": list(one.shape)} for one in spec.tensors],
+        "changes": None if spec.history is None else [
+            one._asdict() | {"changes": [change._asdict() for change in one.changes]} for one in spec.history
+        ],
         "tables": [{**json.loads(one.to_json()), "usage": usage.get(one.name)} for one in spec.tables],
     }  # fmt: skip
 
@@ -244,6 +247,8 @@ def _described(model: Description) -> str:
             for one in table.separate
         ]
         lines += ["", *listing(head, rows)]
+    if spec.history:
+        lines += ["", "changes:", *(f"  {escape(str(one), 2000)}" for one in spec.history)]
     return "\n".join(lines)
 
 

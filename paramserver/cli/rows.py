@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import json
+import sys
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, SERVERS, Verb
@@ -14,6 +15,7 @@ from paramserver.cli.connecting import connected
 from paramserver.cli.flags import Flag
 from paramserver.cli.models import MODEL, SOME, TIMEOUT
 from paramserver.cli.text import SENTENCE_MAX, escape
+from paramserver.common.listing import listed
 
 if TYPE_CHECKING:
     from paramserver.worker.api.model_tables import Table
@@ -42,29 +44,44 @@ def _table(values: flags.Values) -> Iterator[Table]:
         yield table
 
 
-def _done(values: flags.Values, what: str, count: int) -> int:
-    print(json.dumps({what: count}) if values["json"] else f"{what} {count} rows of {escape(values['TABLE'])}")
+def _done(values: flags.Values, what: str, count: int | None) -> int:
+    rows = "any existing" if count is None else count
+    print(json.dumps({what: count}) if values["json"] else f"{what} {rows} rows of {escape(values['TABLE'])}")
     return codes.OK
 
 
 def _read(values: flags.Values) -> int:
+    from paramserver.errors import FailedPrecondition
+
+    keys, stored = values["keys"], None
     with _table(values) as table:
-        rows = table.lookup(values["keys"], timeout=values["timeout"]).tolist()
-    lines = (f"{key}\t{','.join(f'{one:.9g}' for one in row)}" for key, row in zip(values["keys"], rows, strict=True))
-    print(json.dumps({"keys": values["keys"], "rows": rows}) if values["json"] else "\n".join(lines))
+        rows = table.lookup(keys, timeout=values["timeout"]).tolist()
+        with contextlib.suppress(FailedPrecondition):  # Older servers cannot tell.
+            stored = table.contains(keys, timeout=values["timeout"]).tolist()
+    lines = (f"{key}\t{','.join(f'{one:.9g}' for one in row)}" for key, row in zip(keys, rows, strict=True))
+    print(json.dumps({"keys": keys, "rows": rows, "stored": stored}) if values["json"] else "\n".join(lines))
+    if not values["json"] and (absent := [key for key, has in zip(keys, stored or (), strict=False) if not has]):
+        print(f"keys without a row, shown with their initial values: {listed(absent, ', ')}", file=sys.stderr)
     return codes.OK
 
 
+def _given(values: flags.Values, *names: str) -> list[Any]:
+    """Return the path of --file, or else the values of the flags that it replaces."""
+    if values.given & {"file", *names} not in ({"file"}, set(names)):
+        raise CommandError(f"pass either --file, or {' and '.join(f'--{one}' for one in names)}", code=codes.USAGE)
+    return [values[one] for one in (["file"] if "file" in values.given else names)]
+
+
 def _write(values: flags.Values) -> int:
+    given = _given(values, "keys", "rows")
     with _table(values) as table:
-        table.write(values["keys"], values["rows"], timeout=values["timeout"])
-    return _done(values, "wrote", len(values["keys"]))
+        return _done(values, "wrote", table.write(*given, timeout=values["timeout"]))
 
 
 def _delete(values: flags.Values) -> int:
+    given = _given(values, "keys")
     with _table(values) as table:
-        table.delete(values["keys"], timeout=values["timeout"])
-    return _done(values, "deleted", len(values["keys"]))
+        return _done(values, "deleted", table.delete(*given, timeout=values["timeout"]))
 
 
 def _save(values: flags.Values) -> int:
@@ -73,8 +90,9 @@ def _save(values: flags.Values) -> int:
 
 
 TABLE = Flag("TABLE", "the table's name", flags.name_value, metavar="TABLE", required=True)
-KEYS = Flag("--keys", "the keys, separated by commas", _keys, metavar="KEYS", required=True, repeats=True)
-ROWS = Flag("--rows", "one row per key, such as '0.1,0.2;0.3,0.4'", _rows, metavar="ROWS", required=True)
+KEYS = Flag("--keys", "the keys, separated by commas", _keys, metavar="KEYS", repeats=True)
+ROWS = Flag("--rows", "one row per key, such as '0.1,0.2;0.3,0.4'", _rows, metavar="ROWS")
+FILE = Flag("--file", "a Parquet or CSV file to read them from instead", flags.path, metavar="PATH")
 PATH = Flag("PATH", "the Parquet file to write", flags.path, metavar="PATH", required=True)
 
 
@@ -83,7 +101,11 @@ def _verb(name: str, description: str, example: str, work: Callable[[flags.Value
     return Verb(description, epilog, (MODEL, TABLE, *own, SERVERS, TIMEOUT, JSON), f"table {name}", work)
 
 
-READ = _verb("read", "Print rows. A key without a row has its initial value.", "--keys 7,8", _read, KEYS)
-WRITE = _verb("write", "Replace rows and reset their optimizer state.", "--keys 7 --rows 0.1,0.2", _write, KEYS, ROWS)
-DELETE = _verb("delete", "Delete rows, even during training.", "--keys 7,8", _delete, KEYS)
+READ = _verb(
+    "read", "Print rows. A key without a row has its initial value.", "--keys 7,8", _read, KEYS._replace(required=True)
+)
+WRITE = _verb(
+    "write", "Replace rows and reset their optimizer state.", "--keys 7 --rows 0.1,0.2", _write, KEYS, ROWS, FILE
+)
+DELETE = _verb("delete", "Delete rows, and print how many existed.", "--keys 7,8", _delete, KEYS, FILE)
 SAVE = _verb("save", "Save all stored rows of one step as Parquet.", "user.parquet", _save, PATH)

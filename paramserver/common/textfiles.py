@@ -43,7 +43,7 @@ def read_text(path: str | os.PathLike[str], bytes_max: int = BYTES_MAX) -> str:
 
 def decoded(data: bytes) -> str:
     r"""Decode `data` and convert its line endings to \\n. Raise TextFileError if it cannot be decoded."""
-    encoding, start = _encoding(data)
+    encoding, start = encoding_of(data)
     try:
         text = data[start:].decode(encoding)
     except UnicodeDecodeError as error:
@@ -69,7 +69,7 @@ def typeset(text: str) -> str:
     return f"; line {line} has {'a no-break space' if found[0] == chr(0xA0) else found[0]}: retype it as plain ASCII"
 
 
-def _encoding(data: bytes) -> tuple[str, int]:
+def encoding_of(data: bytes) -> tuple[str, int]:
     """Return the encoding and the offset at which the text starts."""
     for mark, encoding in _MARKS:
         if data.startswith(mark):

@@ -9,6 +9,7 @@ step. The remaining scalars are the update counts of the block's tensors.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import groupby
 
 import numpy as np
@@ -26,7 +27,7 @@ def first_scalars(layout: Layout, block: int) -> tuple[float, ...]:
     """Return the scalars of a block before its first update. The model does not need to have parameter groups."""
     zero_clocks = (0.0,) * clocks.count(layout.spec)
     if not layout.spec.param_groups:
-        return (*layout.spec.optimizer.scalars.values(), *zero_clocks)
+        return (*layout.spec.optimizer.scalars.values(),) * len(layout.cohorts_in(block)) + zero_clocks
     return (NO_NORM,) + (0.0,) * len(layout.tensors_in(block)) + zero_clocks
 
 
@@ -68,6 +69,19 @@ def update_block(
             for index in indexes:
                 counts[index] += 1
     return norm, *counts
+
+
+def update_ungrouped(layout: Layout, block: int, update: Update) -> tuple[float, ...]:
+    """Like `update_block`, for a model without parameter groups. Each cohort of tensors uses its own scalars."""
+    optimizer, size = layout.spec.optimizer, len(layout.spec.optimizer.scalars)
+    if len(update.scalars) == size:
+        return optimizer.update(update)
+    first, cohorts, scalars = layout.block_slice(block).start, layout.cohorts_in(block), list(update.scalars)
+    for cohort, run in groupby(layout.tensors_in(block), layout.cohort):
+        places, own = [*map(layout.tensor_slice, run)], slice(at := size * cohorts.index(cohort), at + size)
+        part = _part(update, slice(max(places[0].start - first, 0), places[-1].stop - first), update.count)
+        scalars[own] = optimizer.update(replace(part, scalars=update.scalars[own]))
+    return tuple(scalars)
 
 
 def _keep(update: Update, part: slice) -> None:

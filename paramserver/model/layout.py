@@ -35,6 +35,7 @@ class Layout:
     """
 
     __slots__ = (
+        "_cohorts",
         "_offsets",
         "_plan",
         "block_elements_full",
@@ -48,6 +49,7 @@ class Layout:
     def __init__(self, spec: ModelSpec) -> None:
         self.spec = spec
         self._plan: _TensorIndex | None = None
+        self._cohorts = spec.cohorts if spec.tensors else {}
         self._offsets: list[int] = []
         self.elements = 0
         for tensor in spec.tensors:
@@ -85,6 +87,14 @@ class Layout:
         """Return the indexes in `spec.tensors` of the tensors that overlap the block."""
         place = self.block_slice(block)
         return range(bisect_right(self._offsets, place.start) - 1, bisect_right(self._offsets, place.stop - 1))
+
+    def cohort(self, position: int) -> int:
+        """Return the number in `ModelSpec.cohorts` of `spec.tensors[position]`, or 0 if it has none."""
+        return self._cohorts.get(self.spec.tensors[position].name, 0) if self._cohorts else 0
+
+    def cohorts_in(self, block: int) -> list[int]:
+        """Return the cohorts of the block's tensors in ascending order. The block has optimizer scalars for each."""
+        return sorted(set(map(self.cohort, self.tensors_in(block)))) if self._cohorts else [0]
 
     def holds_buffers(self, block: int) -> bool:
         """Return whether the block holds buffers.

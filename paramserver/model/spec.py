@@ -23,6 +23,7 @@ from paramserver.common.names import NAME_CHARACTERS_MAX, name_problems
 from paramserver.numerics.types import BLOCK_BYTES_MAX, RANKS_MAX, Codec, GradientCodec, float32
 
 if TYPE_CHECKING:
+    from paramserver.model.history import History
     from paramserver.numerics.optimizers.interface import OptimizerSpec
     from paramserver.numerics.tables.spec import TableSpec
 
@@ -249,6 +250,28 @@ class ModelSpec:
     """In SSP mode, the number of steps by which a rank may be ahead of the slowest rank."""
     tables: tuple[TableSpec, ...] = field(default=(), kw_only=True)
     """The sparse embedding tables, which are updated in the model's steps. A model with tables may have no tensors."""
+    history: History | None = field(default=None, kw_only=True, compare=False, repr=False)
+    """The changes that the model has had, oldest first. It is None for a model that an older release created."""
+
+    @property
+    def cohorts(self) -> dict[str, int]:
+        """For each tensor that a change added or reset, the number of the last such change, from 1.
+
+        The tensors of a cohort share the optimizer's scalars, such as Adam's bias correction. The result is empty if
+        the optimizer has none, or if parameter groups give each tensor its own.
+        """
+        entries = enumerate(self.history or (), 1) if self.optimizer.scalars and not self.param_groups else ()
+        return {name: number for number, entry in entries for name in (*entry.added, *entry.reset)}
+
+    @property
+    def needs_history(self) -> bool:
+        """Whether a release that ignores the history would train this model wrongly, or could repeat a change."""
+        cohorts = self.cohorts
+        return (
+            any(one.name for entry in self.history or () for one in entry.changes)
+            or any(one.behind for table in self.tables for one in table.members)
+            or (bool(cohorts) and len({cohorts.get(one.name) for one in self.tensors}) > 1)
+        )
 
     @property
     def parameters(self) -> int:

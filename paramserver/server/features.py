@@ -63,12 +63,15 @@ shifted table, the first range is not stored in the first shard.
 """
 NAMED_TABLES = "named tables"
 """Tables with members, the command `EditRows`, and loads that change a model's spec."""
+HISTORY = "recorded changes"
+"""The history of a model's changes, and the optimizer state of layers and tables that a change added or reset."""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 
 COMMAND_FEATURES = (
     *(PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, MANY_RANKS, SHIFTED_TABLES),
     NAMED_TABLES,
+    HISTORY,
     *ASYNCHRONOUS,
 )
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
@@ -84,6 +87,7 @@ def needed(spec: ModelSpec) -> list[str]:
         + [TABLES] * bool(spec.tables)
         + [MANY_RANKS] * (spec.ranks > RANKS_DEFAULT)
         + [NAMED_TABLES] * any(table.members for table in spec.tables)
+        + [HISTORY] * spec.needs_history
         + [SHIFTED_TABLES] * any(table.shift for table in spec.tables)
     )
 

@@ -63,7 +63,7 @@ class LoadedVersions:
         self._lock = threading.Lock()
         self._working: LoadedVersion | None = None
         self._candidate: LoadedVersion | None = None
-        self._taken: tuple[int, int, str] | None = None
+        self._taken: tuple[int, int, str, int] | None = None
         self._loading = False
         self._caches: tuple[CachedTable, ...] = ()
 
@@ -86,9 +86,9 @@ class LoadedVersions:
 
     def take(self, weights: Weights) -> None:
         """Load a version. The same version may arrive again after a reconnection."""
-        if self._taken == (weights.epoch, weights.version, weights.digest):
+        if self._taken == (identity := (weights.epoch, weights.version, weights.digest, weights._edits)):
             return
-        self._taken = (weights.epoch, weights.version, weights.digest)
+        self._taken = identity
         with self._lock:
             self._loading, self._candidate, self.pulled = True, None, weights.version
             self._caches = caches = tuple(

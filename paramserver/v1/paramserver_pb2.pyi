@@ -468,6 +468,7 @@ class OptimizerSpec(google.protobuf.message.Message):
     NAMED_FIELD_NUMBER: builtins.int
     GROUPED_FIELD_NUMBER: builtins.int
     WITH_TABLES_FIELD_NUMBER: builtins.int
+    WITH_HISTORY_FIELD_NUMBER: builtins.int
     @property
     def sgd(self) -> global___Sgd: ...
     @property
@@ -480,6 +481,8 @@ class OptimizerSpec(google.protobuf.message.Message):
     def grouped(self) -> global___GroupedOptimizer: ...
     @property
     def with_tables(self) -> global___WithTables: ...
+    @property
+    def with_history(self) -> global___OptimizerSpec: ...
     def __init__(
         self,
         *,
@@ -489,16 +492,18 @@ class OptimizerSpec(google.protobuf.message.Message):
         named: global___NamedOptimizer | None = ...,
         grouped: global___GroupedOptimizer | None = ...,
         with_tables: global___WithTables | None = ...,
+        with_history: global___OptimizerSpec | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd", "with_tables", b"with_tables"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd", "with_tables", b"with_tables"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["sgd", "momentum", "adam", "named", "grouped", "with_tables"] | None: ...
+    def HasField(self, field_name: typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd", "with_history", b"with_history", "with_tables", b"with_tables"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd", "with_history", b"with_history", "with_tables", b"with_tables"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["sgd", "momentum", "adam", "named", "grouped", "with_tables", "with_history"] | None: ...
 
 global___OptimizerSpec = OptimizerSpec
 
 @typing.final
 class WithTables(google.protobuf.message.Message):
-    """Wraps the optimizer of a model with embedding tables. Each table is the JSON text of its specification. WithTables
+    """`with_history` wraps the optimizer of a model that would be trained or changed wrongly without `ModelSpec.history`.
+    Wraps the optimizer of a model with embedding tables. Each table is the JSON text of its specification. WithTables
     and GroupedOptimizer are optimizer kinds so that older servers and clients reject the model, instead of ignoring its
     tables or parameter groups.
     """
@@ -559,6 +564,7 @@ class ModelSpec(google.protobuf.message.Message):
     MIN_WORKERS_FIELD_NUMBER: builtins.int
     GRACE_MS_FIELD_NUMBER: builtins.int
     STALENESS_FIELD_NUMBER: builtins.int
+    HISTORY_FIELD_NUMBER: builtins.int
     name: builtins.str
     ranks: builtins.int
     reduction: global___Reduction.ValueType
@@ -574,6 +580,8 @@ class ModelSpec(google.protobuf.message.Message):
     """In ROUNDS mode, how long a round waits for more workers once `min_workers` are ready."""
     staleness: builtins.int
     """In SSP mode, how many steps a rank may be ahead of the slowest rank."""
+    history: builtins.str
+    """The changes that the model has had, as JSON (paramserver/model/history.py). Empty if the model has no record."""
     @property
     def tensors(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TensorSpec]: ...
     @property
@@ -593,9 +601,10 @@ class ModelSpec(google.protobuf.message.Message):
         min_workers: builtins.int = ...,
         grace_ms: builtins.int = ...,
         staleness: builtins.int = ...,
+        history: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["optimizer", b"optimizer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["block_bytes", b"block_bytes", "grace_ms", b"grace_ms", "log_codec", b"log_codec", "min_workers", b"min_workers", "mode", b"mode", "name", b"name", "non_finite", b"non_finite", "optimizer", b"optimizer", "ranks", b"ranks", "reduction", b"reduction", "staleness", b"staleness", "tensors", b"tensors"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["block_bytes", b"block_bytes", "grace_ms", b"grace_ms", "history", b"history", "log_codec", b"log_codec", "min_workers", b"min_workers", "mode", b"mode", "name", b"name", "non_finite", b"non_finite", "optimizer", b"optimizer", "ranks", b"ranks", "reduction", b"reduction", "staleness", b"staleness", "tensors", b"tensors"]) -> None: ...
 
 global___ModelSpec = ModelSpec
 
@@ -2590,6 +2599,56 @@ class EditRowsResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["edits", b"edits"]) -> None: ...
 
 global___EditRowsResponse = EditRowsResponse
+
+@typing.final
+class FindRowsRequest(google.protobuf.message.Message):
+    """`hashes` holds little-endian u64 key hashes of the table at position `table`. `stored` has a byte, 0 or 1, for each."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: builtins.int
+    GROUP_FIELD_NUMBER: builtins.int
+    MODEL_FIELD_NUMBER: builtins.int
+    GENERATION_FIELD_NUMBER: builtins.int
+    TABLE_FIELD_NUMBER: builtins.int
+    HASHES_FIELD_NUMBER: builtins.int
+    cluster: builtins.bytes
+    group: builtins.int
+    model: builtins.int
+    generation: builtins.int
+    table: builtins.int
+    hashes: builtins.bytes
+    def __init__(
+        self,
+        *,
+        cluster: builtins.bytes = ...,
+        group: builtins.int = ...,
+        model: builtins.int = ...,
+        generation: builtins.int = ...,
+        table: builtins.int = ...,
+        hashes: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "generation", b"generation", "group", b"group", "hashes", b"hashes", "model", b"model", "table", b"table"]) -> None: ...
+
+global___FindRowsRequest = FindRowsRequest
+
+@typing.final
+class FindRowsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    EDITS_FIELD_NUMBER: builtins.int
+    STORED_FIELD_NUMBER: builtins.int
+    edits: builtins.int
+    stored: builtins.bytes
+    def __init__(
+        self,
+        *,
+        edits: builtins.int = ...,
+        stored: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["edits", b"edits", "stored", b"stored"]) -> None: ...
+
+global___FindRowsResponse = FindRowsResponse
 
 @typing.final
 class PullRequest(google.protobuf.message.Message):

@@ -730,6 +730,11 @@ class DataStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.EditRowsRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.EditRowsResponse.FromString,
                 )
+        self.FindRows = channel.unary_unary(
+                '/paramserver.v1.Data/FindRows',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.FindRowsRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.FindRowsResponse.FromString,
+                )
 
 
 class DataServicer(object):
@@ -800,6 +805,13 @@ class DataServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FindRows(self, request, context):
+        """Counts the edits so far, and reports which keys have a row. Served by the group's leader, and linearizable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DataServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -847,6 +859,11 @@ def add_DataServicer_to_server(servicer, server):
                     servicer.EditRows,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.EditRowsRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.EditRowsResponse.SerializeToString,
+            ),
+            'FindRows': grpc.unary_unary_rpc_method_handler(
+                    servicer.FindRows,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.FindRowsRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.FindRowsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1009,6 +1026,23 @@ class Data(object):
         return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Data/EditRows',
             paramserver_dot_v1_dot_paramserver__pb2.EditRowsRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.EditRowsResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def FindRows(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Data/FindRows',
+            paramserver_dot_v1_dot_paramserver__pb2.FindRowsRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.FindRowsResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -451,6 +451,12 @@ class DataStub:
     ]
     """Writes or deletes rows of an open model exactly once. Served by the group's leader."""
 
+    FindRows: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.FindRowsRequest,
+        paramserver.v1.paramserver_pb2.FindRowsResponse,
+    ]
+    """Counts the edits so far, and reports which keys have a row. Served by the group's leader, and linearizable."""
+
 class DataAsyncStub:
     """Reads and updates the blocks of models. Each data group stores some of the blocks."""
 
@@ -509,6 +515,12 @@ class DataAsyncStub:
         paramserver.v1.paramserver_pb2.EditRowsResponse,
     ]
     """Writes or deletes rows of an open model exactly once. Served by the group's leader."""
+
+    FindRows: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.FindRowsRequest,
+        paramserver.v1.paramserver_pb2.FindRowsResponse,
+    ]
+    """Counts the edits so far, and reports which keys have a row. Served by the group's leader, and linearizable."""
 
 class DataServicer(metaclass=abc.ABCMeta):
     """Reads and updates the blocks of models. Each data group stores some of the blocks."""
@@ -586,6 +598,14 @@ class DataServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.EditRowsResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.EditRowsResponse]]:
         """Writes or deletes rows of an open model exactly once. Served by the group's leader."""
+
+    @abc.abstractmethod
+    def FindRows(
+        self,
+        request: paramserver.v1.paramserver_pb2.FindRowsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.FindRowsResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.FindRowsResponse]]:
+        """Counts the edits so far, and reports which keys have a row. Served by the group's leader, and linearizable."""
 
 def add_DataServicer_to_server(servicer: DataServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
 

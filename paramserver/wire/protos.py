@@ -6,12 +6,14 @@ unknown enum values, and `ModelSpec.validate()` checks the ranges.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, TypeVar
 
 from paramserver.common.errors import Reason, Refusal, invalid, refuse_problems
+from paramserver.model import history
 from paramserver.model.spec import BLOCK_BYTES_DEFAULT, DType, Mode, ModelSpec, NonFinite, Reduction, TensorSpec
 from paramserver.numerics.optimizers import KINDS, OPTIMIZERS, OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
@@ -73,6 +75,7 @@ _OWN_MESSAGES = frozenset(field.name for field in pb.OptimizerSpec.DESCRIPTOR.fi
     "named",
     "grouped",
     "with_tables",
+    "with_history",
 }
 """The original optimizer kinds, which each have their own protobuf message. Newer kinds use `named`."""
 
@@ -134,6 +137,8 @@ def spec_to_proto(spec: ModelSpec) -> Any:
     if spec.tables:
         tables = [table.to_json() for table in spec.tables]
         optimizer = pb.OptimizerSpec(with_tables=pb.WithTables(optimizer=optimizer, tables=tables))
+    if spec.needs_history:
+        optimizer = pb.OptimizerSpec(with_history=optimizer)
     return pb.ModelSpec(
         name=spec.name,
         tensors=[_tensor_to_proto(tensor) for tensor in spec.tensors],
@@ -149,6 +154,7 @@ def spec_to_proto(spec: ModelSpec) -> Any:
         min_workers=spec.min_workers if spec.mode is not Mode.FIXED else 0,
         grace_ms=spec.grace_ms,
         staleness=spec.staleness,
+        history="" if spec.history is None else json.dumps(spec.history),
     )
 
 
@@ -185,8 +191,13 @@ def spec_from_proto(message: Any) -> ModelSpec:
 
     Omitted fields default to mean reduction, rejection of non-finite values, 1 MiB blocks and an fp32 log.
     """
-    with_tables = message.optimizer.with_tables
-    optimizer = with_tables.optimizer if message.optimizer.HasField("with_tables") else message.optimizer
+    optimizer = message.optimizer.with_history if message.optimizer.HasField("with_history") else message.optimizer
+    with_tables = optimizer.with_tables
+    optimizer = with_tables.optimizer if optimizer.HasField("with_tables") else optimizer
+    try:
+        changes = history.from_json(message.history) if message.history else None
+    except ValueError as error:
+        raise invalid("history", "the record of a model's changes", str(error)) from None
     return ModelSpec(
         name=message.name,
         tensors=tuple(_tensor_from_proto(position, tensor) for position, tensor in enumerate(message.tensors)),
@@ -202,6 +213,7 @@ def spec_from_proto(message: Any) -> ModelSpec:
         grace_ms=message.grace_ms,
         staleness=message.staleness,
         tables=tuple(map(_table_from_json, with_tables.tables)),
+        history=changes,
     )
 
 

@@ -13,13 +13,15 @@ from paramserver.lab.simulation import campaign
 from paramserver.lab.simulation.calls import address_of
 from paramserver.lab.simulation.changer import SimulatedChanger
 from paramserver.lab.simulation.system import SystemLoad, run_load
+from paramserver.model.history import Entry
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.tables.keys import distinct
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import Member, TableSpec
-from paramserver.worker.checkpoint.change import Change, Plan, apply_change
+from paramserver.worker.checkpoint.change import Change, Plan, declared
+from paramserver.worker.checkpoint.change_copy import apply_change
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Discovery
@@ -67,7 +69,7 @@ class Editor(SimulatedChanger):
             place, kind = places(model.spec.tables)[name], source.choice(("write", "write", "delete", "change"))
             if kind == "change":
                 new = f"{source.choice('amz')}{counts['change']}"
-                plan = Plan(model.spec, spec_of({*rows, new} - {name}), Change({name: new}))
+                plan = Plan(model.spec, spec_of({*rows, new} - {name}), declared(Change({name: new}, name=new)))
                 try:
                     await apply_change(
                         editor, partial(Saver, **parts, catalogue=catalogue, replicas=None), model, plan, {}, {}
@@ -132,3 +134,23 @@ def test_edits_apply_once_and_changes_are_atomic(seeds, protocol, monkeypatch):
         report.raise_if_failed()
         counts.update(report.counts)
     assert min(counts["write"], counts["delete"], counts["change"] - counts["changes failed"]) > 0
+
+
+class CohortLoad(SystemLoad):
+    """The middle tensor has its own optimizer scalars, which must advance exactly like those of the reference."""
+
+    def begin(self, cluster):
+        spec = replace(self.training.spec, history=(Entry(0, (), reset=("b",)),))
+        self.training.spec, self.training.layout = spec, Layout(spec)
+        cluster.counts["cohorts"] += spec.needs_history
+        super().begin(cluster)
+
+
+def test_blocks_with_several_cohorts_train_like_the_reference():
+    counts = Counter()
+    for seed in range(4):
+        case = campaign.draw_case(seed, kind=campaign.SYSTEM, nodes=3)
+        report = run_load(case, CohortLoad(seed=seed, load_ms=case.options.load_ms))
+        report.raise_if_failed()
+        counts.update(report.counts)
+    assert counts["cohorts"]

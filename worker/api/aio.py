@@ -204,7 +204,7 @@ class Client:
         tables: Mapping[str, TableSpec] | None = None,
         initial_rows: InitialRows | None = None,
         local_update: bool = False,
-        change: Change | None = None,
+        change: Change | Sequence[Change] | None = None,
     ) -> Model:
         """Open or create a model with tensors of the given shapes, and claim a rank.
 

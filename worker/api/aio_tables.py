@@ -38,13 +38,17 @@ class Table:
             later(keys, version=version, min_version=min_version, consistency=consistency, timeout=timeout)
         )
 
-    async def write(self, keys: Any, rows: Any, *, timeout: float | None = None) -> None:
-        """Replace rows. It takes the same arguments and raises the same errors as [`paramserver.Table.write`][]."""
-        await settled(self._table._edit(keys, rows, timeout))
+    async def contains(self, keys: Any, *, timeout: float | None = None) -> Any:
+        """Find rows. It takes the same arguments and raises the same errors as [`paramserver.Table.contains`][]."""
+        return await settled(self._table._start_contains(keys, timeout))
 
-    async def delete(self, keys: Any, *, timeout: float | None = None) -> None:
+    async def write(self, keys: Any, rows: Any = None, *, timeout: float | None = None) -> int:
+        """Replace rows. It takes the same arguments and raises the same errors as [`paramserver.Table.write`][]."""
+        return await settled(self._table._start_write(keys, rows, timeout))
+
+    async def delete(self, keys: Any, *, timeout: float | None = None) -> int | None:
         """Delete rows. It takes the same arguments and raises the same errors as [`paramserver.Table.delete`][]."""
-        await settled(self._table._edit(keys, None, timeout, deletes=True))
+        return await settled(self._table._start_delete(keys, timeout))
 
 
 class Tables(Mapping[str, Table]):

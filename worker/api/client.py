@@ -28,7 +28,7 @@ from paramserver.common.names import composed
 from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode as StoredMode
-from paramserver.model.spec import ModelSpec, NonFinite, Reduction
+from paramserver.model.spec import NonFinite, Reduction
 from paramserver.net.tls import Tls
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
@@ -38,9 +38,10 @@ from paramserver.worker.api.arguments import Rank, check_rank, given_fields, par
 from paramserver.worker.api.locks import ClientLocks
 from paramserver.worker.api.model import Model, components
 from paramserver.worker.api.model_admin import ModelAdmin
+from paramserver.worker.api.model_changes import ModelChanger
 from paramserver.worker.api.model_creation import ModelCreator
 from paramserver.worker.api.model_handle import Handle
-from paramserver.worker.checkpoint.change import Change, Plan, apply_change, differs, is_regrouping
+from paramserver.worker.checkpoint.change import Change, declared
 from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.cluster import session as sessions
 from paramserver.worker.cluster.catalogue import Catalogue, Description
@@ -58,16 +59,14 @@ from paramserver.worker.environment import certificates_to_show, from_environmen
 from paramserver.worker.errors import (
     DeadlineExceeded,
     FailedPrecondition,
-    NotFound,
     ParameterServerError,
-    SpecMismatch,
     Unavailable,
 )
 from paramserver.worker.pull.replicas import PullPolicy, ReplicaChooser, checked_policy
 from paramserver.worker.push.gradients import GradientPreparer, Norms
 from paramserver.worker.push.initial_values import Initial, Initializer
 from paramserver.worker.push.local_update import check_local_update
-from paramserver.worker.tables.edits import POLL_S, RowEditor
+from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.tables.loading import InitialRows, check_initial_rows
 from paramserver.worker.transport.channels import GrpcNetwork
 from paramserver.worker.transport.network import Network
@@ -343,7 +342,7 @@ class Client(ClientLocks, ModelAdmin):
         tables: Mapping[str, TableSpec] | None = None,
         initial_rows: InitialRows | None = None,
         local_update: bool = False,
-        change: Change | None = None,
+        change: Change | Sequence[Change] | None = None,
     ) -> Model:
         """Open a model and claim a rank. The model is created if it does not exist.
 
@@ -370,14 +369,14 @@ class Client(ClientLocks, ModelAdmin):
                 reports the norm. All ranks must pass the same value. This option needs parameter groups. If you define
                 none, a new model gets a single group.
             initial_rows: Pretrained rows for a new model, by table: a pair of integer keys and their rows of shape
-                `keys.shape + (dim,)`, a function that returns an iterator of such pairs, or the path of a safetensors
-                file. They are used only if this client's `initial` is used. All other keys start from the table's
-                random values. The path of an export, in place of the mapping, supplies all tables that it has.
+                `keys.shape + (dim,)`, a function that returns an iterator of such pairs, or the path of a safetensors,
+                Parquet or CSV file. They are used only if this client's `initial` is used. All other keys start from
+                the table's random values. The path of an export, in place of the mapping, supplies all its tables.
             local_update: Receive each block's sum as soon as it is complete, and repeat the servers' update on this
                 worker instead of downloading the weights. The results are bit-identical, and the worker keeps a copy of
                 the optimizer state. It needs synchronous training.
-            change: Allows an existing model to take these tables and tensors, once its old workers have stopped. The
-                client with `initial` copies the model within `timeout`, and the others wait.
+            change: A `Change`, or a list of them, oldest first. Once the old workers have stopped, one client with
+                `initial` applies those that the model has not had, within `timeout`. The others wait.
 
         Returns:
             A handle, once the model has its initial weights and the rank is claimed.
@@ -438,7 +437,7 @@ class Client(ClientLocks, ModelAdmin):
         max_grad_norm: float | None = None,
         initial_rows: InitialRows | None = None,
         local_update: bool = False,
-        change: Change | None = None,
+        change: Change | Sequence[Change] | None = None,
     ) -> Future[Model]:
         self._calls.check()
         plan = StepPlan(max_grad_norm=checked_norm(max_grad_norm))
@@ -451,6 +450,7 @@ class Client(ClientLocks, ModelAdmin):
             check_local_update(spec.named(name), local_update)
         if spec is not None and not spec.tensors and initial is None:
             initial = {}
+        changes = declared(change)
         initial_rows = with_files_opened(initial_rows, () if spec is None else spec.tables)
         check_initial_rows(initial_rows, () if spec is None else spec.tables, with_initial=initial is not None)
         push, back = gradient_codec_of("codec", codec), codec_of("weights_codec", weights_codec)
@@ -466,21 +466,20 @@ class Client(ClientLocks, ModelAdmin):
             rows=initial_rows,
         )
 
+        editor = RowEditor(self._network, self._cluster, self._routes, self._catalogue)
+        changer = ModelChanger(editor, self._saver, self._trains, changes)
+
         def judged(layout: Layout) -> None:
             plan_of(layout.spec, plan, None)
             if frozen:
                 GradientPreparer(layout, push, norms, frozen)
 
         async def work() -> Model:
-            if spec is not None and spec.tables:
-                await self._change(
-                    spec.named(name),
-                    change,
-                    initial if spec.tensors or rank in (0, None, "any") else None,
-                    initial_rows or {},
-                )
             if spec is not None:
-                described = await self._creator.opened(spec, name, initial, initializer, judged)
+                # A model without tensors needs no `initial`, so every rank has one. Rank 0 has the rows of new tables.
+                own = initial if spec.tensors or rank in (0, None, "any") else None
+                create = partial(self._creator.opened, spec, name, initial, initializer, judged, changes)
+                described = await changer.opened(spec.named(name), own, initial_rows or {}, create)
             else:
                 described = await self._catalogue.describe(name)
                 check_trained(described.spec)
@@ -526,39 +525,17 @@ class Client(ClientLocks, ModelAdmin):
 
         def why() -> str:
             unreachable = listed(self._watchers.unreachable(), ", ")
-            known = (initializer.state, self._catalogue.problem, unreachable and f"nodes {unreachable} unreachable")
+            known = (
+                changer.state or initializer.state,
+                self._catalogue.problem,
+                unreachable and f"nodes {unreachable} unreachable",
+            )
             return "; ".join(part for part in known if part)
 
         return self._calls.start(work(), timeout, f"model {name!r}", why)
 
-    async def _change(
-        self, asked: ModelSpec, change: Change | None, initial: Initial | None, rows: InitialRows
-    ) -> None:
-        """Return once an existing model has the tables and tensors of `asked`, if `change` allows that."""
-        while True:
-            try:
-                found = await self._catalogue.describe(asked.name)
-            except NotFound:
-                return
-            if not found.open or not differs(found.spec, asked):
-                return
-            if change is None and not is_regrouping(found.spec, asked):
-                return
-            plan = Plan(found.spec, asked, change or Change())
-            if any(composed(one.name) == composed(asked.name) and one.rank is not None for one in self._models):
-                raise FailedPrecondition(
-                    f"model {asked.name!r} cannot change while this client trains it", "close it first"
-                )
-            if initial is None or found.replacing:
-                await asyncio.sleep(POLL_S)
-                continue
-            editor = RowEditor(self._network, self._cluster, self._routes, self._catalogue)
-            try:
-                await apply_change(editor, self._saver, found, plan, initial, rows)
-            except SpecMismatch:  # Only an older leader compares the specs.
-                cause = "changing a model needs named tables, which a server lacks: it runs an older version"
-                raise FailedPrecondition(cause, "upgrade all servers") from None
-            return
+    def _trains(self, model: Description) -> bool:
+        return any(one.rank is not None and one._engine.model.model == model.model for one in list(self._models))
 
     def _rank_before(self, name: str) -> int | None:
         """Return the rank that the session file records for this model, unless the model is already open."""

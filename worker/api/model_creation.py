@@ -24,6 +24,7 @@ import numpy as np
 
 from paramserver.common.listing import listed
 from paramserver.common.names import composed
+from paramserver.model.history import Declared, Entry
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.versions import SEPARATOR, part_name
@@ -67,13 +68,15 @@ class ModelCreator:
         initial: Initial | None,
         initializer: Initializer,
         judged: Callable[[Layout], None],
+        changes: tuple[Declared, ...] = (),
     ) -> Description:
         """Return the model with this name and spec, once it has its initial values.
 
         `judged` checks the caller's other arguments against the layout, and raises InvalidArgument before anything is
-        created. This method also raises SpecMismatch, and propagates any error from `initial`.
+        created. This method also raises SpecMismatch, and propagates any error from `initial`. A new model already has
+        the result of `changes`, so it records them.
         """
-        asked = spec.named(name)
+        asked = replace(spec.named(name), history=(Entry(0, changes),) if changes else ())
         try:
             judged(Layout(asked))
             if initial is not None and not callable(initial):
@@ -161,8 +164,8 @@ class ModelCreator:
                 if not found.open and not (holder := await self._removed(found)):
                     continue
                 hint = f"{mismatch.hint}; {start_over(asked.name, self._servers)}"
-                if asked.tables and differs(found.spec, asked):
-                    hint = f"to change its tables or tensors, pass change=paramserver.Change(); otherwise {hint}"
+                if differs(found.spec, asked):
+                    hint = f"to change it and keep its training, pass change=paramserver.Change(); or {mismatch.hint}"
                 if not found.open:
                     hint = f"{holder}; open the model with its own spec, or choose another name"
                 raise SpecMismatch(mismatch.cause, hint, found=found.spec, asked=asked) from None

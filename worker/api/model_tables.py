@@ -13,14 +13,14 @@ from typing import Any, TypeVar
 import numpy as np
 
 from paramserver.numerics.tables.keys import HASH, Distinct, distinct, unhashed
-from paramserver.numerics.tables.pages import PAGE_BYTES, Page
+from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Flat
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model_handle import Handle
-from paramserver.worker.checkpoint import parquet
+from paramserver.worker.checkpoint import table_files
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S
-from paramserver.worker.checkpoint.table_import import ImportedRows
+from paramserver.worker.checkpoint.table_import import ImportedRows, imported, imported_keys
 from paramserver.worker.checkpoint.tables import KEYS, WEIGHTS, SavedTable, spooled
 from paramserver.worker.concurrency.event_loop import LoopThread
 from paramserver.worker.concurrency.futures import Future
@@ -28,6 +28,7 @@ from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, PullTarget
 from paramserver.worker.tables.arrays import check_names, keys_of, like
+from paramserver.worker.tables.edits import KEYS_MAX
 from paramserver.worker.tables.loading import pages_of
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.tables.names import MergedKeys, Place, place_of, places
@@ -117,46 +118,92 @@ class Table:
         want = _want(version, min_version, consistency)
         return self._tables._later({self.name: keys}, want, timeout, lambda rows: rows[self.name])
 
-    def write(self, keys: Any, rows: Any, *, timeout: float | None = None) -> None:
+    def contains(self, keys: Any, *, timeout: float | None = None) -> np.ndarray:
+        """Return a NumPy array in the shape of `keys`, with True for each key that has a stored row now.
+
+        The timeout is in seconds. It raises the errors of `lookup`, and FailedPrecondition if a server is too old.
+        """
+        return self._tables._model.calls.result(self._start_contains(keys, timeout))
+
+    def _start_contains(self, keys: Any, timeout: float | None) -> Future[np.ndarray]:
+        (handle := self._tables._model).check()
+        model, found = handle.engine.model, distinct(stored := self._place.stored_keys(keys))
+
+        async def work() -> np.ndarray:
+            flags = await handle.editor.contains(model, model.spec.tables.index(self._place.stored), found.hashes)
+            return flags[found.inverse].reshape(stored.shape)
+
+        return handle.calls.start(work(), timeout, f"lookup in table {self.name!r}")
+
+    def write(self, keys: Any, rows: Any = None, *, timeout: float | None = None) -> int:
         """Replace the rows of some keys and reset their optimizer state, even during training.
 
         Each data group applies its share exactly once, as one command per 2 MiB. A step in flight may then update it.
 
         Args:
-            keys: Distinct integers of any shape.
-            rows: Finite floats of shape `keys.shape + (dim,)`.
+            keys: Distinct integers of any shape, or the path of a file with keys and rows, as for `initial_rows`.
+            rows: Finite floats of shape `keys.shape + (dim,)`. Omit them with a file.
             timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            The number of rows that were written.
 
         Raises:
             InvalidArgument: A key or a row is invalid, and nothing was written. Or the table is full.
+            CheckpointError: The file is invalid, and nothing was written.
             FailedPrecondition: The model was replaced, or a server runs an older version.
             DeadlineExceeded: The call timed out. Some rows may have been written.
         """
-        self._tables._model.calls.result(self._edit(keys, rows, timeout))
+        return self._tables._model.calls.result(self._start_write(keys, rows, timeout))
 
-    def delete(self, keys: Any, *, timeout: float | None = None) -> None:
+    def _start_write(self, keys: Any, rows: Any, timeout: float | None) -> Future[int]:
+        place = self._place
+
+        def of_file() -> Iterator[Page]:
+            place.stored_keys((file := imported(self.spec, keys, "rows")).keys)
+            yield from pages_of(place.stored, lambda: ((place.stored_keys(own), one) for own, one in file()), "rows")
+
+        if rows is None and isinstance(keys, str | os.PathLike):
+            return self._edit(of_file(), timeout)
+        stored, pages = place.stored_keys(keys), list(pages_of(self.spec, (keys, rows), "rows"))
+        if place.number:  # The checks above name the user's keys.
+            pages = list(pages_of(place.stored, (stored, rows), "rows"))
+        return self._edit(iter(pages), timeout)
+
+    def delete(self, keys: Any, *, timeout: float | None = None) -> int | None:
         """Delete the rows of some keys, which then read as their initial values.
 
-        The timeout is in seconds. The call takes effect like `write`, and raises the same errors.
+        `keys` may also be the path of a Parquet or CSV file. The timeout is in seconds. The call takes effect like
+        `write`, and raises the same errors.
+
+        Returns:
+            How many of the keys had a row, or None if a server is too old to report that.
         """
-        self._tables._model.calls.result(self._edit(keys, None, timeout, deletes=True))
+        return self._tables._model.calls.result(self._start_delete(keys, timeout))
 
-    def _edit(self, keys: Any, rows: Any, timeout: float | None, *, deletes: bool = False) -> Future[None]:
-        (handle := self._tables._model).check()
-        model, stored, place = handle.engine.model, self._place.stored_keys(keys), self._place
-        if deletes:
-            hashes, size = distinct(stored).hashes, PAGE_BYTES // 8
+    def _start_delete(self, keys: Any, timeout: float | None) -> Future[int | None]:
+        stored = None if isinstance(keys, str | os.PathLike) else self._place.stored_keys(keys).copy()
+
+        def pages() -> Iterator[Page]:
+            own = self._place.stored_keys(imported_keys(self.spec, keys)) if stored is None else stored
+            hashes = distinct(own).hashes
             empty = Page(hashes[:0], np.empty(0, np.int64), np.empty((0, self.spec.dim), np.float32))
-            pages = [replace(empty, evicted=hashes[start : start + size]) for start in range(0, len(hashes), size)]
-        else:
-            pages = list(pages_of(self.spec, (keys, rows), "rows"))
-            if place.number:  # The checks above name the user's keys.
-                pages = list(pages_of(place.stored, (stored, rows), "rows"))
+            yield from (replace(empty, evicted=hashes[at : at + KEYS_MAX]) for at in range(0, len(hashes), KEYS_MAX))
 
-        async def work() -> None:
-            for page in pages:
-                await handle.editor.edit(model, model.spec.tables.index(place.stored), page)
+        return self._edit(pages(), timeout)
+
+    def _edit(self, pages: Iterator[Page], timeout: float | None) -> Future[Any]:
+        """Start applying the pages. The future returns the number of written or deleted rows, if that is known."""
+        (handle := self._tables._model).check()
+        position = (model := handle.engine.model).spec.tables.index(self._place.stored)
+
+        async def work() -> int | None:
+            counts = []
+            while (page := await run_in_thread(lambda: next(pages, None))) is not None:
+                existed = await handle.editor.edit(model, position, page)
+                counts.append(len(page.hashes) or existed)
             handle.engine.rows.min_edits = await handle.editor.counts(model)
+            return None if None in counts else sum(filter(None, counts))
 
         return handle.calls.start(work(), timeout, f"editing table {self.name!r}")
 
@@ -187,9 +234,9 @@ class Table:
         """Write the result of `scan` to a Parquet file with the columns `key` and `row`, and return the number of rows.
 
         The timeout is in seconds. It raises the errors of `scan`, and
-        InvalidArgument if the extra `parquet` is not installed.
+        InvalidArgument if the extra `parquet` is not installed or the file's suffix names another format.
         """
-        return parquet.write(path, self.spec.dim, lambda: self.scan(timeout=timeout))
+        return table_files.write(path, self.spec.dim, lambda: self.scan(timeout=timeout))
 
 
 class Tables(Mapping[str, Table]):

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paramserver.common.listing import shortened
-from paramserver.model.grouped_update import first_scalars, update_block
+from paramserver.model.grouped_update import first_scalars, update_block, update_ungrouped
 from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan
 from paramserver.model.round_buffers import SentBuffers, average
@@ -123,7 +123,7 @@ def replay(
                 if model.param_groups:
                     state[block] = slots, update_block(layout, block, update, StepPlan(model.param_groups), 0, NO_NORM)
                 else:
-                    state[block] = slots, model.optimizer.update(update)
+                    state[block] = slots, update_ungrouped(layout, block, update)
         weights = after
         weights.version = number + 1
     weights.versions = (weights.version,) * layout.blocks

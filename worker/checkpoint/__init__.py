@@ -5,5 +5,6 @@
 - `file_arrays` and `file_flat` keep large arrays on disk.
 - `save` reads a model from the cluster, with the help of `blocks` and `shared_state`.
 - `load` sends a checkpoint to the cluster.
-- `table_import` reads the initial rows of a table from a file.
+- `change` plans a change of an existing model, and `change_copy` carries it out.
+- `table_import` reads the rows of a table from a file. `table_files` handles Parquet and CSV.
 """

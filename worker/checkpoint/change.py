@@ -1,65 +1,70 @@
-"""Changes the tables and tensors of an existing model (T9 whole-changes).
-
-The client reads the model as a save does, rearranges the result, and loads it as the model's next generation.
-"""
+"""Decides which of a script's changes a model has not had yet, and what they do to it (T10 changes-once)."""
 
 from __future__ import annotations
 
-import asyncio
-import tempfile
-from collections.abc import Callable, Collection, Iterator, Mapping
+import contextlib
+import logging
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
-from pathlib import Path
-from typing import Any
-
-import numpy as np
 
 from paramserver.common.listing import listed
-from paramserver.model import clocks
-from paramserver.model.grouped_update import first_scalars
-from paramserver.model.layout import Layout
+from paramserver.model.history import Declared, Entry
 from paramserver.model.spec import ModelSpec
-from paramserver.numerics.tables.keys import member_numbers
-from paramserver.numerics.tables.pages import Page
+from paramserver.numerics.optimizers import Replace, sgd
 from paramserver.numerics.tables.spec import ROWS_MAX, TableSpec
-from paramserver.numerics.types import FLOAT
-from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
-from paramserver.worker.checkpoint.load import Loader
-from paramserver.worker.checkpoint.save import Saver
-from paramserver.worker.checkpoint.shared_state import has_shared_state, read_with_shared_state
-from paramserver.worker.checkpoint.tables import SavedTable, spooled
-from paramserver.worker.cluster.catalogue import Description
-from paramserver.worker.device.arrays import array_of
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
-from paramserver.worker.tables.edits import RowEditor
-from paramserver.worker.tables.loading import RowLoader, pages_of
+from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.tables.names import full_name, is_unnamed, places, with_members
+
+log = logging.getLogger("paramserver")
+
+_SETTINGS = ("admit_after", "expire_after_steps")
+_NEW = "pass a Change that the model has not had; name= makes a repeated one new"
 
 
 @dataclass(frozen=True)
 class Change:
-    """Allows a script to change the tables and tensors of an existing model, and keep everything else.
+    """One migration of an existing model, which keeps everything that the change does not name.
 
-    It has no effect if the model already matches the script, so a restarted script can pass it again.
+    The model records its changes and applies each only once, so they can stay in the script. Passing any change also
+    lets the script add tables and tensors, and set another `admit_after` or `expire_after_steps`.
 
     Attributes:
         rename: The new name of each renamed table, by its old name.
         remove: The tables, tensors or submodules whose stored values may be deleted.
         fresh: The tensors or submodules that start from the script's values, without optimizer state.
+        name: Identifies the change in place of its other arguments. To repeat a change, give it a new name.
     """
 
     rename: Mapping[str, str] = field(default_factory=dict)
     remove: Collection[str] = ()
     fresh: Collection[str] = ()
+    name: str = ""
 
     def __post_init__(self) -> None:
         if isinstance(self.remove, str) or isinstance(self.fresh, str) or not isinstance(self.rename, Mapping):
             raise InvalidArgument(repr(self), "pass rename as a dict, and remove and fresh as lists of names")
+        names = (self.name, *self.rename, *self.rename.values(), *self.remove, *self.fresh)
+        if not all(isinstance(one, str) for one in names):
+            raise InvalidArgument(repr(self), "expected every name to be a string")
+
+
+def declared(given: Change | Sequence[Change] | None) -> tuple[Declared, ...]:
+    """Return the argument `change` as the model records it. Raises InvalidArgument."""
+    changes = [given] if isinstance(given, Change) else [] if given is None else given
+    if not isinstance(changes, Sequence) or not all(isinstance(one, Change) for one in changes):
+        raise InvalidArgument(f"change: {given!r}", "expected a paramserver.Change, or a list of them, oldest first")
+    found: dict[object, Declared] = {}
+    for one in changes:
+        remove, fresh = (tuple(sorted(set(names))) for names in (one.remove, one.fresh))
+        own = Declared(one.name, tuple(sorted(one.rename.items())), remove, fresh)
+        if any(own) and (own.name or own) in found:
+            raise InvalidArgument(f"change: {own} is listed twice", "give the later one its own name=")
+        found[own.name or own] = own
+    return tuple(found.values())
 
 
 def adopted(found: ModelSpec, asked: ModelSpec) -> ModelSpec:
-    """Return `asked` with the order of the existing tables, and with the initial values that they have inherited."""
+    """Return `asked` with the order of the existing tables, and with what their members have inherited."""
     there, tables = {table.name: table for table in found.tables}, []
     for table in asked.tables:
         old = there.get(table.name, table)
@@ -67,31 +72,68 @@ def adopted(found: ModelSpec, asked: ModelSpec) -> ModelSpec:
             table = replace(table, members=old.members)
         elif len(old.members) == len(table.members):
             pairs = zip(table.members, old.members, strict=True)
-            table = replace(table, members=tuple(new._replace(seed=one.seed, origin=one.origin) for new, one in pairs))
+            members = (new._replace(seed=one.seed, origin=one.origin, behind=one.behind) for new, one in pairs)
+            table = replace(table, members=tuple(members))
         tables.append(table)
     order = {name: at for at, name in enumerate(there)}
     return replace(asked, tables=tuple(sorted(tables, key=lambda table: order.get(table.name, len(order)))))
 
 
+def _comparable(found: ModelSpec, asked: ModelSpec) -> bool:
+    """Return whether the models are trained in the same way."""
+    same = replace(found, name=asked.name, tensors=asked.tensors, tables=asked.tables, block_bytes=asked.block_bytes)
+    # An optimizer on the workers stores its own state for each parameter group, so their number cannot change.
+    if found.param_groups and asked.param_groups and not isinstance(found.optimizer, Replace):
+        if found.optimizer.kind == asked.optimizer.kind:
+            same = replace(same, optimizer=asked.optimizer, param_groups=asked.param_groups)
+    return same == asked
+
+
 def differs(found: ModelSpec, asked: ModelSpec) -> bool:
-    """Return whether the models have other tables or tensors, but are trained in the same way."""
+    """Return whether the models differ in tables, tensors or settings that a change can alter, and in nothing else."""
     shapes = [
-        {one.name: one.shape for one in spec.tensors} | {one.name: (one.dim,) for one in spec.tables}
+        {one.name: one.shape for one in spec.tensors}
+        | {one.name: (one.dim, one.admit_after, one.expire_after_steps) for one in spec.tables}
         for spec in (found, asked)
     ]
-    same = replace(found, name=asked.name, tensors=asked.tensors, tables=asked.tables, block_bytes=asked.block_bytes)
-    if found.param_groups and asked.param_groups and found.optimizer.kind == asked.optimizer.kind:
-        same = replace(same, optimizer=asked.optimizer, param_groups=asked.param_groups)
-    return shapes[0] != shapes[1] and same == asked
+    return shapes[0] != shapes[1] and _comparable(found, asked)
 
 
-def is_regrouping(found: ModelSpec, asked: ModelSpec) -> bool:
-    """Return whether the models have the same tensors and tables, and differ only in which tables share storage."""
-    try:
-        plan = Plan(found, asked, Change())
-    except InvalidArgument:
-        return False
-    return len(plan.sources) == len(places(asked.tables)) and len(plan.kept) == len(asked.tensors)
+def pending(found: ModelSpec, changes: Sequence[Declared]) -> list[Declared]:
+    """Return the changes that the model has not recorded. Raises InvalidArgument if a recorded one was edited."""
+    had = {one.name or one: one for entry in found.history or () for one in entry.changes}
+    for one in changes:
+        if (before := had.get(one.name or one, one)) != one:
+            cause = f"model {found.name!r} has had {before}, but the script now has {one}"
+            raise InvalidArgument(cause, "restore that change, and add another one after it")
+    return [one for one in changes if (one.name or one) not in had]
+
+
+def planned(found: ModelSpec, asked: ModelSpec, changes: Sequence[Declared]) -> Plan | None:
+    """Return the plan that gives the script its model, or None if no change is due. Raises InvalidArgument."""
+    if not changes:
+        # Without a change, only the way in which tables share storage may differ.
+        with contextlib.suppress(InvalidArgument):
+            if found.tables and differs(found, asked) and not any((plan := Plan(found, asked, ())).entry[2:]):
+                return plan
+        return None
+    shared = {one.name for one in asked.tables if one.shared}
+    due = (
+        differs(found, asked)
+        or any(is_unnamed(one) and one.name in shared for one in found.tables)
+        or any(any(one[1:]) and (one.name or found.history is not None) for one in pending(found, changes))
+    )
+    return Plan(found, asked, changes) if due and _comparable(found, asked) else None
+
+
+def warn_not_reset(model: str, names: Collection[str]) -> None:
+    if names:
+        log.warning(
+            "model %r has no record of its earlier changes, so it does not reset %s, which it may have reset before; "
+            "to reset that now, pass a Change with a name=",
+            model,
+            listed(map(repr, sorted(names)), ", "),
+        )
 
 
 def _covers(given: Collection[str], name: str) -> bool:
@@ -99,163 +141,141 @@ def _covers(given: Collection[str], name: str) -> bool:
 
 
 class Plan:
-    """The new spec, and the source of each of its tables and tensors. The constructor raises InvalidArgument."""
+    """The new spec, and the source of each of its tables and tensors. The constructor raises InvalidArgument.
 
-    def __init__(self, found: ModelSpec, asked: ModelSpec, change: Change) -> None:
-        new = places(asked.tables)
-        self.stored = {one.name: with_members(one, [*new, *change.rename, *change.remove]) for one in found.tables}
-        old, self.sources = places(self.stored.values()), dict[str, str]()
-        renamed = {full_name(name, old): full_name(to, new) for name, to in change.rename.items()}
-        removed = {full_name(name, old) for name in change.remove}
-        for name, place in old.items():
-            to = renamed.get(name, name)
-            if to in self.sources or (to != name and to in old and to not in removed):
-                raise InvalidArgument(
-                    f"table {name!r} cannot be renamed to {to!r}, which exists", "choose another name"
-                )
-            if _covers(removed, name):
-                if name in new and new[name].spec.dim == place.spec.dim and name not in renamed.values():
-                    raise InvalidArgument(
-                        f"table {name!r} is to be removed, but the script has it", "omit it from remove="
-                    )
-            elif to not in new or new[to].spec.dim != place.spec.dim:
-                cause = (
-                    f"the script has no table {to!r} of width {place.spec.dim}, so the rows of {name!r} would be lost"
-                )
-                if unknown := sorted((renamed.keys() | removed) - old.keys()):
-                    cause += f"; the change names {unknown[0]!r}, which is not a stored table"
-                raise InvalidArgument(cause, "list the table in Change(rename=) or in Change(remove=)")
-            elif _rules(new[to].spec) != _rules(place.spec):
-                raise InvalidArgument(f"table {to!r} has another optimizer, admit_after or expiry than its stored rows")
-            else:
-                self.sources[to] = name
-        tables = []
-        for table in asked.tables:
-            members = []
-            for one in table.separate:
-                was = old[self.sources[one.name]].spec if one.name in self.sources else one
-                known = self.sources.get(one.name) is None or not is_unnamed(_named(found, old[was.name].stored.name))
-                members.append(was.member._replace(name=one.name, max_rows=max(one.max_rows, was.max_rows * known)))
-            total = min(ROWS_MAX, max(table.max_rows, sum(one.max_rows for one in members)))
-            table = replace(table, max_rows=total, members=())
-            tables.append(table if members == [table.member] else replace(table, members=tuple(members)))
-        self.spec = replace(asked, tables=tuple(tables))
-        self.kept = self._kept_tensors(found, asked, change)
+    Attributes:
+        stored: The existing stored tables by name, with their members.
+        sources: The existing table that each of the script's tables continues.
+        kept: The tensors that keep their values.
+        spared: The tensors and tables that are kept only because the model has no record of its changes.
+        entry: The new entry of the model's history, without its step.
+    """
 
-    @staticmethod
-    def _kept_tensors(found: ModelSpec, asked: ModelSpec, change: Change) -> set[str]:
-        shapes = {one.name: one.shape for one in asked.tensors}
-        if unknown := [one for one in change.fresh if not any(_covers([one], name) for name in shapes)]:
-            raise InvalidArgument(
-                f"fresh: there is no tensor {unknown[0]!r}", f"the tensors are {listed(shapes, ', ')}"
-            )
-        kept = {one.name for one in found.tensors if not _covers([*change.fresh, *change.remove], one.name)}
-        for one in found.tensors:
-            if one.name in kept and shapes.get(one.name) != one.shape:
-                cause = (
-                    f"tensor {one.name!r} has the shape {one.shape}, but the script has {shapes.get(one.name, 'none')}"
-                )
-                raise InvalidArgument(cause, f"list it in Change({'fresh' if one.name in shapes else 'remove'}=)")
-        return kept
+    def __init__(self, found: ModelSpec, asked: ModelSpec, changes: Sequence[Declared]) -> None:
+        self._found, self._new, new_changes = found, places(asked.tables), pending(found, changes)
+        names = [*self._new, *(name for one in new_changes for name in (*dict(one.rename), *one.remove))]
+        self.stored = {one.name: one if one.name in self._new else with_members(one, names) for one in found.tables}
+        self._old = places(self.stored.values())
+        self._had, self._shapes = ({one.name: one.shape for one in spec.tensors} for spec in (found, asked))
+        self.sources, self.kept, self.spared = {name: name for name in self._old}, set(self._had), set[str]()
+        dropped = [one for entry in found.history or () for one in entry.changes if one not in changes]
+        for at, change in enumerate(new_changes):
+            sure = bool(change.name) or found.history is not None
+            if sure:
+                self._check_names(change, new_changes[:at], new_changes[at + 1 :])
+            self._change_tables(change, sure=sure, last=change is new_changes[-1])
+            self._change_tensors(change, dropped, sure=sure)
+        self._check_nothing_is_lost(recorded=len(new_changes) < len(changes))
+        self.spec = replace(asked, tables=tuple(map(self._table, asked.tables)), history=found.history)
+        self.entry = self._entry(new_changes)
+        self.recorded = bool(changes)
+        """Whether the history gets the entry."""
 
-    def applied(self, saved: Checkpoint, initial: Any) -> Checkpoint:
-        """Return the changed checkpoint. `initial` has the values of new tensors."""
-        old, new, grouped = Layout(saved.spec), Layout(self.spec), bool(self.spec.param_groups)
-        rows = [tuple(saved.scalars[at, : len(first_scalars(old, at))].tolist()) for at in range(old.blocks)]
-        ticks = {*(clocks.in_scalars(saved.spec, row) for row in rows), *saved.part_clocks}
-        if saved.unfinished is not None or len(ticks) > 1:
-            cause = f"model {self.spec.name!r} was stopped in the middle of a step"
-            raise FailedPrecondition(cause, "run the previous script for one more step, and then change the model")
-        tick, values = next(iter(ticks), ()), initial() if callable(initial) else initial
-        flats = [np.zeros(new.elements, FLOAT) for _ in range(1 + len(saved.slots))]
-        before = {one.name: old.tensor_slice(at) for at, one in enumerate(saved.spec.tensors) if one.name in self.kept}
-        for at, one in enumerate(self.spec.tensors):
-            if one.name not in before:
-                flats[0][new.tensor_slice(at)] = array_of(one.name, values[one.name]).reshape(-1)
-            for flat, source in zip(flats, (saved.weights, *saved.slots) if one.name in before else (), strict=False):
-                flat[new.tensor_slice(at)] = source[before[one.name]]
-        counts = {
-            saved.spec.tensors[at].name: count
-            for block, row in enumerate(rows)
-            for at, count in zip(old.tensors_in(block), row[1:], strict=False)
+    def _check_names(self, change: Declared, earlier: Sequence[Declared], later: Sequence[Declared]) -> None:
+        """Reject unknown names. A model that has missed several changes may never have had what one of them names."""
+        tables, removed = self.sources, [name for one in later for name in one.remove]
+        for what, given, known in (
+            ("table", () if earlier else dict(change.rename), [*tables]),
+            ("table or tensor", () if earlier else change.remove, [*tables, *self._had]),
+            ("tensor", [one for one in change.fresh if not _covers(removed, one)], [*self._shapes]),
+        ):
+            for one in given:
+                if not any(_covers([one, full_name(one, tables)], name) for name in known):
+                    raise InvalidArgument(f"{change}: there is no {what} {one!r}", f"there are {listed(known, ', ')}")
+
+    def _fits(self, name: str) -> bool:
+        """Return whether the script has a table for the rows that now have this name."""
+        return name in self._new and self._new[name].spec.dim == self._old[self.sources[name]].spec.dim
+
+    def _change_tables(self, change: Declared, *, sure: bool, last: bool) -> None:
+        """Rename and remove tables. Unless the change is `sure` to be new, do only what the script makes necessary."""
+        live = self.sources
+        renamed = {full_name(name, live): full_name(to, self._new) for name, to in change.rename}
+        renamed = {
+            name: to
+            for name, to in renamed.items()
+            if name in live and name != to and (sure or name not in self._new or to not in live)
         }
-        scalars = initial_scalars(new)
-        for block in range(new.blocks if rows else 0):
-            names = (self.spec.tensors[at].name for at in new.tensors_in(block))
-            row = (rows[0][0], *(counts[one] if one in before else 0 for one in names), *tick) if grouped else rows[0]
-            scalars[block, : len(row)] = row
-        leaves = {one.spec.name: one for table in saved.tables for one in table.with_members}
-        tables = tuple(self._table(table, saved, leaves) for table in self.spec.tables)
-        return replace(saved, spec=self.spec, weights=flats[0], slots=tuple(flats[1:]), scalars=scalars, tables=tables)
+        removed = {full_name(name, live) for name in change.remove}
+        for name in [name for name in live if _covers(removed, name)]:
+            if self._fits(name) and name not in renamed.values():
+                if not sure:
+                    self.spared.add(name)
+                    continue
+                if last:
+                    hint = "omit it from remove=; to add it again without rows, list another Change after this one"
+                    raise InvalidArgument(f"table {name!r} is to be removed, but the script has it", hint)
+            del live[name]
+        for name, to in renamed.items():
+            if to in live or name not in live:
+                why = "which exists" if to in live else "because the change removes it"
+                raise InvalidArgument(f"table {name!r} cannot be renamed to {to!r}, {why}", "choose another name")
+            live[to] = live.pop(name)
 
-    def _table(self, spec: TableSpec, saved: Checkpoint, leaves: Mapping[str, SavedTable]) -> SavedTable:
-        sources = [self.sources.get(one.name, "") for one in spec.separate]
-        for table in saved.tables:
-            if [one.name for one in table.spec.separate] == sources and table.spec.filter_blocks == spec.filter_blocks:
-                return replace(table, spec=spec)  # The keys stay the same, so the admission counts remain valid.
-        members = tuple(leaves.get(name, SavedTable(spec, 0, {}, {})) for name in sources)
-        return SavedTable(spec, max(one.updates for one in members), {}, {}, members)
+    def _change_tensors(self, change: Declared, dropped: Sequence[Declared], *, sure: bool) -> None:
+        """Reset and remove tensors. A layer whose shapes differ from the script's proves that its change is new."""
+        layers = {name: name.rpartition(".")[0] or name for name in self._had}
+        reshaped = {layers[name] for name, shape in self._had.items() if self._shapes.get(name) != shape}
+        for name in sorted(name for name in self.kept if _covers([*change.fresh, *change.remove], name)):
+            if layers[name] not in reshaped and not change.name:
+                if not sure:
+                    self.spared.add(name)
+                    continue
+                # The user may have extended an earlier change, instead of adding one.
+                if earlier := next((one for one in dropped if _covers(one.fresh, name)), None):
+                    cause = f"{change} would reset the trained tensor {name!r} again, after {earlier}"
+                    raise InvalidArgument(cause, "list only what is new in it, or give it a name= to repeat the reset")
+            self.kept.remove(name)
 
-    def added_rows(self, table: SavedTable, given: Any) -> Iterator[Page]:
-        """Yield those of a stored table's initial rows that belong to new tables."""
-        added = np.array([one.name not in self.sources for one in table.spec.separate])
-        for page in pages_of(table.spec, given) if added.any() else ():
-            own = added[member_numbers(page.hashes) * table.spec.shared]
-            yield Page(page.hashes[own], page.steps[own], page.values[own], updates=table.updates)
+    def _check_nothing_is_lost(self, *, recorded: bool) -> None:
+        again = f"; {_NEW}" * recorded
+        for name in self.sources:
+            if not self._fits(name):
+                was = self._old[self.sources[name]].spec
+                cause = f"the script has no table {name!r} of width {was.dim}, so {was.name!r} would lose its rows"
+                raise InvalidArgument(cause, f"add it, or list it in Change(rename=) or in Change(remove=){again}")
+        for name, shape in self._had.items():
+            if name in self.kept and (now := self._shapes.get(name, "none")) != shape:
+                hint = f"list it in Change({'fresh' if name in self._shapes else 'remove'}=){again}"
+                raise InvalidArgument(f"tensor {name!r} has the shape {shape}, but the script has {now}", hint)
 
+    def _table(self, table: TableSpec) -> TableSpec:
+        members = []
+        for one in table.separate:
+            if one.name not in self.sources:
+                members.append(one.member)
+                continue
+            was, stored, _ = self._old[self.sources[one.name]]
+            if table.optimizer == sgd(0.0):  # The script has frozen the table, and so names no optimizer for it.
+                table = replace(table, optimizer=was.optimizer)
+            if replace(table.optimizer, learning_rate=0.0) != replace(was.optimizer, learning_rate=0.0):
+                cause = f"table {one.name!r} was trained with {was.optimizer}, but the script has {table.optimizer}"
+                raise InvalidArgument(cause, "keep its optimizer, or pass its rows as initial_rows of a new table")
+            known = stored in self._found.tables  # The members of an unnamed table have no limits of their own.
+            members.append(was.member._replace(name=one.name, max_rows=max(one.max_rows, was.max_rows * known)))
+        total = min(ROWS_MAX, max(table.max_rows, sum(one.max_rows for one in members)))
+        table = replace(table, max_rows=total, members=())
+        return table if members == [table.member] else replace(table, members=tuple(members))
 
-def _named(spec: ModelSpec, name: str) -> TableSpec:
-    return next(table for table in spec.tables if table.name == name)
-
-
-def _rules(table: TableSpec) -> object:
-    return replace(table.optimizer, learning_rate=0.0), table.admit_after, table.expire_after_steps
-
-
-async def apply_change(
-    editor: RowEditor,
-    new_saver: Callable[[], Saver],
-    found: Description,
-    plan: Plan,
-    initial: Any,
-    rows: Mapping[str, Any],
-) -> Description:
-    """Replace `found` atomically. Raises RankTaken or FailedPrecondition if a worker is using it."""
-    network, cluster, routes, catalogue = editor.network, editor.cluster, editor.routes, editor.catalogue
-    # Taking over every rank fences off any worker that has lost its lease but is still running.
-    for one in sorted((one for one in found.ranks if one.lease_epoch), key=lambda one: not one.held):
-        try:
-            await catalogue.release_rank(found, one.rank, (await catalogue.claim_rank(found, one.rank)).lease_epoch)
-        except RankTaken as taken:
-            cause = f"model {found.spec.name!r} cannot change while its old workers are alive: {taken.cause}"
-            raise RankTaken(cause, "stop them first", holder=taken.holder, lease_ends_ms=taken.lease_ends_ms) from None
-    found, edits = await catalogue.describe_again(found), await editor.counts(found)
-    if any(one.held for one in found.ranks):
-        raise FailedPrecondition("a worker joined the model during the change", "stop it and try again")
-
-    def read(spec: TableSpec, pages: Any, arrived: Callable[[int], None]) -> Any:
-        return spooled(plan.stored[spec.name], pages(), Path(tempfile.gettempdir()), arrived, weights_only=False)
-
-    def saver() -> Saver:
-        (made := new_saver()).read_table = read
-        return made
-
-    if await has_shared_state(catalogue, found):
-        saved = await read_with_shared_state(catalogue, saver, found, None, lambda _done, _total: None)
-    else:
-        saved = await saver().run_model(found, None, lambda _done, _total: None)
-    changed = await asyncio.to_thread(plan.applied, saved, initial)
-
-    async def open_(model: Description, epoch: int) -> Description:
-        added = {
-            one.spec.name: partial(plan.added_rows, one, rows[one.spec.name])
-            for one in changed.tables
-            if one.spec.name in rows
-        }
-        await RowLoader(network, cluster, routes, asyncio.to_thread, added, changed.part_clocks).load(model, epoch)
-        if await editor.counts(found) != edits or (await catalogue.describe_again(found)).spec != found.spec:
-            raise FailedPrecondition("rows or limits were edited during the change; nothing was changed", "try again")
-        return await catalogue.open(model, epoch, found)
-
-    loader = Loader(network=network, cluster=cluster, routes=routes, catalogue=catalogue)
-    return await loader.run(changed, found.spec.name, lambda _done, _total: None, open_, changes=True)
+    def _entry(self, changes: Sequence[Declared]) -> Entry:
+        had, shapes, sources = self._had, self._shapes, self.sources
+        added = (*(one for one in self._new if one not in sources), *(one for one in shapes if one not in had))
+        for entry in () if changes else self._found.history or ():
+            if back := [name for name in added if name in entry.removed or name in dict(entry.renamed)]:
+                cause = f"the script has {back[0]!r}, which model {self._found.name!r} lost at {entry}"
+                raise InvalidArgument(cause, f"run the newer script, or to add it again, {_NEW}")
+        settings = (
+            f"{key}={getattr(self._new[name].spec, key) or None} for {name}"
+            for name, source in sources.items()
+            for key in _SETTINGS
+            if getattr(self._new[name].spec, key) != getattr(self._old[source].spec, key)
+        )
+        return Entry(
+            0,
+            tuple(changes),
+            added,
+            tuple((source, name) for name, source in sources.items() if name != source),
+            (*(one for one in self._old if one not in sources.values()), *(one for one in had if one not in shapes)),
+            tuple(one for one in shapes if one in had and one not in self.kept),
+            tuple(settings),
+        )

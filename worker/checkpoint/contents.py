@@ -15,6 +15,7 @@ A file uses a newer format version only if it needs that version's feature:
 - Version 5 adds asynchronous models. Each row of scalars ends with the block's clocks, which count each rank's pushes.
 - Version 6 adds embedding tables, whose arrays are not read into memory (`tables.py`).
 - Version 7 adds the members of tables.
+- Version 8 has a history of changes that a reader must not ignore.
 
 `unpacked` is the inverse of `packed`. It checks everything against the spec and the digests before it returns, and
 raises only CheckpointError. File formats are handled in `files.py`.
@@ -32,6 +33,7 @@ import numpy.typing as npt
 
 from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
+from paramserver.model import history
 from paramserver.model.clocks import Clocks
 from paramserver.model.fragments import names_of
 from paramserver.model.grouped_update import first_scalars
@@ -48,7 +50,7 @@ from paramserver.worker.checkpoint.tables import SavedTable, verified
 from paramserver.worker.errors import CheckpointError
 
 KIND = "paramserver checkpoint"
-VERSION = 7
+VERSION = 8
 OPTIMIZER, SCALARS, STATE, UNFINISHED = "optimizer/", "optimizer/scalars", "state/", "unfinished/"
 STEP_MAX = 2**62
 TEXT_BYTES_MAX = 32 << 20
@@ -150,6 +152,8 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
     if checkpoint.tables:
         version = 7 if any(table.members for table in checkpoint.spec.tables) else 6
         text |= {"version": version, "table_updates": [table.updates for table in checkpoint.tables]}
+    if checkpoint.spec.needs_history:
+        text["version"] = 8
     if checkpoint.part_clocks:
         text["part_clocks"] = [list(one) for one in checkpoint.part_clocks]
     for table in (one for stored in checkpoint.tables for one in stored.with_members):
@@ -326,6 +330,7 @@ def _spec_to_json(spec: ModelSpec) -> dict[str, Any]:
         **({"staleness": spec.staleness} if spec.mode is Mode.SSP else {}),
         **({"tables": [_table_to_json(spec, table) for table in spec.tables]} if spec.tables else {}),
         **(_groups_to_json(spec) if spec.param_groups else {}),
+        **({} if spec.history is None else {"history": spec.history}),
     }
 
 
@@ -377,4 +382,5 @@ def _spec_from_json(said: Mapping[str, Any]) -> ModelSpec:
         grace_ms=int(said.get("grace_ms", 0)),
         staleness=int(said.get("staleness", 0)),
         tables=tuple(TableSpec.from_json(json.dumps(table)) for table in said.get("tables", ())),
+        history=history.from_json(json.dumps(said["history"])) if "history" in said else None,
     )

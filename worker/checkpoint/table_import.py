@@ -1,12 +1,13 @@
-"""Reads the initial rows of a table from a safetensors file, in slices. Only the keys are held in memory."""
+"""Reads the initial rows of a table from a file, in slices. Only the keys are held in memory."""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import math
 import os
-import re
+import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,14 +21,14 @@ from paramserver.numerics.tables.keys import Keys, buckets_of, hashed
 from paramserver.numerics.tables.pages import PAGE_BYTES
 from paramserver.numerics.tables.spec import MEMBER_BITS, ROWS_MAX, TableSpec
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.worker.checkpoint.file_arrays import FileArray, open_safetensors
+from paramserver.worker.checkpoint import table_files
+from paramserver.worker.checkpoint.file_arrays import FileArray, Spool, open_safetensors
 from paramserver.worker.checkpoint.files import SAFETENSORS, TEXT
+from paramserver.worker.checkpoint.table_files import KEY_NAME
 from paramserver.worker.checkpoint.tables import DIGESTS, KEYS, TABLES, WEIGHTS, array_name
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.tables.arrays import pair_of
 from paramserver.worker.tables.names import Place, is_unnamed, place_of, places, with_members
-
-_KEY_NAME = re.compile(r"(^|[^a-z])(keys?|ids?|index|indexes|indices)$", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +77,11 @@ def with_files_opened(rows: Any, tables: Sequence[TableSpec]) -> Any:
         place = place_of(name, tables)
         if not isinstance(given, str | os.PathLike):
             found[place.spec.name] = given
-        elif place.stored.shared and (own := from_export(given, [place.spec], tables, required=place.spec.shared)):
+        elif (
+            place.stored.shared
+            and Path(given).suffix.lower() == SAFETENSORS
+            and (own := from_export(given, [place.spec], tables, required=place.spec.shared))
+        ):
             found |= own
         else:
             found[place.spec.name] = imported(place.spec, given)
@@ -123,20 +128,39 @@ def _member_of(rows: ImportedRows, number: int) -> Iterator[tuple[Keys, Flat]]:
         yield keys[own] - (number << MEMBER_BITS), values[own]
 
 
-def imported(spec: TableSpec, path: str | os.PathLike[str]) -> ImportedRows:
+def imported(spec: TableSpec, path: str | os.PathLike[str], what: str = "initial_rows") -> ImportedRows:
     """Open and validate a file of rows. Raises InvalidArgument for a bad path, and CheckpointError for bad contents."""
-    path, where = Path(os.path.expanduser(path)), f"initial_rows of table {spec.name!r}"
-    if not path.is_file() or path.suffix.lower() != SAFETENSORS:
-        problem = "does not exist" if not path.exists() else f"is not a {SAFETENSORS} file"
-        raise InvalidArgument(f"{where}: {str(path)!r} {problem}", "pass such a file, or a pair of keys and rows")
-    try:
+    with _opened(f"{what} of table {spec.name!r}", path) as path:
+        if path.suffix.lower() != SAFETENSORS:
+            keys, rows = (Spool(Path(tempfile.gettempdir()), *form) for form in (((), np.int64), ((spec.dim,), FLOAT)))
+            for batch in table_files.read(path, spec):
+                keys.append(batch[0])
+                rows.append(batch[1])
+            return _checked(spec, keys.array(), rows.array())
         arrays, metadata = open_safetensors(path)
-        keys, weights = _chosen(spec, arrays)
+        key_name, weights = _chosen(spec, arrays)
         digests = _digests(metadata)
-        for name in filter(None, (keys, weights)):
+        for name in filter(None, (key_name, weights)):
             if name in digests and arrays[name].shape and digests[name] != arrays[name].digest():
                 raise CheckpointError(f"array {name!r} has changed since it was saved", "the file is corrupt")
-        return _checked(spec, None if keys is None else arrays[keys], arrays[weights])
+        return _checked(spec, None if key_name is None else arrays[key_name], arrays[weights])
+
+
+def imported_keys(spec: TableSpec, path: str | os.PathLike[str]) -> Keys:
+    """Return the keys of a Parquet or CSV file, which need not have rows. It raises like `imported`."""
+    with _opened(f"keys of table {spec.name!r}", path) as path:
+        batches = table_files.read(path, spec, keys_only=True)
+        return np.concatenate([np.empty(0, np.int64), *(keys for keys, _ in batches)])
+
+
+@contextlib.contextmanager
+def _opened(where: str, given: str | os.PathLike[str]) -> Iterator[Path]:
+    """Check the path, and name it in the errors of the body."""
+    if not (path := Path(os.path.expanduser(given))).is_file():
+        problem = "is not a file" if path.exists() else "does not exist"
+        raise InvalidArgument(f"{where}: {str(path)!r} {problem}", f"pass a Parquet, CSV or {SAFETENSORS} file")
+    try:
+        yield path
     except CheckpointError as error:
         raise CheckpointError(f"{where}: {str(path)!r}: {error.cause}", error.hint) from None
     except OSError as error:
@@ -153,13 +177,13 @@ def _chosen(spec: TableSpec, arrays: Mapping[str, FileArray]) -> tuple[str | Non
             return keys, weights
     by_rank = sorted(arrays, key=lambda name: len(arrays[name].shape))
     ranks = [len(arrays[name].shape) for name in by_rank]
-    if ranks == [1, 2] and _KEY_NAME.search(by_rank[0]):
+    if ranks == [1, 2] and KEY_NAME.search(by_rank[0]):
         return by_rank[0], by_rank[1]
     if ranks == [2] and not by_rank[0].startswith(TABLES):
         return None, by_rank[0]
     if (weights := f"{spec.name}.weight") in arrays:
         others = [name for name in arrays if name != weights and _could_be_keys(name, arrays[name], arrays[weights])]
-        own = [name for name in arrays if name.rpartition(".")[0] == spec.name and _KEY_NAME.search(name)]
+        own = [name for name in arrays if name.rpartition(".")[0] == spec.name and KEY_NAME.search(name)]
         if len(own) == 1:
             return own[0], weights
         if not own and not others:
@@ -176,7 +200,7 @@ def _could_be_keys(name: str, array: FileArray, weights: FileArray) -> bool:
     if name.endswith("position_ids") or not array.shape:
         return False
     one_per_row = array.shape[:1] == weights.shape[:1] or (math.prod(array.shape),) == weights.shape[:1]
-    if _KEY_NAME.search(name):
+    if KEY_NAME.search(name):
         return one_per_row or len(array.shape) == 1
     return one_per_row and array.dtype.kind in "iu"
 

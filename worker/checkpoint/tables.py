@@ -66,6 +66,8 @@ class SavedTable:
     digests: Mapping[str, str]
     members: tuple[SavedTable, ...] = ()
     """For a shared table, the rows of each member under its own keys. `columns` then has only the admission counts."""
+    last_step: int | None = None
+    """If set, `pages` reports this as the last update of every row."""
 
     @property
     def with_members(self) -> tuple[SavedTable, ...]:
@@ -92,6 +94,8 @@ class SavedTable:
                 read = {name: array.read(start, start + size) for name, array in one.columns.items() if name != COUNTS}
                 hashes = hashed(read[KEYS] + (at << MEMBER_BITS))
                 values = np.concatenate([read[name] for name in _value_columns(self.spec)], axis=1)
+                if self.last_step is not None:
+                    read[LAST_STEP][:] = self.last_step
                 order: Any = hashes.argsort() if sort else slice(None)
                 yield Page(hashes[order], read[LAST_STEP][order], values[order], updates=self.updates)
         size = PAGE_BYTES // COUNTERS_PER_BLOCK

@@ -54,7 +54,7 @@ from paramserver.worker.publish.held import VersionCache
 from paramserver.worker.publish.runs.kept import Kept, read_published
 from paramserver.worker.publish.runs.manifest import is_run
 from paramserver.worker.publish.runs.reader import read_weights
-from paramserver.worker.publish.table_following import CACHE_ROWS, REFRESH_S, TableFollowing, start_version
+from paramserver.worker.publish.table_following import CACHE_ROWS, REFRESH_S, TableFollowing, start_edits, start_version
 from paramserver.worker.publish.table_readers import TableReader
 from paramserver.worker.publish.weights import Weights
 from paramserver.worker.pull.puller import Puller, PullTarget
@@ -96,6 +96,8 @@ class VersionReader:
         self.name = name
         self.seen = NOTHING
         """The (epoch, version) that the caller received last."""
+        self.seen_edits = 0
+        """The number of edits of rows in that version. An edit makes a version new without changing its number."""
         self._delivered: Mapping[str, Fingerprint] = {}
         """The type, shape and digest of each tensor in that version."""
         self._delivering = threading.Lock()
@@ -137,7 +139,7 @@ class VersionReader:
         tensors = weights._contents.fingerprints()
         with self._delivering:
             before, self._delivered = self._delivered, tensors
-            self.seen = (weights.epoch, weights.version)
+            self.seen, self.seen_edits = (weights.epoch, weights.version), weights._edits
         weights.changed = tuple(sorted(name for name, one in tensors.items() if before.get(name) != one))
         return weights
 
@@ -462,7 +464,7 @@ class Subscriber:
         """Yield the newest version whenever there is a new one, and continue through server failures.
 
         Iteration starts with the current version, unless this subscriber has already returned it. Versions that are
-        replaced while you work are skipped.
+        replaced while you work are skipped. After rows were written or deleted, the same step is yielded again.
 
         Args:
             timeout: Seconds to wait for each version. None waits forever.
@@ -514,28 +516,39 @@ class Subscriber:
         """
         found = self._calls.result(self._start(models_behind(self._client._catalogue, self.name), None))
         described, self._core.models = found[0], [one.spec.name for one in found]
+        recreated = self._core._model not in (0, described.model)
         if described.spec.mode is Mode.PUBLISHED:
             head = described.published[-1] if described.published else None
             newest = NOTHING if head is None else (head.epoch, head.version)
         else:
-            newest = self._result(self._newest_step(self._end(None)))
-        return 0 if newest <= self._core.seen else max(1, newest[1] - max(0, self._core.seen[1]))
+            try:
+                newest = self._result(self._newest_step(self._end(None)))
+            except NotFound:  # The open handles belonged to a deleted model of this name.
+                newest = self._result(self._newest_step(self._end(None)))
+            if newest == self._core.seen and self._result(self._edits(self._end(None))) > self._core.seen_edits:
+                return 1
+        return (
+            0
+            if newest <= self._core.seen and not (recreated and newest != NOTHING)
+            else max(1, newest[1] - max(0, self._core.seen[1]))
+        )
 
     # --- models that are trained on the servers, where the version is the step and the epoch is the generation
 
     def _step(
         self, version: int | None, min_version: int, newer_than: tuple[int, int] | None, end: float
     ) -> Waiting[Weights]:
-        began = time.monotonic()
+        began, edits = time.monotonic(), 0
 
         def passed(model: Description) -> int:
             """Return the highest step that is too old for this request."""
-            same = newer_than is not None and newer_than[0] == model.generation
+            same = newer_than is not None and newer_than[0] == model.generation and edits <= self._core.seen_edits
             return max(newer_than[1] if newer_than is not None and same else -1, min_version - 1)
 
         def with_tables(dense: Tensors, of: Description, model: Model) -> Future[Any]:
             left = max(0.001, end - time.monotonic())
-            return self._tables.start(model, dense if model._engine.model.generation == of.generation else None, left)
+            own = dense if model._engine.model.generation == of.generation else None
+            return self._tables.start(model, own, left, edited=edits != self._core.seen_edits)
 
         def start(model: Model) -> Future[Any]:
             left = max(0.001, end - time.monotonic())
@@ -548,14 +561,18 @@ class Subscriber:
             return model.pull_later(if_newer_than=least, timeout=left) if least >= 0 else model.pull_later(timeout=left)
 
         def look() -> Waiting[tuple[list[tuple[Tensors, Description]], Mapping[str, TableReader]]]:
+            nonlocal edits
             tables: Mapping[str, TableReader] = {}
             if len(self._core.models) > 1:
                 return (yield from self._round(version, min_version, newer_than, end)), tables
+            # Count the edits first, so that the rows include all of them.
+            edits, counted = (yield from self._edits(end)), self._trained.get(self.name)
             tensors, described = yield from self._of_model(self.name, start, end)
             if tensors is not None and described.spec.tables:
                 reading = partial(with_tables, tensors, described)
                 (tensors, tables), described = yield from self._of_model(self.name, reading, end)
                 tensors = None if tensors is None or tensors.version <= passed(described) else tensors
+            edits *= counted is self._trained.get(self.name)  # A new generation counts from 0.
             return [] if tensors is None else [(tensors, described)], tables
 
         found, tables = yield from look()
@@ -574,7 +591,13 @@ class Subscriber:
                     raise
         weights: Weights = yield partial(self._core.trained, found)
         weights.tables._add(tables)
+        weights._edits = edits
         return weights
+
+    def _edits(self, end: float) -> Waiting[int]:
+        if len(self._core.models) > 1 or ((model := self._trained.get(self.name)) and not model.spec.tables):
+            return 0
+        return (yield from self._of_model(self.name, lambda one: start_edits(one, self._left(end)), end))[0]
 
     def _round(
         self, version: int | None, min_version: int, newer_than: tuple[int, int] | None, end: float

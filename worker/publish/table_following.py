@@ -59,16 +59,19 @@ class TableFollowing:
         self.received = 0
         """The bytes of rows and evictions that the copies have received."""
 
-    def start(self, model: Model, dense: Tensors | None, timeout: float) -> Future[Step]:
+    def start(self, model: Model, dense: Tensors | None, timeout: float, *, edited: bool) -> Future[Step]:
         """Start reading the tables. The future returns the dense weights and the tables.
 
         `dense` holds the dense weights that the caller has already read, or is None if the model has been replaced
         since. With caches, the future returns `dense` unchanged. With copies, the dense weights are read again, at the
-        same step as the tables.
+        same step as the tables. If rows were `edited`, the caches forget theirs.
         """
         if model is not self._model:
             self._model, self._step = model, None
             self._tables = {} if self._copies else self._caches(model)
+        for table in self._tables.values():
+            if edited and isinstance(table, CachedTable):
+                table._forget()
 
         async def work() -> Step:
             if not self._copies:
@@ -133,6 +136,15 @@ class TableFollowing:
         if model is self._model:
             self._tables, self._step, self._updated_s = tables, found.step, time.monotonic()
         return dense, tables
+
+
+def start_edits(model: Model, timeout: float) -> Future[int]:
+    """Start counting the commands that have written or deleted rows of this generation."""
+
+    async def work() -> int:
+        return sum(await model.tables._model.editor.counts(model._engine.model))
+
+    return model._calls.start(work(), timeout, f"pull of {model.name!r}", model._engine.why)
 
 
 def start_version(model: Model, newer_than: int, timeout: float) -> Future[Any]:

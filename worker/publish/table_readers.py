@@ -129,6 +129,11 @@ class CachedTable(TableReader):
         self._values = np.zeros((rows, spec.dim), FLOAT)
         self._requested_s = np.full(rows, -np.inf)
         self._lock = threading.Lock()
+        self._valid_s = -np.inf
+
+    def _forget(self) -> None:
+        """Stop using the rows that were requested until now, including those that have not arrived yet."""
+        self._valid_s = self._clock()
 
     def _rows(self, hashes: Hashes) -> Flat:
         if not len(self._hashes):
@@ -136,7 +141,8 @@ class CachedTable(TableReader):
         slots = (hashes % np.uint64(len(self._hashes))).astype(np.intp)
         with self._lock:
             now_s, rows = self._clock(), self._values[slots]
-            usable = (self._hashes[slots] == hashes) & (now_s - self._requested_s[slots] < self._age_s_max)
+            oldest_s = max(self._valid_s, now_s - self._age_s_max)
+            usable = (self._hashes[slots] == hashes) & (self._requested_s[slots] > oldest_s)
         if len(missing := np.flatnonzero(~usable)):
             rows[missing] = self._fetch(hashes[missing])
             slots, first = np.unique(slots[missing], return_index=True)

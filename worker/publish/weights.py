@@ -35,6 +35,8 @@ class Weights(Mapping[str, Array]):
         self.changed = changed
         self.tables = TableReaders()
         self._contents = contents
+        self._edits = 0
+        """The number of edits of rows that the tables are known to include."""
 
     def __getitem__(self, name: str) -> Array:
         return self._contents[name]

@@ -34,6 +34,7 @@ from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
 from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.tables.loading import InitialRows, RowLoader
 from paramserver.worker.tables.lookup import RowReader
 from paramserver.worker.tables.missing_rows import check_rows_loaded
@@ -66,14 +67,11 @@ class SentByCaller:
     """
 
     send: Callable[[Description, int], Awaitable[None]]
+    gather: Callable[[], Mapping[str, Any]]
 
     def __call__(self) -> Mapping[str, Any]:
-        """Always raise TypeError.
-
-        This method exists only to make the object callable. The client skips its early check of initial values if they
-        are callable. That check must be skipped, because this object has no values.
-        """
-        raise TypeError("these initial values cannot be read")
+        """Gather all values in this process, as a change of the model needs them. This blocks."""
+        return self.gather()
 
 
 class Replaced(FailedPrecondition):
@@ -128,7 +126,8 @@ class Initializer:
             if not model.open:
                 await asyncio.sleep(backoff.next_s())
         self.state, self._values = "", None
-        if self._unsent_rows:
+        editor = RowEditor(self._network, self._cluster, self._routes, self._catalogue)
+        if self._unsent_rows and not any(await editor.counts(model)):  # An edit may have deleted any of the rows.
             reader = RowReader(
                 model=lambda: model,
                 layout=Layout(model.spec),
@@ -137,7 +136,7 @@ class Initializer:
                 routes=self._routes,
                 unknown=lambda: self._catalogue.check_exists(model),
             )
-            await check_rows_loaded(model.spec, self._unsent_rows, reader)
+            await check_rows_loaded(model.spec, self._unsent_rows, reader, loaded=model.generation > 1)
         return model
 
     async def _described(self, model: Description) -> Description:

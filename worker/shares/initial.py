@@ -13,7 +13,7 @@ import concurrent.futures
 import contextlib
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from paramserver.numerics.types import Flat
@@ -38,6 +38,7 @@ def with_values(
     timeout: float | None,
     *,
     with_state: bool = False,
+    gather: Callable[[], Mapping[str, Any]] = dict,
 ) -> T:
     """Call `function` in the first process, and return its result in all processes.
 
@@ -47,6 +48,7 @@ def with_values(
     Args:
         values: Returns this process's share. All processes call it together.
         with_state: Whether to send the optimizer's initial state too, which is required when replacing a model.
+        gather: Returns all complete tensors in the first process. All processes call it together.
     """
     group, events = connections.group, queue.SimpleQueue[dict[str, Any]]()
     event: dict[str, Any] = {}
@@ -55,9 +57,13 @@ def with_values(
         events.put({"model": model, "epoch": epoch, "reply": (reply := concurrent.futures.Future[None]())})
         await asyncio.wrap_future(reply)
 
+    def gathered() -> Mapping[str, Any]:
+        events.put({"gather": True, "reply": (reply := concurrent.futures.Future[Mapping[str, Any]]())})
+        return reply.result()
+
     def run() -> None:
         try:
-            events.put({"result": function(SentByCaller(request))})
+            events.put({"result": function(SentByCaller(request, gathered))})
         except BaseException as error:
             events.put({"error": error})
 
@@ -66,20 +72,24 @@ def with_values(
         event.update(events.get())
         if "error" in event:
             raise event["error"]
-        return {key: event[key] for key in ("result", "epoch") if key in event}
+        return {key: event[key] for key in ("result", "epoch", "gather") if key in event}
 
     if group.leads:
         threading.Thread(target=run, name="paramserver-opening", daemon=True).start()
-    while "epoch" in (found := group.decide(next_event)):
+    while "result" not in (found := group.decide(next_event)):
         failure: Exception | None = Cancelled("the initial values were not sent")
+        tensors = None
         try:
+            if "gather" in found:
+                tensors, failure = gather(), None
+                continue
             share, model = connections.divide(lambda: event["model"])
             lost = _send(connections, share, model, found["epoch"], values(share), timeout, with_state=with_state)
             failure = LeaseGone(lost) if lost else None
         finally:
             if group.leads:
                 with contextlib.suppress(concurrent.futures.InvalidStateError):  # The call may have timed out.
-                    event["reply"].set_exception(failure) if failure else event["reply"].set_result(None)
+                    event["reply"].set_exception(failure) if failure else event["reply"].set_result(tensors)
     result: T = found["result"]
     return result
 

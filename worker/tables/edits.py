@@ -1,4 +1,4 @@
-"""Writes and deletes rows of an open model (T8 edits-once)."""
+"""Writes, deletes and finds rows of an open model (T8 edits-once)."""
 
 from __future__ import annotations
 
@@ -8,8 +8,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from paramserver.common.errors import Refusal
-from paramserver.numerics.tables.pages import Page
+import numpy as np
+import numpy.typing as npt
+
+from paramserver.common.errors import Reason, Refusal
+from paramserver.numerics.tables.keys import Hashes, cut
+from paramserver.numerics.tables.pages import PAGE_BYTES, Page
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster
@@ -21,6 +25,8 @@ from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import to_error
 
 POLL_S = 0.1
+KEYS_MAX = PAGE_BYTES // 8
+"""The most keys that one request finds or deletes."""
 
 
 @dataclass(frozen=True)
@@ -32,35 +38,68 @@ class RowEditor:
     new_id: Callable[[int], bytes] = secrets.token_bytes
 
     async def counts(self, model: Description) -> list[int]:
-        """Return the number of edits that each part has applied."""
-        return [await self._call(model, part) for part in range(model.parts)]
+        """Return the number of edits that each part has applied. It is 0 if older servers cannot tell this client."""
+        return [(await self._find(model, part))[0] for part in range(model.parts)]
 
-    async def edit(self, model: Description, position: int, page: Page) -> None:
-        """Write the page's rows and delete its evicted keys, with one command in each part that they concern."""
-        table = model.spec.tables[position]
+    async def contains(self, model: Description, position: int, hashes: Hashes) -> npt.NDArray[np.bool_]:
+        """Return whether each of these ascending hashes has a row in the table at `position`."""
+        table, found = model.spec.tables[position], [np.empty(0, bool)]
+        for part in sorted(range(model.parts), key=lambda part: table.part(part, model.parts).start):
+            own = hashes[cut(table, hashes, table.part(part, model.parts))]
+            for start in range(0, len(own), KEYS_MAX):
+                if (stored := (await self._find(model, part, position, own[start : start + KEYS_MAX]))[1]) is None:
+                    cause = "a server runs an older version, which cannot report whether a key has a row"
+                    raise FailedPrecondition(cause, "upgrade all servers, or use scan()")
+                found.append(stored)
+        return np.concatenate(found)
+
+    async def edit(self, model: Description, position: int, page: Page) -> int | None:
+        """Write the page's rows and delete its evicted keys, with one command in each part that they concern.
+
+        Return how many of those keys had a row just before, or None if a server is too old to report that.
+        """
+        table, found = model.spec.tables[position], list[Any]()
 
         async def send(part: int) -> None:
             share = page.within(table, table.part(part, model.parts))
             if len(share.hashes) or len(share.evicted):
-                after = await self._call(model, part)
-                await self._call(model, part, table=position, page=share.encode(), edit_id=self.new_id(16), after=after)
+                after, stored = await self._find(model, part, position, share.evicted)
+                found.append(stored)
+                await self._edit(model, part, table=position, page=share.encode(), edit_id=self.new_id(16), after=after)
 
         await all_of(map(send, range(model.parts)))
         # A change in progress may have copied the rows before this edit. If it succeeds, this raises an error.
         while (await self.catalogue.describe_again(model)).replacing:  # noqa: ASYNC110 (servers announce no loads)
             await asyncio.sleep(POLL_S)
+        return None if any(one is None for one in found) else sum(int(one.sum()) for one in found)
 
-    async def _call(self, model: Description, part: int, **fields: Any) -> int:
-        group, edit = model.shards[part].group, pb.EditRows(model=model.model, generation=model.generation, **fields)
-        request = pb.EditRowsRequest(cluster=self.cluster.identity, group=group, edit=edit)
+    async def _find(
+        self, model: Description, part: int, position: int = 0, hashes: Hashes | None = None
+    ) -> tuple[int, npt.NDArray[np.bool_] | None]:
+        """Return a part's number of edits, and whether each hash has a row. Older servers report only the number."""
+        request = pb.FindRowsRequest(model=model.model, generation=model.generation, table=position)
+        request.hashes = b"" if hashes is None else hashes.tobytes()
+        if (found := await self._call(model, part, Method.FIND_ROWS, request)) is None:
+            return await self._edit(model, part), None
+        return found.edits, np.frombuffer(found.stored, bool)
+
+    async def _edit(self, model: Description, part: int, **fields: Any) -> int:
+        request = pb.EditRowsRequest(edit=pb.EditRows(model=model.model, generation=model.generation, **fields))
+        found = await self._call(model, part, Method.EDIT_ROWS, request, optional=not fields)
+        if found is None and fields:
+            cause = "writing or deleting rows needs named tables, which a server lacks: it runs an older version"
+            raise FailedPrecondition(cause, "upgrade all servers")
+        return 0 if found is None else int(found.edits)
+
+    async def _call(
+        self, model: Description, part: int, method: Method, request: Any, *, optional: bool = False
+    ) -> Any:
+        """Return the leader's response, or None if it lacks the method or denies an `optional` call to this client."""
+        request.cluster, request.group = self.cluster.identity, model.shards[part].group
         try:
-            calls = LeaderCalls(self.network, self.cluster, self.routes, group)
-            return int((await calls.call(Method.EDIT_ROWS, request)).edits)
+            return await LeaderCalls(self.network, self.cluster, self.routes, request.group).call(method, request)
         except Refusal as refusal:
-            if refusal.code != "UNIMPLEMENTED":
-                await self.catalogue.check_exists(model)
-                raise to_error(refusal) from None
-            if fields:
-                cause = "writing or deleting rows needs named tables, which a server lacks: it runs an older version"
-                raise FailedPrecondition(cause, "upgrade all servers") from None
-            return 0
+            if refusal.code == "UNIMPLEMENTED" or (optional and refusal.reason is Reason.FORBIDDEN):
+                return None
+            await self.catalogue.check_exists(model)
+            raise to_error(refusal) from None

@@ -78,6 +78,7 @@ RESPONSES: dict[Method, Callable[[bytes], Any]] = {
     Method.PUT_STATE: pb.PutStateResponse.FromString,
     Method.GET_STATE: pb.GetStateResponse.FromString,
     Method.EDIT_ROWS: pb.EditRowsResponse.FromString,
+    Method.FIND_ROWS: pb.FindRowsResponse.FromString,
     Method.LOAD_ROWS: pb.LoadRowsResponse.FromString,
 }
 

@@ -49,6 +49,7 @@ class Method(StrEnum):
     GET_STATE = "Data/GetState"
     LOAD_ROWS = "Data/LoadRows"
     EDIT_ROWS = "Data/EditRows"
+    FIND_ROWS = "Data/FindRows"
 
 
 READS = {"PullRequest": "Data/Pull", "LookupRequest": "Data/Lookup"}

@@ -66,8 +66,10 @@ def _exception(refusal: Refusal) -> errors.ParameterServerError:
             )
         case Reason.INVALID if refusal.field == "optimizer" and refusal.received == "none of them":
             return errors.FailedPrecondition(
-                "the model needs parameter groups or tables, which a server lacks: it runs an older version",
-                "upgrade all servers; until then use paramserver's optimizers without groups, max_grad_norm or tables",
+                "the model needs recorded changes, parameter groups or tables, which a server lacks: it runs an older "
+                "version",
+                "upgrade all servers; until then use paramserver's optimizers without groups, max_grad_norm, tables "
+                "or change=",
             )
         case Reason.INVALID if refusal.field == "mode" and refusal.received in _NEWER_MODES:
             return errors.FailedPrecondition(

@@ -57,6 +57,8 @@ class Member(NamedTuple):
     init_scale: float
     seed: int
     origin: int = 0
+    behind: int = 0
+    """How many of the stored table's updates came before this member's first one."""
 
 
 @dataclass(frozen=True)
@@ -125,7 +127,7 @@ class TableSpec:
         for one in self.members:
             own = TableSpec(1, self.optimizer, one.max_rows, init_scale=one.init_scale, seed=one.seed, name=one.name)
             yield from own.validate("members")
-            if one.seed is None or type(one.origin) is not int or not 0 <= one.origin < 1 << 62:
+            if one.seed is None or not all(type(n) is int and 0 <= n < 1 << 62 for n in (one.origin, one.behind)):
                 yield Problem("members", "a seed and an origin", repr(one))
         if type(self.optimizer) in ROW_OPTIMIZERS.values():
             yield from self.optimizer.validate()
@@ -136,6 +138,7 @@ class TableSpec:
     def to_json(self) -> str:
         """Return the text that `from_json` reads. Equal specs give equal text."""
         found = {one.name: getattr(self, one.name) for one in fields(self) if one.compare or self.shift}
+        found["members"] = [one if one.behind else one[:-1] for one in self.members]
         if not self.members:
             del found["members"]
         found["optimizer"] = {"kind": self.optimizer.kind, **self.optimizer.numbers()}

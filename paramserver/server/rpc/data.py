@@ -43,7 +43,7 @@ from paramserver.server.rpc.pull import PullRequirement, PullService, checked
 from paramserver.server.rpc.pull_lanes import PullResponses, ServedPullLane, ServedPullLanes
 from paramserver.server.rpc.rank_values import RankValuesService
 from paramserver.server.rpc.read_budget import NoRoom, RetainedBuffers, WritingRoom
-from paramserver.server.rpc.tables import Lookup, check_lookup_bytes, edit_rows, load_rows
+from paramserver.server.rpc.tables import Lookup, check_lookup_bytes, edit_rows, find_rows, load_rows
 from paramserver.server.rpc.turns import Turns
 from paramserver.server.security.tokens import check_model, limited
 from paramserver.server.shard.leader import ShardLeader
@@ -126,6 +126,7 @@ class DataService:
             "GetState": calls.unary(pb.GetStateRequest, self._values.get_state),
             "Lookup": calls.server_stream(pb.LookupRequest, self._lookup, bounded=check_lookup_bytes),
             "EditRows": calls.unary(pb.EditRowsRequest, self._edit_rows),
+            "FindRows": calls.unary(pb.FindRowsRequest, partial(find_rows, self._leader_for)),
             "LoadRows": calls.unary(pb.LoadRowsRequest, partial(load_rows, self._leader_for)),
         }
         return grpc.method_handlers_generic_handler(SERVICE, methods)

@@ -1,4 +1,4 @@
-"""The `Lookup`, `LoadRows` and `EditRows` calls, which read and write the rows of embedding tables.
+"""The `Lookup`, `FindRows`, `LoadRows` and `EditRows` calls, which read and write the rows of embedding tables.
 
 Any replica serves `Lookup`, and a group's leader serves `LoadRows`. Each Raft group stores one part of a model's
 tables, together with an empty placeholder block. The block's version serves as the version of the rows. A lookup first
@@ -17,11 +17,13 @@ from dataclasses import replace
 from functools import partial
 from itertools import compress
 
+import numpy as np
+
 from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId
 from paramserver.model.spec import TABLES_MAX
-from paramserver.numerics.tables.keys import Hashes, check_hashes
+from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes
 from paramserver.server.features import NAMED_TABLES, require
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
@@ -235,3 +237,23 @@ async def edit_rows(
         raise leader.not_leader()
     shard = leader.serving(command.model, command.generation).shard
     return pb.EditRowsResponse(edits=shard.edits.count if isinstance(shard, TableShard) else 0)
+
+
+async def find_rows(
+    leader_for: Callable[[bytes, GroupId, int], ShardLeader], request: pb.FindRowsRequest, _: Context
+) -> pb.FindRowsResponse:
+    """Return the number of edits so far, and whether each key has a row."""
+    leader = leader_for(request.cluster, request.group, request.model)
+    leader.serving(request.model, request.generation)
+    if len(request.hashes) % 8 or len(request.hashes) > PAGE_BYTES_MAX:
+        raise invalid("hashes", f"u64 hashes of at most {PAGE_BYTES_MAX} bytes", f"{len(request.hashes)} bytes")
+    if not await result_of(leader.confirm):
+        raise leader.not_leader()
+    shard = leader.serving(request.model, request.generation).shard
+    if not isinstance(shard, TableShard) or request.table >= len(shard.stores):
+        raise invalid("table", "the position of one of the model's tables", request.table)
+    response = pb.FindRowsResponse(edits=shard.edits.count)
+    if request.hashes:
+        work = partial(shard.stores[request.table].contains, np.frombuffer(request.hashes, HASH).copy())
+        response.stored = np.asarray(await result_of(partial(leader.run, LOOKUP_THREAD, work))).tobytes()
+    return response

@@ -38,6 +38,7 @@ ALLOWED = {
         "Catalogue/ListRounds",
         "Data/Pull",
         "Data/Lookup",
+        "Data/FindRows",
         "Watch/Announcements",
         "Admin/Status",
         "Admin/Members",

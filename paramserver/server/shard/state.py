@@ -455,7 +455,7 @@ class Shard:
             checksum=(checksum := Checksum()),
         )
         if grouped is None:
-            scalars = self._optimizer.update(update)
+            scalars = grouped_update.update_ungrouped(self.info.layout, command.block, update)
         else:
             plan = decode_plan(grouped.plan, self.info.create.spec)
             scalars = grouped_update.update_block(

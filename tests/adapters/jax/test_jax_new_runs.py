@@ -34,3 +34,14 @@ def test_a_fold_or_trial_does_not_inherit_an_earlier_run(monkeypatch):
             trial(0)
         new_process(monkeypatch, "0")
         assert trial(1, steps=3) == [-3] * 3, "a restart may have other initial weights"
+
+
+def test_a_change_widens_one_leaf_and_keeps_the_other(monkeypatch):
+    with Cluster(1) as cluster:
+        for day, (width, change) in enumerate([(2, None), *[(3, paramserver.Change(fresh=["top"]))] * 2]):
+            new_process(monkeypatch, "0")
+            params = {"low": np.zeros(1, np.float32), "top": np.zeros(width, np.float32)}
+            with paramserver.connect(cluster.endpoints, timeout=100) as client:
+                optimizer = paramserver.jax.optimizer(client, "changed", paramserver.sgd(1.0), change=change)
+                found, _ = optimizer.step({name: one + 1 for name, one in params.items()}, optimizer.init(params))
+            assert (found["low"].tolist(), found["top"].tolist()) == ([-1 - day], [-max(1, day)] * width)

@@ -319,3 +319,16 @@ def test_a_group_resumes_bit_identically_after_a_server_and_one_process_were_kil
         assert "another process of this group has exited; restart all" in pair.outcome(0)["error"]
         for result in processes.run(train, kind="fsdp", **run):
             assert_identical(result["weights"], expected["weights"])
+
+
+def changed(kind="single", **options):
+    """Train, then open the model with other initial values and one fresh layer."""
+    trained, net = train(kind, **options)["weights"], make(kind, dist.group.WORLD, seed=1)
+    new = full_state_dict(net)
+    with optimizer_for(net, change=paramserver.Change(fresh=["0"]), **options):
+        assert_identical(full_state_dict(net), {name: (new if name[0] == "0" else trained)[name] for name in new})
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_a_group_applies_a_change(processes, run, kind):
+    processes.run(changed, kind=kind, **run)

@@ -1,7 +1,12 @@
 """Tables by name, changes of a live model, the way back, and prefetching from a loader."""
 
+import contextlib
+import copy
 import itertools
 import runpy
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -18,11 +23,13 @@ from paramserver.lab.cluster import Cluster
 from paramserver.torch import (
     DistributedOptimizer,
     EmbeddingBagCollection,
+    EmbeddingCollection,
     attach_tables,
     convert_collections,
     prefetch_rows,
     to_plain,
 )
+from paramserver.worker.adapters.pytorch.optimizer import settings, single_process
 from paramserver.worker.checkpoint.load import Loader
 
 ROOT = Path(__file__).parents[3]
@@ -133,8 +140,8 @@ def test_a_change_keeps_rows_state_and_step(client, tmp_path, unnamed):
         slot = next(one for one in first if one.startswith("optimizer/") and one.endswith("head.weight"))
         assert first[slot].any() and np.array_equal(first[slot], second[slot])  # noqa: PT018
         assert second[f"tables/sparse.buyer/{slot.removesuffix('/head.weight')}"].all()
-    client.load(tmp_path / "after.npz", name=(copy := next(NAMES)))
-    for target, steps in ((name, 0), (copy, 1)):
+    client.load(tmp_path / "after.npz", name=(loaded := next(NAMES)))
+    for target, steps in ((name, 0), (loaded, 1)):
         with opened(client, again := Net("buyer", "item", "city", "age", size=12), target, change=change) as optimizer:
             for _ in range(steps):
                 step(again, optimizer)
@@ -201,6 +208,89 @@ def test_the_conversion_rejects_tied_tables_and_old_references():
     assert convert_collections(old).embedding_dim() == 4
     with pytest.raises(FailedPrecondition, match="was converted"):
         old(None)
+    assert old.embeddings["item"].weight.is_meta
+
+
+def test_a_second_conversion_has_the_same_rows(client):
+    old = torchrec.EmbeddingCollection([torchrec.EmbeddingConfig(9, 4, "item")])
+    expected = old.embeddings["item"].weight.tolist()
+    convert_collections(old)
+    with opened(client, convert_collections(old)) as optimizer:
+        assert rows(optimizer)["item"] == expected
+
+
+@pytest.mark.parametrize("form", ["bags", "weighted", "rows"])
+def test_plain_collections_take_every_input_form(client, form):
+    tables = [
+        {"name": "user", "num_embeddings": 9, "embedding_dim": 4, "feature_names": ["user", "both"]},
+        {"name": "items", "num_embeddings": 9, "embedding_dim": 4, "feature_names": ["both", "history"]},
+    ]
+    batch = {"user": KEYS[:3].int(), "both": KEYS.reshape(3, 3), "history": (KEYS[2:6], torch.tensor([3, 0, 1]))}
+    if form == "weighted":
+        batch = dict.fromkeys(batch, (*batch["history"], torch.arange(4.0)))
+    net = EmbeddingCollection(tables) if form == "rows" else EmbeddingBagCollection(tables, form == "weighted")
+    with opened(client, net):
+        found, expected = copy.deepcopy(to_plain(net))({**batch, "unused": KEYS}), net(batch)
+    assert list(found) == list(expected)
+    torch.testing.assert_close(found, expected)
+
+
+def test_a_model_of_0_5_0_gets_its_table_names_through_a_change(client):
+    name, old = next(NAMES), Net("user", "item")
+    next(old.sparse.children())._shared = ()
+    with opened(client, old, name) as optimizer:
+        step(old, optimizer)
+        expected = old(KEYS)
+    with opened(client, net := Net("user", "item"), name, change=Change()) as optimizer:
+        assert set(optimizer.model.tables) == {"sparse.user", "sparse.item"}
+        assert torch.equal(net(KEYS), expected)
+
+
+def test_a_change_keeps_frozen_tables_and_gives_one_table_expiry(client):
+    with opened(client, net := Net("user", "item"), name := next(NAMES)) as optimizer:
+        step(net, optimizer)
+        before = rows(optimizer)
+    net = Net("user", "item", "city", expire_after_steps={"city": 5})
+    for one in ("user", "item"):
+        net.sparse.embedding_bags[one].requires_grad_(False)
+    adagrad = torch.optim.Adagrad([one for one in net.parameters() if one.requires_grad], 0.1, weight_decay=0.1)
+    with DistributedOptimizer(adagrad, net, name=name, servers=client, change=Change(fresh=["mix"])) as optimizer:
+        step(net, optimizer)
+        assert before.items() < (before := rows(optimizer)).items()
+    net = Net("user", "item", "city", expire_after_steps={"user": 5})
+    with opened(client, net, name, change=Change(fresh=["mix"])) as optimizer:
+        assert (rows(optimizer), optimizer.model.tables["user"].spec.expire_after_steps) == (before, 5)
+
+
+@pytest.mark.parametrize(
+    ("kind", "place"), [("Adam", "servers"), ("Adam", "workers"), ("Adagrad", "workers"), ("NAdam", "workers")]
+)
+def test_a_fresh_dense_layer_trains_as_with_a_new_pytorch_optimizer(client, monkeypatch, kind, place):
+    """The second start has the change, and the third repeats nothing."""
+
+    def layers():
+        torch.manual_seed(0)
+        return torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.Linear(3, 1))
+
+    def train(net, optimizer):
+        for _ in range(3):
+            optimizer.zero_grad()
+            net(torch.ones(2)).square().sum().backward()
+            optimizer.step()
+
+    monkeypatch.setenv("PARAMSERVER_RESUME", "1")
+    make, name, expected = partial(getattr(torch.optim, kind), lr=0.1), next(NAMES), layers()
+    train(expected, plain := make(expected.parameters()))
+    expected[1].load_state_dict(layers()[1].state_dict())
+    new = make(expected[1].parameters())
+    plain.state.update({one: new.state[one] for one in expected[1].parameters()})
+    train(expected, plain)
+    train(expected, plain)
+    for change in (None, Change(fresh=["1"]), Change(fresh=["1"])):
+        options = {"name": name, "servers": client, "change": change, "update_on": place}
+        with DistributedOptimizer(make((net := layers()).parameters()), net, **options) as optimizer:
+            train(net, optimizer)
+    torch.testing.assert_close(net.state_dict(), expected.state_dict())
 
 
 class Noisy(torch.utils.data.Dataset):
@@ -230,30 +320,52 @@ def test_a_prefetching_tracked_loader_resumes_exactly(client, workers):
     assert run(name) == run(next(NAMES))
 
 
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(600)
 def test_three_days_with_kills_equal_three_days_without(tmp_path, monkeypatch, capsys):
-    """A leader is killed during the change and during the deletion."""
+    """Three workers run each day twice. Leaders are killed during the changes, and a worker crashes on each day."""
     live = runpy.run_path(str(ROOT / "examples" / "embedding_tables" / "three_days.py"))["live"]
-    with Cluster() as cluster:
+    example, building, crashes, killed = live.__globals__, threading.Lock(), set(), []
+    clicks, batch, own = example["Clicks"], example["batch"], threading.local()
+
+    def build(features):
+        with building:  # The workers are threads, which share the random generator.
+            return clicks(features)
+
+    def crashing_batch(step, rank):
+        if (step, rank) in crashes:
+            crashes.remove((step, rank))
+            raise InterruptedError
+        return batch(step, rank)
+
+    def work(day, name, rank):
+        own.rank = rank
+        while True:
+            with contextlib.suppress(InterruptedError):
+                return live(day, name, str(tmp_path / "export.safetensors"))
+
+    def load_after_a_kill(*given):
+        killed.append(cluster.leader_of(len(killed)))
+        cluster.kill(killed[-1])
+        return send(*given)
+
+    example |= {"Clicks": build, "batch": crashing_batch, "STEPS_PER_DAY": 4}
+    monkeypatch.setattr(single_process, "rank_from_environment", lambda *_: (own.rank, 3))
+    monkeypatch.setattr(settings.OptimizerSettings, "TIMEOUT_S", 100)  # A failed worker must not block the others.
+    monkeypatch.setenv("PARAMSERVER_RESUME", "1")
+    outputs, send = [], Loader._send_and_open
+    with Cluster() as cluster, ThreadPoolExecutor(3) as pool:
         monkeypatch.setenv("PARAMSERVER_SERVERS", cluster.endpoints)
-        killed = []
-
-        def with_kill(real, group):
-            def call(*given, **named):
-                if killed:
-                    cluster.start_server(killed[-1])
-                killed.append(cluster.leader_of(group))
-                cluster.kill(killed[-1])
-                return real(*given, **named)
-
-            return call
-
-        outputs = []
         for name in ("calm", "killed"):
-            for day in (1, 2, 3):
-                live(day, name, str(tmp_path / "export.safetensors"))
-            outputs.append(capsys.readouterr().out)
-            monkeypatch.setattr(Loader, "_send_and_open", with_kill(Loader._send_and_open, 0))
-            monkeypatch.setattr(paramserver.Table, "delete", with_kill(paramserver.Table.delete, 1))
-    assert (outputs[0], len(killed)) == (outputs[1], 2)
-    assert "predicts the same: True" in outputs[0]
+            for day in (1, 1, 2, 2, 3, 3):
+                list(pool.map(partial(work, day, name), range(3)))
+                if killed and not cluster.servers[killed[-1]].running:
+                    cluster.start_server(killed[-1])
+            outputs.append(capsys.readouterr().out.splitlines())
+            assert not crashes
+            crashes |= {(2, 1), (4, 0), (9, 2)}
+            monkeypatch.setattr(Loader, "_send_and_open", load_after_a_kill)
+        with paramserver.connect(cluster.endpoints) as client:
+            history = client.describe("killed").spec.history
+    assert (outputs[0], len(killed), len(set(outputs[0]))) == (outputs[1], 2, 4)
+    assert "predicts the same: True" in outputs[0][-1]
+    assert [(one.step, one.reset) for one in history] == [(4, ("mix.bias", "mix.weight")), (8, ())]

@@ -170,7 +170,7 @@ class Optimizer:
                 )
             return State(self._model.step)
         values = form.host(params, master=True)
-        initial = values if self._asked["rank"] == 0 else None
+        initial = values if self._asked["rank"] in (0, "any") else None
         if self._recipe is not None:
             self._asked |= self._recipe.options(params, list(form.shapes))
         model = self._client.model(self._name, form.shapes, initial=initial, **self._asked)

@@ -44,6 +44,7 @@ from paramserver.server.catalogue.sessions import CommandResult, NotApplied, Ses
 from paramserver.server.catalogue.state import ModelId, ModelRecord, SessionId, ShardRecord
 from paramserver.server.features import (
     DISCARD,
+    HISTORY,
     NAMED_TABLES,
     PARTS,
     REVISED_TABLES,
@@ -184,6 +185,7 @@ class Lifecycle:
             spec = self._spread(spec, shifts=shifts)
             self._check_all_nodes_know(spec)
             await self._check_memory(spec, stripes=stripes)
+        spec = self._storable(spec if existing is None else replace(spec, history=existing.spec.history))
         answer = await self._commit_spec(caller, CreateModel(spec, self._rule(spec, stripes=stripes)))
         model = await self._complete(reconciler, answer.value)
         if not stripes and any(shard.stride > 1 for shard in model.shards):
@@ -226,7 +228,8 @@ class Lifecycle:
         if changes:
             require(NAMED_TABLES, self._leader.lacking, "changing a model")
         else:
-            spec = await self._grow_existing(caller, spec)
+            spec = replace(await self._grow_existing(caller, spec), history=spec.history)
+        spec = self._storable(spec)
         # Each data group stores one part of the tables, and the tables' shifts determine which rows belong to which
         # part. The checkpoint of an asynchronous model stores push counters for each part. The rows must therefore be
         # loaded into the same parts as before, so the saved shifts are kept.
@@ -309,6 +312,10 @@ class Lifecycle:
                 found.model, lambda group: group.max_rows == limits_of(self._leader.describe(model=found.model).spec)
             )
         return self._leader.describe(model=found.model).spec
+
+    def _storable(self, spec: ModelSpec) -> ModelSpec:
+        """Omit a history that an older node would forget, so that all replicas agree. The model then has no record."""
+        return replace(spec, history=None) if self._leader.lacking(HISTORY) and not spec.needs_history else spec
 
     def _spread(self, spec: ModelSpec, *, shifts: bool) -> ModelSpec:
         if not spec.tables:

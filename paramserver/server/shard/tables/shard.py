@@ -248,7 +248,8 @@ class TableShard(Shard):
                     view.close()
             return
         wanted = None if steps.pin is None or step < steps.pin.step - 1 else min(step, steps.pin.step)
-        if wanted != (views[0].step if views else None):
+        # A new pin needs new views even at the same step, because rows may have been edited since the last pin.
+        if wanted != (views[0].step if views else None) or (wanted == step and steps.pin != self.info.steps.pin):
             self.pinned_views = tuple(store.view(self._spill) for store in self.stores) if wanted == step else ()
             for view in views:
                 view.close()

@@ -97,6 +97,8 @@ class CollectionTable:
 
 class _Collection(torch.nn.Module):
     _pooling = False
+    _takes_dicts: bool | None = None
+    """Whether the model passes dicts of plain tensors, or None until that is known."""
 
     def __init__(self, tables: Iterable[Any], device: Any, any_key: bool | Collection[str], **options: Any) -> None:
         super().__init__()
@@ -169,6 +171,7 @@ class _Collection(torch.nn.Module):
             hint = "use TrainPipelineBase or a plain loop, with paramserver.torch.prefetch_rows(loader, module)"
             raise InvalidArgument("a collection cannot be traced by torch.fx, as TrainPipelineSparseDist does", hint)
         batch = read_features(features, self._features)
+        self.__dict__["_takes_dicts"] = self._takes_dicts or isinstance(features, Mapping)
         return {
             stored: [unpadded(batch[one.feature], one.padding) for one in own] for stored, own in self._outputs.items()
         }

@@ -20,6 +20,8 @@ from paramserver.worker.adapters.pytorch.embedding.collections import (
 )
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
+_ROWS = "_paramserver_rows"
+
 
 def convert_collections(module: torch.nn.Module, **options: Any) -> torch.nn.Module:
     """Replace TorchRec's `EmbeddingBagCollection` and `EmbeddingCollection` modules with those of paramserver.
@@ -64,8 +66,11 @@ def convert_collections(module: torch.nn.Module, **options: Any) -> torch.nn.Mod
     options["any_key"] = dict.fromkeys([name for name, _ in tables] if any_key is True else any_key or (), True)
     check_named(options, [name for name, _ in tables])
     new = {one: _converted(one, options) for one in old}
-    for one in old:
+    for one in (*old, *(table for _, table in tables)):
         one.register_forward_pre_hook(_reject_old)
+    for _, one in tables:  # Training does not update these rows, so an earlier reference must not be able to read them.
+        vars(one)[_ROWS] = _rows_of(one)
+        one.weight = torch.nn.Parameter(one.weight.to("meta"), one.weight.requires_grad)
     for path, one in list(module.named_modules(remove_duplicate=False)):
         if path and one in new:
             module.set_submodule(path, new[one])
@@ -74,6 +79,11 @@ def convert_collections(module: torch.nn.Module, **options: Any) -> torch.nn.Mod
 
 def tables_of(collection: Any) -> dict[str, Any]:
     return dict(collection.embedding_bags if hasattr(collection, "embedding_bags") else collection.embeddings)
+
+
+def _rows_of(table: Any) -> Any:
+    """Return the rows that a TorchRec table had before its first conversion."""
+    return vars(table).get(_ROWS, table.weight)
 
 
 def _memory(tensor: torch.Tensor) -> int:
@@ -102,7 +112,7 @@ def _converted(old: Any, given: Mapping[str, Any]) -> _Collection:
         hooks = (own for part in (old, one) for own in (part._forward_hooks, part._forward_pre_hooks))
         for found, what, hint in (
             (
-                hasattr(one.weight, "_optimizer_classes"),
+                hasattr(_rows_of(one), "_optimizer_classes"),
                 "an optimizer in its backward pass",
                 "remove apply_optimizer_in_backward, and pass optimizer= to convert_collections",
             ),
@@ -113,29 +123,25 @@ def _converted(old: Any, given: Mapping[str, Any]) -> _Collection:
                 "register it after the conversion",
             ),
             (
-                name in any_key and not one.weight.is_meta,
+                name in any_key and not _rows_of(one).is_meta,
                 "rows for the keys from 0, which would fill a table with any_key",
                 "create the collection on the meta device, and give pretrained rows to the optimizer as initial_rows",
             ),
         ):
             if found:
                 raise InvalidArgument(f"table {name!r} has {what}", hint)
+    rows = {name: _rows_of(one).detach() for name, one in tables.items() if not _rows_of(one).is_meta}
     configs = old.embedding_bag_configs() if bags else old.embedding_configs()
-    plain = [
-        vars(_config(one, initialized=not tables[one.name].weight.is_meta or _has_scale(options, one)))
-        for one in configs
-    ]
-    device = next((one.weight.device for one in tables.values() if not one.weight.is_meta), None)
+    plain = [vars(_config(one, initialized=one.name in rows or _has_scale(options, one))) for one in configs]
+    device = next((one.device for one in rows.values()), None)
     new: _Collection
     if bags:
         new = EmbeddingBagCollection(plain, old.is_weighted(), device, any_key=any_key, **options)
     else:
         new = EmbeddingCollection(plain, device, old.need_indices(), any_key=any_key, **options)
-    new._configs = configs
+    new._configs, new._takes_dicts = configs, False
     for stored in new._outputs:
-        stored._blocks = {
-            name: tables[name].weight.detach() for name in stored._members if not tables[name].weight.is_meta
-        }
+        stored._blocks = {name: rows[name] for name in stored._members if name in rows}
     for name, one in tables.items():
         new._tables[name].requires_grad_(one.weight.requires_grad)
     return new.train(old.training)

@@ -8,6 +8,7 @@ import os
 import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -21,6 +22,7 @@ from paramserver.numerics.types import Flat
 from paramserver.worker.adapters.pytorch.embedding.collections import EmbeddingBagCollection, _Collection
 from paramserver.worker.adapters.pytorch.embedding.conversion import tables_of
 from paramserver.worker.adapters.pytorch.embedding.modules import EmbeddingBag, TableModule, look_up, tables_in
+from paramserver.worker.adapters.pytorch.embedding.sparse_features import read_features
 from paramserver.worker.checkpoint.table_import import from_export, open_export
 from paramserver.worker.checkpoint.tables import SPECS, TABLES
 from paramserver.worker.errors import InvalidArgument
@@ -33,7 +35,8 @@ def to_plain(module: torch.nn.Module, export: str | os.PathLike[str] | None = No
     """Return a copy of a model that holds all its rows, and predicts the same without paramserver.
 
     Collections become TorchRec's, and `Embedding` and `EmbeddingBag` become those of `torch.nn`. A key without a
-    stored row gets its initial value.
+    stored row gets its initial value. A collection that may be called with a dict keeps a small adapter for that, so
+    unpickling it needs paramserver.
 
     Args:
         module: A model with paramserver's embedding modules. Without `export`, it must be connected to its tables by
@@ -90,6 +93,8 @@ def _collection(ours: _Collection, matrix: Callable[[TableModule, int, int | Non
             "a collection's plain form needs TorchRec", "pip install 'paramserver[torchrec]'"
         ) from None
     fields = [vars(one._config).copy() for one in ours._tables.values()]
+    for own in fields:  # TorchRec's tables are the attributes of a ModuleDict, so it rejects a name such as `items`.
+        own["name"] += "_" * hasattr(torch.nn.ModuleDict(), own["name"])
     poolings = [torchrec.PoolingType[one.pop("pooling").upper()] for one in fields]
     if isinstance(ours, EmbeddingBagCollection):
         configs = [torchrec.EmbeddingBagConfig(**one, pooling=how) for one, how in zip(fields, poolings, strict=True)]
@@ -98,12 +103,32 @@ def _collection(ours: _Collection, matrix: Callable[[TableModule, int, int | Non
         plain = torchrec.EmbeddingCollection(
             [torchrec.EmbeddingConfig(**one) for one in fields], meta, ours._need_indices
         )
-    for name, inner in tables_of(plain).items():
-        one = ours._tables[name]
+    for (name, one), inner in zip(ours._tables.items(), tables_of(plain).values(), strict=True):
         rows = matrix(one._stored, one._number, None if name in ours._unlimited else one.num_embeddings)
         inner.weight, inner.padding_idx = torch.nn.Parameter(rows, one.requires_grad), one.padding_idx
     plain._device = ours.device
+    if ours._takes_dicts is not False:
+        features = (name for one in fields for name in one["feature_names"])
+        plain.forward = partial(_forward, plain, dict(zip(ours._widths, features, strict=True)))
     return plain.train(ours.training)
+
+
+def _forward(collection: Any, outputs: Mapping[str, str], features: Any) -> Any:
+    """Call a TorchRec collection with what ours takes, and return what ours returns. `outputs` names their features."""
+    if not isinstance(features, Mapping):
+        return type(collection).forward(collection, features)
+    batch, bags = read_features(features, set(outputs.values())), hasattr(collection, "embedding_bags")
+    # Without pooling, features may differ in batch size. Each is then passed as a single sample.
+    arrays = zip(*((one.keys.ravel(), one.lengths if bags else [one.keys.size]) for one in batch.values()), strict=True)
+    keys, lengths = (torch.from_numpy(np.concatenate(one)).to(collection.device) for one in arrays)
+    given = [one.weights for one in batch.values() if one.weights is not None]
+    weights = torch.cat(given).to(next(collection.parameters())) if bags and collection.is_weighted() else None
+    jagged = import_module("torchrec").KeyedJaggedTensor(list(batch), keys, weights, lengths)
+    found = type(collection).forward(collection, jagged)
+    if bags:
+        return dict(zip(outputs, found.to_dict().values(), strict=True))
+    pairs = zip(outputs.items(), found.values(), strict=True)
+    return {name: rows.values().unflatten(0, batch[feature].keys.shape) for (name, feature), rows in pairs}
 
 
 @torch.no_grad()

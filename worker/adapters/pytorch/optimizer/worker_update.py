@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import copy
 import logging
 import math
 import os
@@ -44,7 +45,7 @@ from paramserver.worker.adapters.pytorch.optimizer.state.large_objects import OB
 from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import as_record
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.optimizer.weights import loading
-from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, digests_of
+from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, digests_of, placed
 from paramserver.worker.api.model_shares import Shares
 from paramserver.worker.api.model_steps import WorkerSteps
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
@@ -196,7 +197,11 @@ class WorkerUpdate(SingleProcess):
             Snapshot(self.optimizers.capture(self._names))  # This raises now if the state cannot be stored.
             return
         stored = self.shared.read(step)
-        self.optimizers.restore(stored, self._names, model.name)
+        # A change copies the stored state as it is, so it still describes the earlier tensors.
+        entries = [one for one in model.spec.history or () if one.step >= step]
+        self._new_state = copy.deepcopy(self.optimizers.capture(self._names)) if entries else {}
+        self._changed = {name for one in entries for name in (*one.added, *one.removed, *one.reset)}
+        self.optimizers.restore(self._after_changes(stored), self._names, model.name)
         self._digests = self._parameter_digests()
         self._optimizer_digest = self._digest_optimizers()
         self.gradients.resume(*stored["exchanges"])
@@ -204,13 +209,24 @@ class WorkerUpdate(SingleProcess):
         progress.grad_norm, progress.skipped = stored["last step"]
         self._stored = {key: value for key, value in stored.items() if key != "optimizers"}
 
+    def _after_changes(self, stored: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Give the parameters that a change has added or reset the state of a new optimizer."""
+        for old, new in zip(stored["optimizers"], self._new_state.get("optimizers", ()), strict=False):
+            if isinstance(old.get("state"), Mapping):
+                state = {name: one for name, one in old["state"].items() if name not in self._changed}
+                state |= {name: placed(one, None, "cpu") for name, one in new["state"].items() if name in self._changed}
+                old["state"] = dict(sorted(copy.deepcopy(state).items(), key=lambda item: str(item[0])))
+        return stored
+
     def _digest_optimizers(self) -> str:
         return Snapshot({"": self.optimizers.capture(self._names)["optimizers"]}).digest
 
     def _restore_optimizers(self) -> None:
         """Undo the script's changes to the optimizer state since `_resume`."""
         if self._digest_optimizers() != self._optimizer_digest:
-            self.optimizers.restore(self.shared.read(self._opened_at), self._names, self.model.name)
+            self.optimizers.restore(
+                self._after_changes(self.shared.read(self._opened_at)), self._names, self.model.name
+            )
 
     def _advance(self, step: int) -> None:
         self._progress.step = self._steps.pushed = step

@@ -31,7 +31,7 @@ from paramserver.numerics.tables.keys import (
     initial_rows,
     member_numbers,
 )
-from paramserver.numerics.tables.optimizers import rule_of
+from paramserver.numerics.tables.optimizers import RowUpdateRule, rule_of
 from paramserver.numerics.tables.pages import PAGE_BYTES, STEP, Page
 from paramserver.numerics.tables.spec import COUNTERS_PER_BLOCK, TableSpec
 from paramserver.numerics.types import FLOAT, Flat
@@ -131,7 +131,9 @@ class PartView:
     def rewind(self, undo: Undo) -> None:
         """Move a newly created view back to the previous step."""
         self.step, self.counters, self.fingerprint, self.previous = self.step - 1, undo.counters, undo.fingerprint, None
-        self.evictions = tuple(entry for entry in self.evictions if entry[0] < self.step)
+        if undo.evicted:  # Forget the step's expiry, its last entry. Deletions also apply to the previous step.
+            entries = [entry for entry in self.evictions if entry[0] <= self.step]
+            self.evictions = (*entries[:-1], *self.evictions[len(entries) :])
         self._removed += undo.evicted
         for old in undo.rows:
             self._rows().put(old)
@@ -293,6 +295,7 @@ class RowStore:
         self._undo: Undo | None = None
         self._previous_view: PartView | None = None
         self._expiry = Expiry(self.arrays)
+        self._cohorts = sorted({one.behind for one in spec.members} or {0})
         self.member_rows = np.zeros(len(spec.members), np.int64)
         self._bucket_rows = np.zeros(spec.buckets, np.int64)
 
@@ -350,6 +353,11 @@ class RowStore:
             out[found] = old.weights[places[found]]
         return step, out
 
+    def contains(self, hashes: Hashes) -> npt.NDArray[np.bool_]:
+        """Return whether each key has a row now."""
+        with self.lock:
+            return self.arrays.index.find(np.ascontiguousarray(hashes, HASH)) >= 0
+
     def apply(self, pieces: Sequence[RowGradients], divisor: float = 1.0, learning_rate: float | None = None) -> None:
         """Apply one step, dividing its summed gradients by `divisor`.
 
@@ -367,7 +375,11 @@ class RowStore:
         before = np.empty((len(hashes), self.spec.width), FLOAT)
         with self.lock:
             undo = self._begin_step()
-            rule = rule_of(self.spec.optimizer, self.counters.updates, divisor, learning_rate, revised=self.revised)
+            rules = {
+                behind: rule_of(self.spec.optimizer, updates, divisor, learning_rate, revised=self.revised)
+                for behind in self._cohorts
+                for updates in [max(0, self.counters.updates - behind)]
+            }
             now, rejected = self.counters.updates if self.counts_updates else self.step, self.counters.rejected
             rows = self.arrays.index.find(hashes)
             if len(admitted := (rows < 0).nonzero()[0]):
@@ -382,10 +394,23 @@ class RowStore:
             start = 0
             for piece in pieces:
                 part = slice(start, start := start + len(piece))
-                self.arrays.update(rule, now, rows[part], hashes[part], piece.gradients, before[part])
+                self._update(rules, now, rows[part], hashes[part], piece.gradients, before[part])
             self._count(updates=1)
             self.rejecting = self.counters.rejected > rejected
             self._end_step(undo, now)
+
+    def _update(
+        self, rules: dict[int, RowUpdateRule], now: int, rows: Positions, hashes: Hashes, gradients: Flat, before: Flat
+    ) -> None:
+        """Update rows like `RowArrays.update`. `rules` has the rule for each value of `Member.behind`."""
+        if len(rules) == 1:
+            self.arrays.update(rules[self._cohorts[0]], now, rows, hashes, gradients, before)
+            return
+        cohorts = np.take([one.behind for one in self.spec.members], member_numbers(hashes), mode="clip")
+        for behind, rule in rules.items():
+            own = np.flatnonzero(cohorts == behind)
+            self.arrays.update(rule, now, rows[own], hashes[own], gradients[own], old := before[own])
+            before[own] = old
 
     def skip(self) -> None:
         """Advance by one step without an update."""

@@ -184,7 +184,11 @@ class MultiProcess(Participant):
 
             models.append(undo.enter_context(self.settings.open_model(clients[0], open_with, cast(Any, weights))))
 
-        with_values(self._connections, open_model, weights.values, timeout)
+        def gather() -> dict[str, Any]:
+            wholes = ((one.name, weights.whole(one.name)) for one in weights.specs())
+            return {name: whole.float().numpy() for name, whole in wholes if whole is not None}
+
+        with_values(self._connections, open_model, weights.values, timeout, gather=gather)
         return models[0] if models else None
 
     def _weights_digest(self) -> bytes:

@@ -1,0 +1,298 @@
+"""Recorded changes of a model (T10 changes-once), and what notices an edit of rows (T8 edits-once)."""
+
+import itertools
+import json
+import tarfile
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver import Change, cli
+from paramserver.admin.backup_folder import BackupError, BackupWriter
+from paramserver.errors import FailedPrecondition, InvalidArgument, ParameterServerError, SpecMismatch
+from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.numerics.optimizers import OPTIMIZERS
+from paramserver.processes.child import Child
+from paramserver.serving.replica import LoadedVersions
+from paramserver.worker.checkpoint import files
+
+COMPAT = Path(__file__).resolve().parents[1] / "compat"
+NAMES = (f"changes-{number}" for number in itertools.count())
+TABLE = paramserver.table(2, paramserver.adagrad(0.5), max_rows=100, init_scale=0.0)
+ROW = np.ones((1, 2), np.float32)
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1, options=ServerOptions(flags=("--groups", "2", "--lease-ms", "4000"))) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with paramserver.connect(cluster.endpoints, timeout=100) as connected:
+        yield connected
+
+
+def opened(client, name, change=None, *, tables=("user",), sizes=None, **options):
+    dense = {one: np.zeros(size, np.float32) for one, size in (sizes or {"low": 3, "top": 2}).items()}
+    options = {"optimizer": paramserver.sgd(1.0), "rank": 0, "tables": dict.fromkeys(tables, TABLE), **options}
+    return client.model(name, dense, initial=dense, change=change, **options)
+
+
+def step(model):
+    gradients = {one.name: np.ones(one.shape, np.float32) for one in model.spec.tensors}
+    return model.push_pull(gradients, rows=dict.fromkeys(model.tables, ([1], ROW)) or None).result()
+
+
+def day(client, name, change=None, **options):
+    """Train one step, and return how many steps each layer has had since it was last reset."""
+    with opened(client, name, change, **options) as model:
+        return {name: int(-one[0]) for name, one in step(model).items()}
+
+
+def without_record(client, name, path):
+    """Give the model the state of one that release 0.6.0 has stored."""
+    client.save(name, path)
+    saved = files.read(path)
+    files.write(path, replace(saved, spec=replace(saved.spec, history=None)))
+    client.load(path)
+
+
+def test_a_change_runs_once_and_is_logged_shown_and_saved(cluster, client, tmp_path, caplog, capsys):
+    name, first, second = next(NAMES), Change(fresh=["top"]), Change({"user": "buyer"})
+    day(client, name)
+    assert day(client, name, first) == {"low": 2, "top": 1}
+    assert day(client, name, first, tables=["user", "city"]) == {"low": 3, "top": 2}
+    assert day(client, name, [first, second], tables=["buyer", "city"]) == {"low": 4, "top": 3}
+    client.save(name, tmp_path / "saved.npz")
+    client.load(tmp_path / "saved.npz", name=(name := next(NAMES)))
+    assert day(client, name, [first, second], tables=["buyer", "city"]) == {"low": 5, "top": 4}
+    again = Change(remove=["city"], fresh=["top"], name="again")
+    assert [day(client, name, again, tables=["buyer"])["top"] for _ in range(2)] == [1, 2]
+    for flags in ([], ["--json"]):
+        assert cli.main(["model", "show", name, "--servers", cluster.endpoints, *flags]) == 0
+    shown = capsys.readouterr().out
+    for text in ("1: reset top", "2: added city", "3: renamed user to buyer", "5: removed city; reset top"):
+        assert (caplog.text.count(f"step {text}"), shown.count(f"step {text}")) == (1, 1)
+    assert json.loads(shown.splitlines()[-1])["changes"][-1]["changes"][0]["name"] == "again"
+
+
+def test_a_new_model_has_had_its_scripts_changes(client):
+    changes = [Change(remove=["gone"], fresh=["top"]), Change(fresh=["low"], name="second")]
+    name = next(NAMES)
+    assert [day(client, name, changes, tables=()) for _ in range(2)][-1] == {"low": 2, "top": 2}
+
+
+@pytest.mark.parametrize(
+    ("change", "options", "cause"),
+    [
+        (Change(fresh=["tpo"]), {}, "no tensor 'tpo'"),
+        (Change(fresh=["user"]), {}, "no tensor 'user'"),
+        (Change(remove=["usr"]), {}, "no table or tensor 'usr'"),
+        (Change({"usr": "buyer"}), {"tables": ["buyer"]}, "no table 'usr'"),
+        (Change(remove=["user"]), {}, "'user' is to be removed, but the script has it"),
+        (Change(fresh=["top", "low"]), {}, "reset the trained tensor 'top' again"),
+        (Change(fresh=["top"]), {"sizes": {"low": 3, "top": 4}}, "'top' has the shape.*name="),
+        (Change(fresh=["top"]), {"tables": ["user", "shop"]}, "'shop', which .* lost at step 2"),
+        (Change(fresh=["low"], name="no shop"), {}, "has had Change.remove=.*, but the script now has"),
+        ([Change(fresh=["low"])] * 2, {}, "listed twice"),
+        (None, {"tables": ["user", "city"]}, "pass change="),
+    ],
+)
+def test_a_doubtful_change_is_rejected_by_name(client, change, options, cause):
+    day(client, name := next(NAMES), tables=["user", "shop"])
+    day(client, name, Change(fresh=["top"]), tables=["user", "shop"])
+    day(client, name, Change(remove=["shop"], name="no shop"))
+    with pytest.raises((InvalidArgument, SpecMismatch), match=cause) as error:
+        opened(client, name, change, **options)
+    assert "delete" not in str(error.value)
+    assert day(client, name) == {"low": 4, "top": 3}
+
+
+def test_a_model_without_a_record_loses_nothing_on_a_guess(client, tmp_path, caplog):
+    """Only the layer whose shape differs is reset, until a change has a name."""
+    name, old = next(NAMES), Change({"gone": "user"}, ["user"], ["top", "mix"])
+    sizes = {"top": 2, "mix.weight": 2, "mix.bias": 1}
+    day(client, name, sizes=sizes)
+    without_record(client, name, tmp_path / "old.npz")
+    assert set(day(client, name, old, sizes=sizes).values()) == {2}
+    assert "does not reset 'mix', 'top', 'user'" in caplog.text
+    sizes["mix.weight"] = 4
+    assert day(client, name, old, sizes=sizes, tables=["user", "city"]) == {"top": 3, "mix.weight": 1, "mix.bias": 1}
+    assert client.model(name).tables["user"].lookup([1])[0, 0] < -1
+    without_record(client, name, tmp_path / "old.npz")
+    assert day(client, name, Change(fresh=["top"], name="now"), sizes=sizes, tables=["user", "city"])["top"] == 1
+
+
+@pytest.mark.parametrize("local_update", [False, True])
+@pytest.mark.parametrize("kind", OPTIMIZERS)
+def test_fresh_and_kept_layers_are_bit_identical_to_unchanged_models(client, kind, local_update):
+    """The layers share blocks, and one of them crosses a block's end."""
+    sizes, optimizer = {"low": 5, "mid": 1500, "top": 7}, OPTIMIZERS[kind].examples()[-1]
+    options = {"optimizer": optimizer, "sizes": sizes, "tables": (), "block_bytes": 4096, "local_update": local_update}
+    with opened(client, name := next(NAMES), **options) as model:
+        step(model), step(model)
+    with opened(client, next(NAMES), **options) as model:
+        unchanged = [{name: one.tobytes() for name, one in step(model).items()} for _ in range(4)]
+    with opened(client, name, Change(fresh=["mid"]), **options) as model:
+        for count in range(2):
+            expected = unchanged[count + 2] | {"mid": unchanged[count]["mid"]}
+            assert {name: one.tobytes() for name, one in step(model).items()} == expected
+
+
+@pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.bsp(elastic=True)], ids=["asp", "elastic"])
+def test_one_of_the_workers_with_any_rank_applies_the_change(cluster, client, mode):
+    """The earlier worker was killed, so its lease has to expire first."""
+    name, options = next(NAMES), {"mode": mode, "rank": "any", "ranks": 4}
+    step(opened(old := paramserver.connect(cluster.endpoints), name, **options))
+    old.close(release=False)
+
+    def work(_):
+        with paramserver.connect(cluster.endpoints, timeout=100) as own:
+            return opened(own, name, Change(fresh=["top"]), **options).pull()["top"][0]
+
+    with ThreadPoolExecutor(3) as pool:
+        assert list(pool.map(work, range(3))) == [0, 0, 0]
+    assert client.describe(name).generation == 2
+
+
+def test_of_two_workers_with_different_changes_one_learns_the_cause(cluster, client):
+    opened(client, name := next(NAMES), ranks=2).close()
+
+    def work(rank, own):
+        return opened(own, name, Change({"user": f"buyer{rank}"}), tables=[f"buyer{rank}"], ranks=2, rank=rank)
+
+    with paramserver.connect(cluster.endpoints) as one, paramserver.connect(cluster.endpoints) as other:
+        with ThreadPoolExecutor(2) as pool:
+            errors = [future.exception() for future in [pool.submit(work, 0, one), pool.submit(work, 1, other)]]
+    (error,) = filter(None, errors)
+    assert "there is no table 'user'; there are buyer" in str(error)
+
+
+def test_half_an_asynchronous_push_does_not_block_a_change(client):
+    """In this checkpoint, rank 0 has made two pushes, and rank 1 half a push."""
+    client.load(COMPAT / "checkpoint-6-async.npz", name=(name := next(NAMES)))
+    with client.model(name) as model:
+        spec, before = model.spec, {key: one.tolist() for key, one in model.pull().items()}
+    tables = {one.name: one for one in spec.tables} | {"city": TABLE}
+    options = {"ranks": spec.ranks, "mode": paramserver.asp(), "optimizer": spec.optimizer, "tables": tables}
+    with client.model(name, spec.tensors, initial=dict, rank=1, change=Change(), **options) as model:
+        assert ({key: one.tolist() for key, one in model.pull().items()}, model.step) == (before, 1)
+        model.push(
+            {key: np.zeros_like(one) for key, one in model.pull().items()}, rows={"city": ([1], ROW)}, partial=True
+        ).result()
+        assert model.tables["city"].contains([1, 2]).tolist() == [True, False]
+
+
+def test_a_model_that_trains_in_rounds_changes(client):
+    name, options = next(NAMES), {"mode": paramserver.rounds(), "rank": None, "tables": ()}
+    opened(client, name, **options).close()
+    with opened(client, name, Change(fresh=["top"]), sizes={"low": 3, "top": 5}, **options) as model:
+        assert model.pull()["top"].shape == (5,)
+
+
+def test_a_restart_after_deleting_pretrained_rows_is_quiet(client, caplog):
+    name, rows = next(NAMES), {"user": (np.arange(9), np.ones((9, 2)))}
+    with opened(client, name, initial_rows=rows) as model:
+        assert model.tables["user"].delete([3, 3, 50]) == 1
+    day(client, name, initial_rows=rows)
+    day(client, name, Change(fresh=["top"]), initial_rows=rows)
+    assert "initial_rows" not in caplog.text
+
+
+@pytest.mark.parametrize("copies", [False, True])
+def test_a_served_model_follows_an_edit_without_a_step(client, copies):
+    def predictor(weights):
+        rows = weights.tables["user"].lookup([1]).tolist()
+        return lambda _: rows
+
+    with opened(client, name := next(NAMES)) as model:
+        step(model)
+        subscriber = paramserver.Subscriber(client, name, copy_tables=copies, refresh_interval=0 if copies else 3600)
+        served, versions = LoadedVersions(name, predictor, lambda _: None), subscriber.follow(timeout=100)
+        served.take(next(versions))
+        model.tables["user"].delete([1])
+        assert subscriber.lag == 1
+        served.take(next(versions))
+        assert (served.predict(list)[1], subscriber.lag) == ([[0, 0]], 0)
+
+
+def test_a_subscriber_lags_behind_a_recreated_model(client):
+    day(client, name := next(NAMES))
+    (subscriber := paramserver.Subscriber(client, name)).pull()
+    client.delete(name)
+    opened(client, name).close()
+    assert subscriber.lag == 1
+
+
+def test_commands_report_existing_rows_and_take_negative_numbers(cluster, client, capsys):
+    opened(client, name := next(NAMES)).close()
+    for words, expected in (
+        ("write --keys -5,7 --rows -0.5,2;1,1", {"wrote": 2}),
+        ("delete --keys -6,7", {"deleted": 1}),
+        ("read --keys -5,7", {"keys": [-5, 7], "rows": [[-0.5, 2], [0, 0]], "stored": [True, False]}),
+    ):
+        verb, *flags = words.split()
+        assert cli.main(["table", verb, name, "user", *flags, "--json", "--servers", cluster.endpoints]) == 0
+        assert json.loads(capsys.readouterr().out) == expected
+    assert cli.main(["table", "write", name, "user", "--keys", "1", "--servers", cluster.endpoints]) == 2
+
+
+def test_a_resumed_backup_or_restore_notices_edits(tmp_path, monkeypatch, capsys):
+    def interrupted(_):
+        raise BackupError("interrupted")
+
+    with Cluster(1) as cluster, paramserver.connect(cluster.endpoints) as client:
+        where = [str(tmp_path / "backup"), "--servers", cluster.endpoints]
+        step(model := opened(client, "clicks"))
+        with monkeypatch.context() as patch:
+            patch.setattr(BackupWriter, "finish", interrupted)
+            assert cli.main(["backup", "create", *where]) != 0
+        model.tables["user"].delete([1])
+        model.tables["user"].write([2], ROW)
+        assert cli.main(["backup", "create", *where]) == 0
+        client.delete("clicks", force=True)
+        assert cli.main(["backup", "restore", *where]) == 0
+        table = client.model("clicks").tables["user"]
+        assert table.contains([1, 2]).tolist() == [False, True]
+        table.delete([2])
+        assert cli.main(["backup", "restore", *where]) != 0
+        assert "differs from the backup" in capsys.readouterr().err
+
+
+def test_a_checkpoint_of_version_8_has_a_history_and_two_cohorts():
+    saved = files.read(COMPAT / "checkpoint-8.npz")
+    assert [str(one) for one in saved.spec.history] == ["step 1: reset top (Change(fresh=['top'], name='first'))"]
+    assert saved.scalars[0].tolist() == pytest.approx([0.9**2, 0.999**2, 0.9, 0.999])
+
+
+@pytest.mark.timeout(400)
+def test_servers_of_0_6_0_reject_only_what_needs_a_record(tmp_path):
+    with tarfile.open(COMPAT / "release-bf8fb775.tar.xz") as stored:
+        stored.extractall(tmp_path / "release", filter="data")
+    options = ServerOptions(environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
+    old, named, tables = Change(fresh=["top"]), Change(fresh=["low"], name="low"), ["user", "city"]
+    with (
+        Cluster(folder=tmp_path / "cluster", options=options) as cluster,
+        paramserver.connect(cluster.endpoints, timeout=200) as client,
+    ):
+        day(client, "old", old)
+        assert day(client, "old", old, tables=tables) == {"low": 2, "top": 2}
+        table = client.model("old").tables["user"]
+        assert table.delete([1]) is None
+        with pytest.raises(FailedPrecondition, match="older version"):
+            table.contains([1])
+        for node, replaced in list(cluster.servers.items()):
+            with pytest.raises(ParameterServerError, match=r"recorded changes.*older version"):
+                opened(client, "old", [old, named], tables=tables)
+            assert cluster.command("health", "--wait", "100", "--without", str(node), timeout_s=200).returncode == 0
+            assert replaced.terminate(60) == 0
+            cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
+            cluster.start_server(node)
+        assert cluster.command("health", "--wait", "100", timeout_s=200).returncode == 0
+        assert day(client, "old", [old, named], tables=tables) == {"low": 1, "top": 3}

@@ -1,0 +1,197 @@
+"""Carries out the plan of a change (T9 whole-changes).
+
+The client reads the model as a save does, rearranges the result, and loads it as the model's next generation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from paramserver.model import clocks
+from paramserver.model.grouped_update import first_scalars
+from paramserver.model.layout import Layout
+from paramserver.numerics.tables.keys import member_numbers
+from paramserver.numerics.tables.pages import Page
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT
+from paramserver.worker.checkpoint.change import Plan, warn_not_reset
+from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
+from paramserver.worker.checkpoint.load import Loader
+from paramserver.worker.checkpoint.save import Saver
+from paramserver.worker.checkpoint.shared_state import has_shared_state, read_with_shared_state
+from paramserver.worker.checkpoint.tables import SavedTable, spooled
+from paramserver.worker.cluster.catalogue import Catalogue, Description
+from paramserver.worker.cluster.companions import delete_companions
+from paramserver.worker.device.arrays import array_of
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
+from paramserver.worker.tables.edits import POLL_S, RowEditor
+from paramserver.worker.tables.loading import RowLoader, pages_of
+
+log = logging.getLogger("paramserver")
+
+
+def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
+    """Return the changed checkpoint. `initial` has the values of new and reset tensors."""
+    if saved.unfinished is not None:
+        cause = f"model {saved.spec.name!r} was stopped in the middle of a step"
+        raise FailedPrecondition(cause, "run the previous script for one more step, and then change the model")
+    old = Layout(saved.spec)
+    rows = [tuple(saved.scalars[at, : len(first_scalars(old, at))].tolist()) for at in range(old.blocks)]
+    # A worker may have died during an asynchronous push. That push counts as complete, so no value gets it twice.
+    ticks = tuple(map(max, zip(*(clocks.in_scalars(saved.spec, one) for one in rows), *saved.part_clocks, strict=True)))
+    step, tables = sum(ticks) or saved.step, tuple(_table(plan, table, saved) for table in plan.spec.tables)
+    spec = replace(plan.spec, tables=tuple(table.spec for table in tables))
+    if plan.recorded:
+        spec = replace(spec, history=(*(spec.history or ()), plan.entry._replace(step=step)))
+    new, values = Layout(spec), initial() if callable(initial) else initial
+    flats = [np.zeros(new.elements, FLOAT) for _ in range(1 + len(saved.slots))]
+    before = {one.name: old.tensor_slice(at) for at, one in enumerate(saved.spec.tensors)}
+    for at, one in enumerate(spec.tensors):
+        if one.name in plan.kept:
+            for flat, source in zip(flats, (saved.weights, *saved.slots), strict=True):
+                flat[new.tensor_slice(at)] = source[before[one.name]]
+        elif one.name in values and (array := array_of(one.name, values[one.name])).shape == one.shape:
+            flats[0][new.tensor_slice(at)] = array.reshape(-1)
+        else:
+            raise InvalidArgument(f"initial: expected values of shape {one.shape} for tensor {one.name!r}")
+    return replace(
+        saved,
+        spec=spec,
+        step=step,
+        weights=flats[0],
+        slots=tuple(flats[1:]),
+        scalars=_scalars(plan, old, rows, new, ticks),
+        tables=tables,
+        part_clocks=(ticks,) if ticks and tables else (),
+    )
+
+
+def _scalars(plan: Plan, old: Layout, rows: Sequence[tuple[float, ...]], new: Layout, ticks: clocks.Clocks) -> Any:
+    """Return the scalars of the new blocks. A tensor that is not kept starts with those of a new model."""
+    grouped, scalars, kept = bool(new.spec.param_groups), initial_scalars(new), dict[str, tuple[float, ...]]()
+    for block, row in enumerate(rows):
+        for at, place in _scalar_places(old, block):
+            if old.spec.tensors[at].name in plan.kept:
+                kept[old.spec.tensors[at].name] = row[place]
+    for block in range(new.blocks):
+        if grouped and rows:
+            scalars[block, 0] = rows[0][0]
+        for at, place in _scalar_places(new, block):
+            scalars[block, place] = kept.get(new.spec.tensors[at].name, scalars[block, place])
+        end = len(first_scalars(new, block))
+        scalars[block, end - len(ticks) : end] = ticks
+    return scalars
+
+
+def _scalar_places(layout: Layout, block: int) -> Iterator[tuple[int, slice]]:
+    """Yield the index of each tensor in a block, and the place of its optimizer state among the block's scalars."""
+    size, cohorts = len(layout.spec.optimizer.scalars), layout.cohorts_in(block)
+    for index, at in enumerate(layout.tensors_in(block)):
+        first = size * cohorts.index(layout.cohort(at))
+        yield at, slice(1 + index, 2 + index) if layout.spec.param_groups else slice(first, first + size)
+
+
+def _table(plan: Plan, spec: TableSpec, saved: Checkpoint) -> SavedTable:
+    sources = [plan.sources.get(one.name, "") for one in spec.separate]
+    leaves = {one.spec.name: one for table in saved.tables for one in table.with_members}
+    members = tuple(leaves.get(name, SavedTable(spec, 0, {}, {})) for name in sources)
+    for table in saved.tables:
+        if [one.name for one in table.spec.separate] == sources and table.spec.filter_blocks == spec.filter_blocks:
+            table = replace(table, spec=spec)  # The keys stay the same, so the admission counts remain valid.
+            break
+    else:
+        own = [one.updates - one.spec.member.behind for one in members]
+        # Adam's bias correction and `lr_decay` need each member's own number of updates.
+        counts = spec.optimizer.kind == "adam" or bool(spec.optimizer.numbers().get("lr_decay"))
+        late = (one._replace(behind=(max(own) - count) * counts) for one, count in zip(spec.members, own, strict=False))
+        table = SavedTable(replace(spec, members=tuple(late)), max(own), {}, {}, members)
+    # A table with expiry measures ages in its own updates. Rows that were timed in another way start at the age of 0.
+    if spec.expire_after_steps and any(
+        not one.spec.expire_after_steps or one.updates != table.updates for one in members
+    ):
+        return replace(table, last_step=table.updates)
+    return table
+
+
+def _added_rows(plan: Plan, table: SavedTable, given: Any) -> Iterator[Page]:
+    """Yield those of a stored table's initial rows that belong to new tables."""
+    added = np.array([one.name not in plan.sources for one in table.spec.separate])
+    for page in pages_of(table.spec, given) if added.any() else ():
+        own = added[member_numbers(page.hashes) * table.spec.shared]
+        yield Page(page.hashes[own], page.steps[own] + table.updates, page.values[own], updates=table.updates)
+
+
+async def _fence(catalogue: Catalogue, found: Description, rank: int) -> None:
+    """Take over a rank and release it, which fences off a worker that has lost its lease but is still running."""
+    left_ms, extensions = math.inf, 0
+    while True:
+        try:
+            return await catalogue.release_rank(found, rank, (await catalogue.claim_rank(found, rank)).lease_epoch)
+        except RankTaken as taken:
+            # An election extends a dead holder's lease once, so only a second extension proves a renewal.
+            left_ms, extensions = taken.lease_ends_ms, extensions + (taken.lease_ends_ms > left_ms)
+            if extensions > 1:
+                cause = f"model {found.spec.name!r} cannot change while its old workers are alive: {taken.cause}"
+                hint = "stop them first, and pass the same changes on every worker"
+                raise RankTaken(cause, hint, holder=taken.holder, lease_ends_ms=taken.lease_ends_ms) from None
+        await asyncio.sleep(POLL_S)
+
+
+async def apply_change(
+    editor: RowEditor,
+    new_saver: Callable[[], Saver],
+    found: Description,
+    plan: Plan,
+    initial: Any,
+    rows: Mapping[str, Any],
+) -> Description:
+    """Replace `found` atomically. Raises RankTaken or FailedPrecondition if a worker is using it."""
+    network, cluster, routes, catalogue = editor.network, editor.cluster, editor.routes, editor.catalogue
+    for one in sorted((one for one in found.ranks if one.lease_epoch), key=lambda one: not one.held):
+        await _fence(catalogue, found, one.rank)
+    found, edits = await catalogue.describe_again(found), await editor.counts(found)
+    if any(one.held for one in found.ranks):
+        raise FailedPrecondition("a worker joined the model during the change", "stop it and try again")
+
+    def read(spec: TableSpec, pages: Any, arrived: Callable[[int], None]) -> Any:
+        return spooled(plan.stored[spec.name], pages(), Path(tempfile.gettempdir()), arrived, weights_only=False)
+
+    def saver() -> Saver:
+        (made := new_saver()).read_table = read
+        return made
+
+    if shares_state := await has_shared_state(catalogue, found):
+        saved = await read_with_shared_state(catalogue, saver, found, None, lambda _done, _total: None)
+    else:
+        saved = await saver().run_model(found, None, lambda _done, _total: None)
+    changed = await asyncio.to_thread(_rearranged, plan, saved, initial)
+
+    async def open_(model: Description, epoch: int) -> Description:
+        added = {
+            one.spec.name: partial(_added_rows, plan, one, rows[one.spec.name])
+            for one in changed.tables
+            if one.spec.name in rows
+        }
+        await RowLoader(network, cluster, routes, asyncio.to_thread, added, changed.part_clocks).load(model, epoch)
+        if await editor.counts(found) != edits or (await catalogue.describe_again(found)).spec != found.spec:
+            raise FailedPrecondition("rows or limits were edited during the change; nothing was changed", "try again")
+        return await catalogue.open(model, epoch, found)
+
+    loader = Loader(network=network, cluster=cluster, routes=routes, catalogue=catalogue)
+    model = await loader.run(changed, found.spec.name, lambda _done, _total: None, open_, changes=True)
+    if plan.recorded:
+        log.warning("model %r changed at %s", found.spec.name, plan.entry._replace(step=changed.step))
+    warn_not_reset(found.spec.name, plan.spared)
+    if shares_state:
+        await delete_companions(catalogue, model, keep_own=True)
+    return model

@@ -1,0 +1,179 @@
+"""Writes the rows of a table as Parquet, and reads them from Parquet or CSV files in the forms that pandas writes.
+
+A file has a column of keys, or has the keys as its index. The other columns hold one value each, or a list per row.
+"""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import csv
+import gzip
+import io
+import lzma
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from importlib import import_module
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from paramserver.common.atomic_files import replacing
+from paramserver.common.listing import listed
+from paramserver.common.textfiles import encoding_of
+from paramserver.numerics.tables.keys import Keys
+from paramserver.numerics.tables.pages import PAGE_BYTES
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT, Flat
+from paramserver.worker.errors import CheckpointError, InvalidArgument
+
+KEY_NAME = re.compile(r"(^|[^a-z])(keys?|ids?|index|indexes|indices)$", re.IGNORECASE)
+_INDEX = re.compile(r"|Unnamed: \d+(\.\d+)?|__index_level_\d+__")
+"""The names that pandas gives to an index without a name."""
+_INTEGER = re.compile(r"[+-]?\d+")
+_COMPRESSED: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
+_OTHER_FORMATS = {".csv", ".tsv", ".txt", ".json", ".jsonl", ".safetensors", ".npy", ".npz", ".pt", ".pkl", ".xlsx"}
+_LAYOUT = "write a header, name the column of keys 'key', and keep only that column and the values"
+
+Batch: TypeAlias = tuple[Sequence[str], Sequence[Any]]
+"""The names of a file's columns, and some consecutive cells of each."""
+
+
+def _arrow() -> tuple[Any, Any]:
+    try:
+        return import_module("pyarrow"), import_module("pyarrow.parquet")
+    except ImportError:
+        raise InvalidArgument("pyarrow is not installed", "pip install 'paramserver[parquet]'") from None
+
+
+def write(path: str | os.PathLike[str], dim: int, batches: Callable[[], Iterable[tuple[Keys, Flat]]]) -> int:
+    """Write the file atomically, and return the number of rows."""
+    if Path(path).suffix.lower() in _OTHER_FORMATS or Path(path).name.lower().endswith((".csv.gz", ".tsv.gz")):
+        raise InvalidArgument(f"{str(path)!r}: a table is saved as Parquet", "end the name with .parquet")
+    arrow, parquet = _arrow()
+    schema, count = arrow.schema([("key", arrow.int64()), ("row", arrow.list_(arrow.float32(), dim))]), 0
+    try:
+        with replacing(Path(path).expanduser()) as temporary, parquet.ParquetWriter(temporary, schema) as writer:
+            for keys, rows in batches():
+                writer.write_table(
+                    arrow.table([keys, arrow.FixedSizeListArray.from_arrays(rows.ravel(), dim)], schema=schema)
+                )
+                count += len(keys)
+    except OSError as error:
+        raise CheckpointError(f"{str(path)!r} could not be written: {error.strerror or error}") from None
+    return count
+
+
+def read(path: Path, spec: TableSpec, *, keys_only: bool = False) -> Iterator[tuple[Keys, Flat]]:
+    """Yield batches of keys and rows. With `keys_only`, the rows may be empty. Raises CheckpointError or OSError."""
+    with path.open("rb") as file:
+        reader = _parquet if file.read(4) == b"PAR1" else _csv
+    layout: tuple[int, bool] | None = None
+    for names, columns in reader(path, max(1, PAGE_BYTES // (16 + 4 * spec.dim))):
+        key, with_rows = layout = layout or _key_column(spec, names, columns, keys_only=keys_only)
+        keys = _keys(names[key], columns[key])
+        others = [at for at, one in enumerate(names) if with_rows and at != key and not _INDEX.fullmatch(one)]
+        values = [_values(names[at], columns[at], keys) for at in others]
+        rows = np.concatenate([np.empty((len(keys), 0), FLOAT), *values], axis=1)
+        if with_rows and rows.shape[1] != spec.dim:
+            found = f"{rows.shape[1]} in the columns {listed((repr(names[at]) for at in others), ', ') or '(none)'}"
+            raise CheckpointError(f"expected {spec.dim} values for each key in {names[key]!r}, found {found}", _LAYOUT)
+        yield keys, rows
+
+
+def _parquet(path: Path, size: int) -> Iterator[Batch]:
+    arrow, parquet = _arrow()
+    try:
+        with parquet.ParquetFile(path) as file:
+            # pandas stores an index of evenly spaced numbers only in the metadata.
+            indexes = (file.schema_arrow.pandas_metadata or {}).get("index_columns", ())
+            ranges, done = [one for one in indexes if isinstance(one, dict)], 0
+            for batch in file.iter_batches(size):
+                numbers, done = np.arange(done, done + len(batch)), done + len(batch)
+                columns = [one["start"] + one["step"] * numbers for one in ranges]
+                columns += [one.to_numpy(zero_copy_only=False) for one in batch.columns]
+                yield [*(str(one["name"] or "") for one in ranges), *batch.schema.names], columns
+    except arrow.ArrowException as error:
+        raise CheckpointError(f"invalid Parquet file: {str(error)[:200]}", "the file is corrupt") from None
+
+
+def _csv(path: Path, size: int) -> Iterator[Batch]:
+    try:
+        with _COMPRESSED.get(path.suffix.lower(), open)(path, "rb") as file:
+            encoding, start = encoding_of(file.read(len(codecs.BOM_UTF32)))
+            file.seek(start)
+            text = io.TextIOWrapper(file, encoding, newline="")
+            first = next((line for line in text if line.strip()), "")
+            separator = next((one for one in "\t;|," if one in first), " " if len(first.split()) > 1 else ",")
+            parsed = csv.reader(chain([first], text), delimiter=separator, skipinitialspace=True, strict=True)
+            rows: Iterator[list[str]] = (
+                cells for cells in ([cell.strip() for cell in row] for row in parsed) if any(cells)
+            )
+            if not (names := next(rows, [])):
+                raise CheckpointError("the file is empty", _LAYOUT)
+            if names == [str(at) for at in range(len(names))]:
+                raise CheckpointError(f"the first line, {first.strip()[:40]!r}, may be a header or a row", _LAYOUT)
+            if _INTEGER.fullmatch(names[0]):
+                rows, names = chain([names], rows), ["key", *map(str, range(1, len(names)))]
+            while batch := list(islice(rows, size)):
+                if odd := next((row for row in batch if len(row) != len(names)), None):
+                    cause = f"the line that starts with {odd[0][:40]!r} has {len(odd)} fields, not {len(names)}"
+                    raise CheckpointError(cause, _LAYOUT)
+                yield names, [np.array(cells, object) for cells in zip(*batch, strict=True)]
+    except (UnicodeError, csv.Error, EOFError, lzma.LZMAError) as error:
+        raise CheckpointError(f"neither Parquet nor CSV in UTF-8: {error}", "save it in one of these formats") from None
+
+
+def _key_column(spec: TableSpec, names: Sequence[str], columns: Sequence[Any], *, keys_only: bool) -> tuple[int, bool]:
+    """Return the position of the keys, and whether the other columns must be the rows, to confirm a guess."""
+    named = [at for at, name in enumerate(names) if not _INDEX.fullmatch(name)]
+    whole = [at for at in named if all(_INTEGER.fullmatch(str(cell)) for cell in columns[at][:100])]
+    certain = (
+        [at for at in named if names[at].lower() in ("key", "keys")]
+        or [at for at in named if KEY_NAME.search(names[at]) or f".{spec.name}".endswith(f".{names[at]}")]
+        or ([0] if len(names) == 1 else whole if len(named) == 1 else [])
+    )
+    if len(found := certain or whole or [at for at in range(len(names)) if at not in named]) != 1:
+        raise CheckpointError(f"cannot tell which column has the keys: {listed(map(repr, names), ', ')}", _LAYOUT)
+    return found[0], not (certain and keys_only)
+
+
+def _keys(name: str, cells: Any) -> Keys:
+    if cells.dtype.kind in "iu":
+        return np.asarray(cells.astype(np.int64))
+    keys, exact = [], 2**53 if cells.dtype.kind != "f" else 2 ** (np.finfo(cells.dtype).nmant + 1)
+    for text in map(str, cells.tolist()):
+        # pandas writes integers as floats once a column has had a gap. A large float has lost its last digits.
+        found = re.fullmatch(r"([+-]?\d{1,20})([.,]0)?", text)
+        if not found or not -(2**63) <= int(found[1]) < 2**64 or (found[2] and abs(int(found[1])) >= exact):
+            hint = "store the keys as integers, and hash strings first"
+            raise CheckpointError(f"column {name!r}: {text[:40]!r} is not an exact 64-bit integer", hint)
+        keys.append(int(found[1]) % 2**64)
+    return np.array(keys, np.uint64).view(np.int64)
+
+
+def _values(name: str, cells: Any, keys: Keys) -> Flat:
+    """Return a column of numbers or of lists as a matrix."""
+
+    def numbers(cell: Any) -> Any:
+        if isinstance(cell, str) and cell.startswith(("[", "(")):
+            return re.sub(r"np\.float\d+|[\[\](),]", " ", cell).split()
+        # A field is a single number, so a comma in it is a decimal comma.
+        return cell.replace(",", ".") if isinstance(cell, str) else cell
+
+    with np.errstate(all="ignore"):  # A value beyond float32 becomes infinite, which the callers reject.
+        if cells.dtype.kind in "iuf":
+            return np.asarray(cells.astype(FLOAT)[:, None])
+        rows: list[Flat] = []
+        for key, cell in zip(keys, cells, strict=True):
+            try:
+                rows.append(np.array(numbers(cell), FLOAT).reshape(-1))
+            except (TypeError, ValueError):
+                cause = f"column {name!r} has {str(cell)[:40]!r} for key {key}, which is not a number or a list of them"
+                raise CheckpointError(cause, _LAYOUT) from None
+            if len(rows[-1]) != len(rows[0]):
+                raise CheckpointError(f"key {key} has {len(rows[-1])} values, but key {keys[0]} has {len(rows[0])}")
+        return np.stack(rows)
