@@ -51,7 +51,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "long: a long seed sweep; make test-long runs it, make test does not")
+    config.addinivalue_line("markers", "long: a sweep or a benchmark; make test-long runs it, make test does not")
     config.addinivalue_line("markers", "slow: takes several seconds; make test-slow and CI run it, make test does not")
     let_children_receive_sigint()
     gc.set_threshold(20_000)

@@ -1,5 +1,6 @@
 import contextlib
 import importlib.util
+import multiprocessing
 import os
 
 import pytest
@@ -13,6 +14,8 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "replicated: in this module, the fixture `servers` has three servers")
     config.addinivalue_line("markers", "libraries: needs more than PyTorch, so make test-newest-python omits it")
     os.environ.setdefault("PARAMSERVER_SEGMENT_BYTES", str(8 << 20))  # Each server would first zero 64 MiB files.
+    # From Python 3.14, a DataLoader's workers come from this server, and each would import PyTorch again.
+    multiprocessing.set_forkserver_preload(["tests.adapters.torch.runs", "pytest"])
     has_gpus = devices.CUDA and not devices.SIMULATED  # A fork cannot use its parent's CUDA context.
     if python.VARIABLE not in os.environ and importlib.util.find_spec("torch") and not has_gpus:
         if not config.getoption("--no-forks"):

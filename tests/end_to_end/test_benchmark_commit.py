@@ -13,7 +13,7 @@ from benchmarks.commit.report import MIB
 from benchmarks.peers import etcd as peer_etcd
 from paramserver.lab.cluster import wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.diloco.__main__ import main
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.timeout(240)

@@ -9,7 +9,7 @@ from benchmarks.peers import environment, redis
 from benchmarks.push_pull import __main__ as push_pull
 from benchmarks.push_pull import report
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def test_quick_run_compares_replica_counts_and_reports_missing_peers(

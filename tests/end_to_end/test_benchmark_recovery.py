@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks import recovery
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
 

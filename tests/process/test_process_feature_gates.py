@@ -75,6 +75,7 @@ def assert_old_clients_are_rejected(cluster, older, checkpoint):
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.slow
 def test_new_features_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
     """Three servers are upgraded in turn, and new features work only after the last. Old clients then reject the new
     models, and the cluster rejects a downgraded server.

@@ -146,6 +146,7 @@ def test_the_restart_limit_ends_the_job_on_every_machine(node):
 
 
 @pytest.mark.parametrize("stopped", [0, 1])
+@pytest.mark.slow
 def test_stopping_one_launcher_lets_all_workers_save_and_resume(machines, node, stopped):
     """One launcher receives SIGTERM, and both workers save. The other waits for its return without using a restart."""
     other, slow_save = 1 - stopped, machines.directory / f"slow-save-{1 - stopped}"

@@ -23,6 +23,7 @@ SHARED = {STORED: replace(TABLE, members=(Member("a", 10, 0.0, 1), Member("b", 1
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.slow
 def test_edits_and_changes_wait_for_the_last_server_of_09949b0c(tmp_path):
     with tarfile.open(COMPAT / "release-09949b0c.tar.xz") as stored:
         stored.extractall(tmp_path / "release", filter="data")

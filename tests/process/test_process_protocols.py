@@ -128,6 +128,7 @@ def test_a_stored_paxos_directory_opens(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["raft", "paxos"])
+@pytest.mark.slow
 def test_a_group_resumes_from_the_log_of_a_diverged_replica(name: str) -> None:
     """Node 1 is down, node 3 lags, and node 2 is distrusted. The group resumes without loss and rebuilds node 2."""
 

@@ -46,6 +46,7 @@ with paramserver.connect(servers) as client:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_fault_33_rolling_upgrade_with_old_and_new_workers(tmp_path: Path) -> None:
     """The servers are upgraded in turn while one old and one new worker train. Both match the NumPy reference."""
     with tarfile.open(RELEASE) as stored:

@@ -51,6 +51,7 @@ def test_federated_clients_learn_all_digits(run):
     assert result["federated"] > 85
 
 
+@pytest.mark.slow
 def test_the_ensemble_beats_its_members(run):
     result, _ = run("ensemble", 3, "step 0/", "--steps", "80")
     assert min(result["voting"], result["weighted"], result["stacking"]) >= result["members"] > 85

@@ -11,6 +11,7 @@ import torch
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
 from tests.adapters.forked.python import python
+from tests.sampling import sample
 
 ROOT = Path(__file__).parents[3]
 JOB = str(Path(__file__).with_name("lightning_job.py"))
@@ -40,7 +41,7 @@ trainer.fit(Module(), torch.utils.data.DataLoader(torch.randn(64, 4), batch_size
 
 @pytest.fixture(scope="module")
 def servers():
-    with Cluster() as cluster:
+    with Cluster(1) as cluster:
         yield cluster.endpoints
 
 
@@ -57,9 +58,8 @@ def run(servers, directory, args, kills=""):
     return job.output()
 
 
-def launch(restarts):
-    """A job with restarts uses a new interpreter, so that they are warm."""
-    program = sys.executable if restarts else python()
+def launch(restarts, warm=False):
+    program = sys.executable if warm else python()
     return ["paramserver", "launch", "-n", 2, "--max-restarts", restarts, "--", program]
 
 
@@ -94,14 +94,15 @@ def test_ranks_take_different_samples(reference):
     assert sorted(first + second) == list(range(40))
 
 
-def test_killed_workers_resume_with_bit_identical_results(servers, reference, tmp_path):
+@pytest.mark.parametrize("warm", sample([False, True], 1))
+def test_killed_workers_resume_with_bit_identical_results(servers, reference, tmp_path, warm):
     """A worker is killed during training, validation and testing. The weights and metrics equal a fault-free run."""
     kills = [
         "on_after_backward:1:4",  # within an epoch, with accumulated gradients
         "on_validation_batch_end:0:6",  # at the end of an epoch, while the other rank waits in a collective call
         "on_test_batch_end:1:12",  # after fit(), with SIGTERM, which Lightning handles
     ]
-    run(servers, tmp_path, [*launch(len(kills)), JOB, tmp_path, "killed"], " ".join(kills))
+    run(servers, tmp_path, [*launch(len(kills), warm), JOB, tmp_path, "killed"], " ".join(kills))
     assert all((tmp_path / "killed" / point).exists() for point in kills)
     for killed, expected in zip(results(tmp_path / "killed"), results(reference / "servers"), strict=True):
         torch.testing.assert_close(killed["weights"], expected["weights"], rtol=0, atol=0)

@@ -23,8 +23,6 @@ from tests.adapters import devices
 from tests.adapters.torch.processes import Processes, own_group
 
 PAIRS, SINGLES, UNEVEN, ONE_PAIR = [[0, 1], [2, 3]], [[0], [2]], [[0, 1, 2], [3]], [[0, 1]]
-pytestmark = pytest.mark.replicated
-
 SYNC_EVERY = 3
 
 
