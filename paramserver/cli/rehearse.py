@@ -75,6 +75,7 @@ def _launch(values: flags.Values, title: str, kills: list[tuple[int, int, bool]]
         command += ["--local-servers", f"{directory}/servers", "--max-restarts", str(len(kills))]
         command += [flag.name for flag in FLAGS[2:] if values[flag.key]]
         environment = os.environ | {rehearsal.VARIABLE: json.dumps(Plan(directory, values["steps"], kills))}
+        environment.pop("PARAMSERVER_STORAGE", None)  # The rehearsal would otherwise continue the real run.
         with subprocess.Popen([*command, "--", *values.command], env=environment, stdout=log, stderr=log) as job:
             try:
                 job.wait()

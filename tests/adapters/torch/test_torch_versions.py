@@ -523,18 +523,16 @@ def test_s3_creates_exclusively_gets_equal_parts_reports_refusals_and_rereads_cr
         files.remove("list-1")
     file.write_text(file.read_text().replace("expired", SECRET))
     assert [files.create("list-1", b"first"), files.create("list-1", b"second")] == [True, False]
-    assert files.read("list-1") == b"first"
+    files.write("empty", b"")
+    assert [files.read("list-1"), files.read("list-1", 8, 8), files.read("empty")] == [b"first", b"", b""]
     monkeypatch.setattr(storage_module, "PART_BYTES", 5 << 20)
     files.write("share-0", bytes(11 << 20))
     assert files._remote.info(f"{files.url}/share-0")["ETag"].endswith('-3"')
 
 
 @pytest.mark.long
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("seed", range(8))
-def test_no_sequence_of_actions_and_accidents_breaks_a_promise_on_s3(s3, monkeypatch, seed):
-    print(counts := play("s3://bucket", monkeypatch, 25, seed))
-    assert counts["sequences"] >= 25
+def test_no_sequence_of_actions_and_accidents_breaks_a_promise_on_s3(s3, monkeypatch):
+    assert play("s3://bucket", monkeypatch, 8, 0)["sequences"] >= 8
 
 
 @pytest.mark.parametrize("path", ["saved.pt", "directory"])

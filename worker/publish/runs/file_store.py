@@ -143,11 +143,7 @@ class FileStore(Store):
     def report(self) -> None:
         """Give the servers a copy of the list, unless they have it."""
         history, old = self._history, self._reported
-        same = old and (old.location, old.directory, old.versions) == (
-            history.location,
-            history.directory,
-            history.versions,
-        )
+        same = old and (old.location, old.versions) == (history.location, history.versions)
         if self._servers is not None and (history.head if self._inherited else history.versions) and not same:
             try:
                 self._servers.report(history)
@@ -178,7 +174,7 @@ class FileStore(Store):
         """Delete what `history` has replaced. That is safe even if another job has taken over since."""
         errors: list[ParameterServerError] = []
         copies = {f"{COPY}{one}" for one in numbers(names, COPY) if one != history.number and history.sequence}
-        for name in sorted(set(names) - self._deleted, key=lambda one: VERSION.fullmatch(one) is not None):
+        for name in sorted(set(names) - self._deleted, reverse=True):  # Old lists go before their versions.
             listed = re.fullmatch(rf"{LIST}(\d+)(\.[0-9a-f]{{8}})?", name)
             old_list = listed and int(listed[1]) < history.sequence + bool(listed[2])
             if old_list or name in copies or (VERSION.fullmatch(name) and history.has_given_up(name)):
@@ -233,10 +229,11 @@ class FileStore(Store):
             return replace(self._own(old), versions=tuple(one for one in old.versions if one in kept))
 
         if not self._has_stored:
-            if self._history.versions and trimmed(self._history) != self._history:  # A lower `keep` makes room.
+            older = [one for one in self._history.versions if not one.names]
+            if len(older) - len(undone(self._history.versions)) > self.keep:  # A lower `keep` makes room.
                 self._change(trimmed)
                 self.tidy()
-            needed = self.keep + 1 - sum(not one.names for one in self._history.versions)
+            needed = self.keep + 1 - len(older)
             if needed > 1 and (free := self.files.free_bytes()) is not None and free < needed * manifest.size:
                 raise ResourceExhausted(f"{self.files.location} has {free:,} bytes free", FREE_SPACE)
         return self._own(self._history).new_path(manifest.step)

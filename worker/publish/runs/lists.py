@@ -112,11 +112,9 @@ def all_in(location: str) -> Iterator[History]:
 
 def find_in(location: str, name: str, recorded: History | None = None) -> History | None:
     """Return the list of the run with this name, or None if the storage has no version of it."""
-    all_files = directories(location, name)
-    for files in all_files:
-        if recorded and files.directory == recorded.directory and (own := _run_in(files, recorded)):
-            return own
-    found = [one for files in all_files if (one := _run_in(files))]
+    if recorded and (own := _run_in(Storage(location, recorded.directory), recorded)):
+        return own
+    found = [one for files in directories(location, name) if (one := _run_in(files, recorded))]
     if len(found) > 1:
         runs = ", ".join(f"{one.directory} at step {one.versions[-1].step}" for one in found)
         cause = f"{location} has several runs named {name!r}: {runs}"

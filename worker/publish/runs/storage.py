@@ -169,7 +169,12 @@ class Storage:
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         def work(path: str) -> bytes:
             if self._remote is not None:
-                return bytes(self._remote.cat_file(path, **_range(start, size)))
+                try:  # A range saves the request for the file's size.
+                    return bytes(self._remote.cat_file(path, start=start, end=None if size is None else start + size))
+                except OSError as error:
+                    if error.errno == errno.EINVAL and self._remote.size(path) <= start:
+                        return b""
+                    raise
             with open(path, "rb") as file:
                 file.seek(start)
                 return file.read(size)
@@ -254,7 +259,3 @@ def _sync_directories(*paths: Path) -> None:
         except OSError as error:
             if error.errno not in (errno.EINVAL, *UNSUPPORTED):
                 raise
-
-
-def _range(start: int, size: int | None) -> dict[str, int]:
-    return {} if size is None else {"start": start, "end": start + size}

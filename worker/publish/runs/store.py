@@ -7,6 +7,7 @@ Rank 0 has the `Store`, and every rank has a `Shares`. To store a version, rank 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
@@ -48,6 +49,9 @@ class Link:
     def call(self, work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
         if self.client is not None:
             return calls_of(self.client).result(self.start(work, timeout))
+        if asyncio._get_running_loop() is None:
+            with contextlib.closing(asyncio.new_event_loop()) as loop:
+                return loop.run_until_complete(work)
         with ThreadPoolExecutor(1) as pool:  # A notebook's thread already has an event loop.
             return pool.submit(asyncio.run, work).result()
 

@@ -2,14 +2,21 @@
 
 The model knows only what the user was told: the version to resume from, the milestones, and the versions that must
 still be listed. An interrupted action must take effect completely or not at all.
+
+To play more sequences than the tests do, in a directory or on MinIO (which needs the environment with PyTorch):
+
+    python -m tests.unit.worker.runs.months directory|s3 SEQUENCES SEED
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 import os
 import shutil
+import sys
+import tempfile
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -20,10 +27,12 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from paramserver import errors
+from paramserver.processes.ports import ReservedPorts
 from paramserver.worker.publish.runs import opening
 from paramserver.worker.publish.runs.history import History
 from paramserver.worker.publish.runs.lists import directories
 from paramserver.worker.publish.runs.storage import Storage
+from tests.adapters.torch.s3 import S3
 from tests.unit.worker.runs import mocks
 from tests.unit.worker.runs.mocks import Killed, MockLink, Servers, contents, upload
 
@@ -453,3 +462,20 @@ def play(location, monkeypatch, sequences, number, steps=30):
         seed(number)(lambda: Operator(f"{location}/{next(roots)}", faults, counts)), settings=limits
     )
     return counts
+
+
+def main(kind, sequences, number):
+    logging.disable(logging.WARNING)
+    with contextlib.ExitStack() as stack:
+        location = stack.enter_context(tempfile.TemporaryDirectory())
+        if kind == "s3":
+            server = S3(Path(location, "s3"), stack.enter_context(ReservedPorts(1)).numbers[0])
+            os.environ.update(server.environment)
+            stack.callback(server.kill)
+            server.start()
+            location = "s3://bucket"
+        print(dict(play(location, stack.enter_context(pytest.MonkeyPatch.context()), int(sequences), int(number))))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

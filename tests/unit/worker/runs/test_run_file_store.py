@@ -7,13 +7,16 @@ import errno
 import json
 import os
 import shutil
+import subprocess
+from collections import defaultdict
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from paramserver import errors
-from paramserver.cli import codes, main
+from paramserver.cli import codes, main, rehearse
+from paramserver.cli.flags import Values
 from paramserver.worker.publish.export import write_file
 from paramserver.worker.publish.runs import opening
 from paramserver.worker.publish.runs.history import History
@@ -244,6 +247,17 @@ def test_the_free_space_of_a_fuse_mount_is_not_believed(tmp_path, monkeypatch, k
 def test_a_url_in_a_path_object_is_rejected():
     with pytest.raises(errors.InvalidArgument, match="pass a URL as a string"):
         normalized(Path("s3://bucket") / "runs")
+
+
+def test_a_rehearsal_does_not_see_the_storage_of_the_real_run(place, monkeypatch):
+    def launch(_command, env, **_):
+        assert "PARAMSERVER_STORAGE" not in env
+        raise mocks.Killed
+
+    monkeypatch.setenv("PARAMSERVER_STORAGE", place)
+    monkeypatch.setattr(subprocess, "Popen", launch)
+    with pytest.raises(mocks.Killed):
+        rehearse._launch(Values(defaultdict(int), frozenset()), "", [])
 
 
 def test_commands_need_only_the_storage(place, capsys):

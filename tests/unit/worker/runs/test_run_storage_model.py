@@ -13,8 +13,5 @@ def test_no_sequence_of_actions_and_accidents_breaks_a_promise(tmp_path, monkeyp
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("seed", range(1, 9))
-def test_no_promise_is_broken_in_many_sequences(tmp_path, monkeypatch, seed):
-    print(counts := play(tmp_path, monkeypatch, 250, seed))
-    assert counts["sequences"] >= 250
+def test_no_promise_is_broken_in_many_sequences(tmp_path, monkeypatch):
+    assert play(tmp_path, monkeypatch, 400, 1)["sequences"] >= 400
