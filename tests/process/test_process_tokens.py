@@ -117,7 +117,7 @@ def test_tokens_are_limited_by_role_and_model_pattern(cluster: Cluster, folder: 
 
 
 def test_tables_need_a_token_for_their_model(cluster: Cluster, folder: Path) -> None:
-    """Authorized tokens train and read a table. A token for other models cannot call Lookup or LoadRows."""
+    """Authorized tokens train and read a table. A token for other models cannot read or load its rows."""
     keys, tables = np.arange(20_000), {"ids": paramserver.table(8, paramserver.sgd(1.0), max_rows=30_000)}
     rows = {"ids": (keys, np.ones((len(keys), 8), np.float32))}
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "worker", models="rows*")) as client:
@@ -125,16 +125,25 @@ def test_tables_need_a_token_for_their_model(cluster: Cluster, folder: Path) -> 
         description, cluster_id = client.describe("rows"), bytes.fromhex(client.cluster)
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "reader")) as client:
         assert not client.model("rows").tables["ids"].lookup(keys, version=1).any()
+        assert client.model("rows").tables["ids"].contains([1, -1]).tolist() == [True, False]
     shown = certificates_of(made(cluster, folder, "worker", models="theirs*"))
     caught_up(cluster)
     lookup = pb.LookupRequest(cluster=cluster_id, group=1, model=description.model, min_version=0)
+    find = pb.FindRowsRequest(cluster=cluster_id, group=1, model=description.model)
     load = pb.LoadRowsRequest(cluster=cluster_id, group=1, load=pb.LoadRows(model=description.model))
     with open_channel(cluster.addresses[1], (), shown) as channel:
-        for method, request in (("Lookup", lookup), ("LoadRows", load)):
+        for method, request in (("Lookup", lookup), ("LoadRows", load), ("FindRows", find)):
             call: Any = channel.unary_stream(f"/paramserver.v1.Data/{method}")
             with pytest.raises(grpc.RpcError) as error:
                 next(call(request.SerializeToString(), timeout=60))
             assert error.value.code() is grpc.StatusCode.PERMISSION_DENIED
+
+
+def test_a_token_for_one_name_can_change_its_model(cluster: Cluster, folder: Path) -> None:
+    table = paramserver.table(1, paramserver.sgd(1.0), max_rows=9)
+    with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "worker", models="changed")) as client:
+        client.model("changed", tables={"a": table})
+        assert list(client.model("changed", tables={"b": table}, change=paramserver.Change({"a": "b"})).tables) == ["b"]
 
 
 def test_a_token_for_a_name_covers_its_internal_models_and_no_others(

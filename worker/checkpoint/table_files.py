@@ -1,6 +1,7 @@
 """Writes the rows of a table as Parquet, and reads them from Parquet or CSV files in the forms that pandas writes.
 
 A file has a column of keys, or has the keys as its index. The other columns hold one value each, or a list per row.
+Columns of text, and any columns alongside the lists, are ignored.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from importlib import import_module
 from itertools import chain, islice
 from pathlib import Path
+from string import digits
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -34,6 +36,9 @@ KEY_NAME = re.compile(r"(^|[^a-z])(keys?|ids?|index|indexes|indices)$", re.IGNOR
 _INDEX = re.compile(r"|Unnamed: \d+(\.\d+)?|__index_level_\d+__")
 """The names that pandas gives to an index without a name."""
 _INTEGER = re.compile(r"[+-]?\d+")
+_LIST = re.compile(r"\[|\(.*,")
+_TEXT = re.compile(r"(?!nan$|inf$|None$)[^\W\d]|\d{4}-\d\d-")
+"""The start of a label or a date. A column of these is ignored."""
 _COMPRESSED: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
 _OTHER_FORMATS = {".csv", ".tsv", ".txt", ".json", ".jsonl", ".safetensors", ".npy", ".npz", ".pt", ".pkl", ".xlsx"}
 _LAYOUT = "write a header, name the column of keys 'key', and keep only that column and the values"
@@ -71,15 +76,14 @@ def read(path: Path, spec: TableSpec, *, keys_only: bool = False) -> Iterator[tu
     """Yield batches of keys and rows. With `keys_only`, the rows may be empty. Raises CheckpointError or OSError."""
     with path.open("rb") as file:
         reader = _parquet if file.read(4) == b"PAR1" else _csv
-    layout: tuple[int, bool] | None = None
+    layout: tuple[int, list[int] | None] | None = None
     for names, columns in reader(path, max(1, PAGE_BYTES // (16 + 4 * spec.dim))):
-        key, with_rows = layout = layout or _key_column(spec, names, columns, keys_only=keys_only)
+        key, others = layout = layout or _layout(spec, names, columns, keys_only=keys_only)
         keys = _keys(names[key], columns[key])
-        others = [at for at, one in enumerate(names) if with_rows and at != key and not _INDEX.fullmatch(one)]
-        values = [_values(names[at], columns[at], keys) for at in others]
+        values = [_values(names[at], columns[at], keys) for at in others or ()]
         rows = np.concatenate([np.empty((len(keys), 0), FLOAT), *values], axis=1)
-        if with_rows and rows.shape[1] != spec.dim:
-            found = f"{rows.shape[1]} in the columns {listed((repr(names[at]) for at in others), ', ') or '(none)'}"
+        if others is not None and rows.shape[1] != spec.dim:
+            found = f"{rows.shape[1]} in the numeric columns {listed((repr(names[at]) for at in others), ', ')}"
             raise CheckpointError(f"expected {spec.dim} values for each key in {names[key]!r}, found {found}", _LAYOUT)
         yield keys, rows
 
@@ -106,16 +110,16 @@ def _csv(path: Path, size: int) -> Iterator[Batch]:
             encoding, start = encoding_of(file.read(len(codecs.BOM_UTF32)))
             file.seek(start)
             text = io.TextIOWrapper(file, encoding, newline="")
-            first = next((line for line in text if line.strip()), "")
-            separator = next((one for one in "\t;|," if one in first), " " if len(first.split()) > 1 else ",")
-            parsed = csv.reader(chain([first], text), delimiter=separator, skipinitialspace=True, strict=True)
+            head = list(islice(filter(str.strip, text), 2))
+            separator = next((one for one in "\t;|, " if all(one in line.strip(" ") for line in head)), ",")
+            parsed = csv.reader(chain(head, text), delimiter=separator, skipinitialspace=True, strict=True)
             rows: Iterator[list[str]] = (
                 cells for cells in ([cell.strip() for cell in row] for row in parsed) if any(cells)
             )
             if not (names := next(rows, [])):
                 raise CheckpointError("the file is empty", _LAYOUT)
             if names == [str(at) for at in range(len(names))]:
-                raise CheckpointError(f"the first line, {first.strip()[:40]!r}, may be a header or a row", _LAYOUT)
+                raise CheckpointError(f"the first line, {head[0].strip()[:40]!r}, may be a header or a row", _LAYOUT)
             if _INTEGER.fullmatch(names[0]):
                 rows, names = chain([names], rows), ["key", *map(str, range(1, len(names)))]
             while batch := list(islice(rows, size)):
@@ -127,8 +131,8 @@ def _csv(path: Path, size: int) -> Iterator[Batch]:
         raise CheckpointError(f"neither Parquet nor CSV in UTF-8: {error}", "save it in one of these formats") from None
 
 
-def _key_column(spec: TableSpec, names: Sequence[str], columns: Sequence[Any], *, keys_only: bool) -> tuple[int, bool]:
-    """Return the position of the keys, and whether the other columns must be the rows, to confirm a guess."""
+def _layout(spec: TableSpec, names: Sequence[str], columns: Sequence[Any], *, keys_only: bool) -> tuple[int, Any]:
+    """Return the positions of the keys and of the values. With `keys_only`, values only confirm a guess."""
     named = [at for at, name in enumerate(names) if not _INDEX.fullmatch(name)]
     whole = [at for at in named if all(_INTEGER.fullmatch(str(cell)) for cell in columns[at][:100])]
     certain = (
@@ -138,7 +142,15 @@ def _key_column(spec: TableSpec, names: Sequence[str], columns: Sequence[Any], *
     )
     if len(found := certain or whole or [at for at in range(len(names)) if at not in named]) != 1:
         raise CheckpointError(f"cannot tell which column has the keys: {listed(map(repr, names), ', ')}", _LAYOUT)
-    return found[0], not (certain and keys_only)
+    if certain and keys_only:
+        return found[0], None
+    firsts = {at: str(columns[at][0]) for at in named if at != found[0]}
+    lists = [at for at, cell in firsts.items() if _LIST.match(cell)]
+    values = lists or [at for at, cell in firsts.items() if not _TEXT.match(cell)]
+    # Columns such as e0, e1, e10, e2 are in the order of their numbers, however the file has sorted them.
+    if len({names[at].rstrip(digits) for at in values}) == 1 and all(names[at][-1] in digits for at in values):
+        values.sort(key=lambda at: int(names[at][len(names[at].rstrip(digits)) :]))
+    return found[0], values
 
 
 def _keys(name: str, cells: Any) -> Keys:
@@ -159,7 +171,7 @@ def _values(name: str, cells: Any, keys: Keys) -> Flat:
     """Return a column of numbers or of lists as a matrix."""
 
     def numbers(cell: Any) -> Any:
-        if isinstance(cell, str) and cell.startswith(("[", "(")):
+        if isinstance(cell, str) and _LIST.match(cell):
             return re.sub(r"np\.float\d+|[\[\](),]", " ", cell).split()
         # A field is a single number, so a comma in it is a decimal comma.
         return cell.replace(",", ".") if isinstance(cell, str) else cell
