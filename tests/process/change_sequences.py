@@ -1,6 +1,6 @@
 """A state machine that trains, changes, edits, saves and kills a model, and compares it with plain dictionaries.
 
-python -m tests.process.change_sequences SEED SEQUENCES SERVERS
+python -m tests.process.change_sequences SEED SEQUENCES SERVERS [LEASE_MS]
 """
 
 import copy
@@ -351,9 +351,9 @@ class ChangeSequences(RuleBasedStateMachine):
             self.lab.reader.delete(self.name, force=True)
 
 
-def run(number, sequences, nodes):
+def run(number, sequences, nodes, lease_ms=10_000):
     """Return how often each rule ran. A failure prints its sequence, unshrunk, because the timing of kills varies."""
-    counts, flags = Counter(), ("--lease-ms", "3000", "--groups", "2", "--segment-bytes", str(8 << 20))
+    counts, flags = Counter(), ("--lease-ms", str(lease_ms), "--groups", "2", "--segment-bytes", str(8 << 20))
     limits = settings(
         max_examples=sequences,
         stateful_step_count=5,

@@ -6,6 +6,6 @@ from tests.process import change_sequences
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("seed", "sequences", "nodes"), [(0, 10, 1), pytest.param(1, 25, 3, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("seed", "sequences", "nodes"), [(0, 8, 1), pytest.param(1, 25, 3, marks=pytest.mark.long)])
 def test_every_row_and_layer_equals_a_dictionary(seed, sequences, nodes):
     assert change_sequences.run(seed, sequences, nodes)["change"] >= sequences

@@ -16,9 +16,11 @@ from paramserver.admin.backup_folder import BackupError, BackupWriter
 from paramserver.errors import FailedPrecondition, InvalidArgument, ParameterServerError, SpecMismatch
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.numerics.optimizers import OPTIMIZERS
+from paramserver.numerics.tables.spec import Member
 from paramserver.processes.child import Child
 from paramserver.serving.replica import LoadedVersions
 from paramserver.worker.checkpoint import files
+from paramserver.worker.tables.names import shared_name
 
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 NAMES = (f"changes-{number}" for number in itertools.count())
@@ -28,7 +30,7 @@ ROW = np.ones((1, 2), np.float32)
 
 @pytest.fixture(scope="module")
 def cluster():
-    with Cluster(1, options=ServerOptions(flags=("--groups", "2", "--lease-ms", "4000"))) as running:
+    with Cluster(1, options=ServerOptions(flags=("--groups", "2"))) as running:
         yield running
 
 
@@ -143,6 +145,22 @@ def test_fresh_and_kept_layers_are_bit_identical_to_unchanged_models(client, kin
         for count in range(2):
             expected = unchanged[count + 2] | {"mid": unchanged[count]["mid"]}
             assert {name: one.tobytes() for name, one in step(model).items()} == expected
+
+
+def test_a_table_that_joins_shared_storage_trains_as_in_a_new_model(client):
+    def shared(names):
+        table = paramserver.table(2, paramserver.adam(0.1), max_rows=20, init_scale=0.0)
+        return {shared_name(2, names): replace(table, members=tuple(Member(one, 5, 0.0, 1) for one in names))}
+
+    def trained(model, key):
+        with model:
+            for _ in range(3):
+                model.push(rows={model.spec.tables[0].name: ([key], ROW)}).result()
+            return model.spec, model.tables[model.spec.tables[0].name].lookup([key]).tolist()
+
+    _, expected = trained(client.model(name := next(NAMES), tables=shared("ab"), rank=0), 0)
+    spec, found = trained(client.model(name, tables=shared("abc"), rank=0, change=Change()), 2 << 32)
+    assert found == expected == trained(client.model(next(NAMES), paramserver.Spec.of(spec), rank=0), 2 << 32)[1]
 
 
 @pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.bsp(elastic=True)], ids=["asp", "elastic"])

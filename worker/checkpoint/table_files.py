@@ -40,7 +40,8 @@ _LIST = re.compile(r"\[|\(.*,")
 _TEXT = re.compile(r"(?!nan$|inf$|None$)[^\W\d]|\d{4}-\d\d-")
 """The start of a label or a date. A column of these is ignored."""
 _COMPRESSED: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
-_OTHER_FORMATS = {".csv", ".tsv", ".txt", ".json", ".jsonl", ".safetensors", ".npy", ".npz", ".pt", ".pkl", ".xlsx"}
+UNREADABLE = (".json", ".jsonl", ".npy", ".npz", ".pt", ".pth", ".pkl", ".xlsx", ".zip")
+_OTHER_FORMATS = (*UNREADABLE, ".csv", ".tsv", ".txt", ".csv.gz", ".tsv.gz", ".safetensors")
 _LAYOUT = "write a header, name the column of keys 'key', and keep only that column and the values"
 
 Batch: TypeAlias = tuple[Sequence[str], Sequence[Any]]
@@ -56,7 +57,7 @@ def _arrow() -> tuple[Any, Any]:
 
 def write(path: str | os.PathLike[str], dim: int, batches: Callable[[], Iterable[tuple[Keys, Flat]]]) -> int:
     """Write the file atomically, and return the number of rows."""
-    if Path(path).suffix.lower() in _OTHER_FORMATS or Path(path).name.lower().endswith((".csv.gz", ".tsv.gz")):
+    if Path(path).name.lower().endswith(_OTHER_FORMATS):
         raise InvalidArgument(f"{str(path)!r}: a table is saved as Parquet", "end the name with .parquet")
     arrow, parquet = _arrow()
     schema, count = arrow.schema([("key", arrow.int64()), ("row", arrow.list_(arrow.float32(), dim))]), 0

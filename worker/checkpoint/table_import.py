@@ -156,8 +156,8 @@ def imported_keys(spec: TableSpec, path: str | os.PathLike[str]) -> Keys:
 @contextlib.contextmanager
 def _opened(where: str, given: str | os.PathLike[str]) -> Iterator[Path]:
     """Check the path, and name it in the errors of the body."""
-    if not (path := Path(os.path.expanduser(given))).is_file():
-        problem = "is not a file" if path.exists() else "does not exist"
+    if not (path := Path(os.path.expanduser(given))).is_file() or path.suffix.lower() in table_files.UNREADABLE:
+        problem = "is not a file of rows" if path.exists() else "does not exist"
         raise InvalidArgument(f"{where}: {str(path)!r} {problem}", f"pass a Parquet, CSV or {SAFETENSORS} file")
     try:
         yield path

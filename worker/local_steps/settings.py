@@ -49,6 +49,8 @@ class DiLoCoSettings:
             raise InvalidArgument(f"late {self.late!r}", f"expected one of {', '.join(map(repr, LATE))}")
         if not isinstance(self.outer, OptimizerSpec):
             raise InvalidArgument(f"outer {type(self.outer).__name__}", f"expected {EXPECTED}")
+        if self.options.get("change"):
+            raise InvalidArgument("DiLoCo does not support change=", "start a new run from the trained weights")
         rounds(min_workers=self.min_workers, grace=self.grace)
 
     def slot(self, turn: int) -> int:

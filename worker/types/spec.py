@@ -422,7 +422,11 @@ def _tables(tables: Mapping[str, TableSpec] | None) -> tuple[TableSpec, ...]:
             raise InvalidArgument(
                 f"table {name!r}: {type(table).__name__}", "expected the result of paramserver.table()"
             )
-    return tuple(table.named(name) for name, table in (tables or {}).items())
+    return tuple(
+        # In a new model, no member is behind the others, even if its spec comes from a changed model.
+        replace(table.named(name), members=tuple(one._replace(behind=0) for one in table.members))
+        for name, table in (tables or {}).items()
+    )
 
 
 def check_no_tables(model: ModelSpec, feature: str) -> None:

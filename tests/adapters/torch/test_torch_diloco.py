@@ -318,3 +318,8 @@ def test_alpha_mixes_local_and_global_weights_without_a_delay(cluster: Cluster) 
         < 1e-6
     )
     assert max_difference(values(net), start) > 1e-5
+
+
+def test_a_change_is_rejected_because_it_could_not_cover_all_fragments() -> None:
+    with pytest.raises(InvalidArgument, match="does not support change="):
+        DiLoCo(net := net_of(seed=0), inner_of(net), name="changed", sync_every=2, change=paramserver.Change())

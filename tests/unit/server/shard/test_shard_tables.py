@@ -12,9 +12,20 @@ from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.numerics.codecs import Codec
+from paramserver.numerics.tables.keys import hashed
+from paramserver.numerics.tables.pages import Page
 from paramserver.server.rpc.tables import Lookup
 from paramserver.server.shard import streams
-from paramserver.server.shard.commands import HoldShard, PinShard, ReviseTables, SetRate, SetView, UnpinShard, encode
+from paramserver.server.shard.commands import (
+    EditRows,
+    HoldShard,
+    PinShard,
+    ReviseTables,
+    SetRate,
+    SetView,
+    UnpinShard,
+    encode,
+)
 from paramserver.server.shard.kinds import decode
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
@@ -154,6 +165,28 @@ def test_only_the_rows_of_the_opening_epoch_count():
     assert values(node, [1, 2, 3]) == {0, 2}
     assert node.machine.apply(as_entry(load_command(4, 4.0))).reason is RejectReason.ALREADY_OPEN
     assert values(leading(opened_log(loads[0])), [1]) == {0}
+
+
+def delete(node, key: int) -> None:
+    page = Page(np.empty(0, np.uint64), np.empty(0, np.int64), np.empty((0, 64), np.float32), hashed(np.array([key])))
+    node.log.add(EditRows(**MODEL_FIELDS, table=0, page=page.encode(), edit_id=b"one", after=0))
+
+
+def test_a_pin_that_replaces_another_sees_a_deletion_at_the_same_step():
+    train(node := leading(), range(1))
+    node.log.add(PinShard(**MODEL_FIELDS, number=1, step=1))
+    delete(node, 3)
+    node.log.add(PinShard(**MODEL_FIELDS, number=2, step=1))
+    node.apply()
+    assert len(node.machine.shards[MODEL].pinned_views[0].page().hashes) == 39
+
+
+def test_the_changes_of_the_previous_step_include_a_later_deletion():
+    """A copy reads the previous step while training is stalled in the middle of a step."""
+    train(node := leading(), range(2))
+    delete(node, 3)
+    node.apply()
+    assert len(node.machine.shards[MODEL].stores[0].previous_view(1).page(since=1).evicted) == 1
 
 
 def test_a_pin_keeps_its_version_until_it_ends():
