@@ -83,7 +83,9 @@ def is_meaningful(case):
 
 def patient():
     """A job that fails waits for its upload, so that its last version does not depend on the machine's load."""
-    return mock.patch("paramserver.worker.adapters.pytorch.run.job.job.CLOSE_S", 60)
+    from paramserver.worker.adapters.pytorch.run.api import Job  # Earlier releases define it in another module.
+
+    return mock.patch(f"{Job.__module__}.CLOSE_S", 60)
 
 
 def outcome(case, client):
