@@ -98,15 +98,19 @@ def test_a_job_that_cannot_be_exact_gets_a_warning(client, case, cause):
 
 
 @pytest.mark.parametrize(
-    ("case", "kind"),
+    ("case", "expected"),
     [
-        parameter(Case(framework, change="batch size", failures=(99,)), kind)
-        for framework, kind in (("PyTorch", "rejected"), ("Lightning", "warned"), ("Trainer", "rejected"))
+        parameter(Case(framework, change="batch size", failures=(99,)), expected)
+        for framework, expected in {
+            "PyTorch": "warned: batch size, finished run",
+            "Lightning": "warned: batch size",
+            "Trainer": "rejected: batch size",
+        }.items()
     ],
 )
-def test_a_finished_run_names_another_batch_size(client, case, kind):
+def test_a_finished_run_names_another_batch_size(client, case, expected):
     """The second job has nothing left to train, so it would look like a trial with the new size."""
-    assert outcome(case, client) == f"{kind}: batch size"
+    assert outcome(case, client) == expected
 
 
 @pytest.mark.libraries

@@ -111,6 +111,8 @@ def _outcome(case, client):
         logging.getLogger("paramserver").removeHandler(messages)
         client.delete(options["name"])
     warned = [text for one in messages.buffer if not causes.NOTICES.search(text := one.getMessage())]
+    if change not in causes.CHANGES:  # The script has made this change on purpose.
+        warned = [text for text in warned if "continues with changes" not in text]
     named = {causes.named_by(text, case) for text in warned}
     if change in causes.CHANGES:
         assert change in named, "the change was not reported"

@@ -2,7 +2,7 @@
 
 import re
 
-NOTICES = re.compile("resumes at step|left its loop early|continues with changes")
+NOTICES = re.compile("resumes at step|left its loop early")
 """The messages of every restart. They report no difference."""
 CHANGES = {
     "rate": r"was created with lr=0\.05, but now has lr=0\.01",
@@ -13,6 +13,7 @@ CHANGES = {
 CAUSES = {
     **{name: (text, lambda case, name=name: case.change == name) for name, text in CHANGES.items()},
     "batch index": (r"if the loop needs the batch's index", lambda case: case.loop == "builtin_enumerate"),
+    "finished run": (r"has already finished this loop", lambda case: case.failures == (99,)),
     "cycle": (r"itertools\.cycle repeats the first batches", lambda case: case.loop == "cycle"),
     "forgotten loader": (r"a restart would reset \w+", lambda case: case.forgets_loader),
     "miscounted epoch": (

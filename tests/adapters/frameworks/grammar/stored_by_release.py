@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from unittest import mock
 
 import torch
 
 import paramserver.torch
 from tests.adapters.frameworks.grammar import data, jobs
-from tests.adapters.frameworks.grammar.cases import Case, patient
+from tests.adapters.frameworks.grammar.cases import Case
 from tests.adapters.torch.runs import Crash, digest
 
 CASES = [
@@ -48,7 +49,7 @@ def with_track(name, servers, crash=None, case=CASES[2]):
 if __name__ == "__main__":
     assert not hasattr(paramserver.torch.Run, "boundary"), "this is not the released client"
     for at, case in enumerate(CASES):
-        with patient():
+        with mock.patch("paramserver.worker.adapters.pytorch.run.job.CLOSE_S", 60):  # This is the path in that release.
             jobs.FRAMEWORKS[case.framework](case, options(at, sys.argv[1]), crash=6)
     for crash in TRACKED_FAILURES:
         with_track(f"tracked-{crash}", sys.argv[1], crash)
