@@ -1,6 +1,6 @@
 """Measure a cluster with many small models: memory, time to open after a failover, and calls that cover all models.
 
-    python -m benchmarks.many_models --models 1000 --out docs/benchmarks/many_models.json
+    python -m benchmarks.many_models --models 1000
 
 Three servers run on loopback with fsync. Several threads of one client create 400-byte models through the public API.
 Memory is the growth of each server's resident set since the first model. Failover time runs from kill -9 of the leader

@@ -41,20 +41,6 @@ def publish(result: Result) -> str:
     return sourced([*grid(head, rows), "", delta, joining, kills], result)
 
 
-def many_models(result: Result) -> str:
-    rows = [
-        ("Additional memory per server, MB", "memory_mb_a_server"),
-        ("Create all, s", "create_s"),
-        ("List all, s", "list_s"),
-        ("Open one, s", "open_s"),
-        ("Open one after the metadata group's leader is killed, median, s", "open_after_failover_s"),
-        ("The same, worst, s", "open_after_failover_s_worst"),
-        ("Delete all, s", "delete_s"),
-    ]
-    head = (f"{result['models']:,} models of {result['model_bytes']} bytes", "Result")
-    return sourced(grid(head, ((what, result[key]) for what, key in rows)), result)
-
-
 def codecs(result: Result) -> str:
     """Return the table of codec sizes and losses. `benchmarks.kernels` reports the encoding times."""
     head = ("Codec", "Bytes of a 1 MiB block", "Mean held-out loss", "Range")

@@ -67,7 +67,6 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "modes-tables": lambda: modes.tables(stored("modes")),
     "modes-accuracy": lambda: modes.accuracy(stored("modes")),
     "publish": lambda: report.publish(stored("publish")),
-    "many-models": lambda: report.many_models(stored("many_models")),
     "codecs": lambda: report.codecs(stored("codecs")),
     "export": lambda: export.table(stored("export")),
     "gallery": lambda: gallery.page(stored("gallery")),

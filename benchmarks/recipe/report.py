@@ -15,8 +15,6 @@ TITLES = {
     "optimizers": "Optimizers on the workers compared with DDP",
     "optimizer_recovery": "Optimizers on the workers and an EMA through kills",
     "host_loss": "A lost host",
-    "rate": "A new learning rate every step",
-    "clipping": "Clipping by the global norm",
     "goodput": "Useful steps per minute",
     "hosts": "Useful steps per minute on four hosts",
 }
@@ -40,17 +38,12 @@ def _finding(name: str, row: dict[str, Any]) -> str:
         return f"The final weights and their average {'are bit-identical' if row['weights_identical'] else 'differ'}."
     if name in ("recovery", "host_loss"):
         return f"The final weights {'are bit-identical' if row['weights_identical'] else 'differ'}."
-    if name in ("goodput", "hosts"):
-        return " ".join(
-            f"{phase.capitalize()}: paramserver's mean rate is {one['ratio']:.2f} times that of DDP at its best "
-            f"checkpoint interval ({one['interval']} step{'s' * (one['interval'] > 1)}"
-            f"{', calculated' * one.get('calculated', False)})."
-            for phase, one in row["comparison"].items()
-        ) + (_calculation(row["costs"]) if "costs" in row else "")
-    ratios = f"The ratio of the median step times is {row['ratio']:.2f}, and of the means {row['ratio_of_means']:.2f}."
-    if name == "clipping":
-        return f"{ratios} The mean peak memory per server changes by {row['extra_mb_per_server']:+.0f} MB."
-    return ratios
+    return " ".join(
+        f"{phase.capitalize()}: paramserver's mean rate is {one['ratio']:.2f} times that of DDP at its best "
+        f"checkpoint interval ({one['interval']} step{'s' * (one['interval'] > 1)}"
+        f"{', calculated' * one.get('calculated', False)})."
+        for phase, one in row["comparison"].items()
+    ) + (_calculation(row["costs"]) if "costs" in row else "")
 
 
 def _link(name: str) -> str:

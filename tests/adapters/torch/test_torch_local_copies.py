@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from pathlib import Path
 
@@ -12,6 +11,7 @@ import pytest
 from paramserver.lab.cluster import PARAMSERVER, Cluster, wait_for
 from paramserver.torch import Versions
 from tests.adapters.forked.python import python
+from tests.sampling import sample
 
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[3])}
 
@@ -56,9 +56,9 @@ def test_kills_during_an_upload_a_commit_and_a_deletion_leave_only_listed_files(
 
 @pytest.mark.cuda
 @pytest.mark.timeout(300)
-def test_a_restart_uses_a_local_copy_unless_it_is_torn_suspect_or_rolled_back(tmp_path, launch):
+@pytest.mark.parametrize("warm", sample([False, True], 1))
+def test_a_restart_uses_a_local_copy_unless_it_is_torn_suspect_or_rolled_back(tmp_path, launch, warm):
     """One rank empties its slot, a restart fails in its first step, and the run is rolled back."""
-    warm = "PARAMSERVER_TEST_CUDA" not in os.environ  # With simulated devices, a standby would import torch too early.
     flags = "-n 2" if warm else "-n 2 --cold-restarts"
     job = launch(flags, "fsdp", "step", "slot emptied", "first step", "rolled back", warm=warm)
     assert finished(tmp_path, job) == [(0, 0), (3, 2), (5, 2), (2, 2), (2, 2)]
