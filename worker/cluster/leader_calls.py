@@ -42,11 +42,11 @@ class LeaderCalls:
         """
         backoff = Backoff(BACKOFF, budget=self._routes.retries)
         timeout_s = CUT_ATTEMPT_TIMEOUT_S if method is Method.BACKUP else ATTEMPT_TIMEOUT_S
-        turn = 0
+        turn, silent = 0, self._routes.silent.get(self._group)
         while True:
             route = self._routes.get(self._group)
             if route is None or route.suspect:
-                route = self._anyone(turn)
+                route = self._anyone(turn, silent)
                 turn += 1
             try:
                 answer = await self._unless_moved(route, self._network.call(route.address, method, request, timeout_s))
@@ -57,6 +57,8 @@ class LeaderCalls:
                     # A redirect to the leader does not replace an earlier error, which is more informative.
                     self.problem = refusal.message
                 self._routes.suspect(route)
+                if refusal.reason is Reason.DEADLINE:
+                    self._routes.silent[self._group] = route.address
                 if refusal.reason is Reason.NOT_LEADER and self._routes.hint(
                     group=self._group, term=refusal.term, address=refusal.leader_address
                 ):
@@ -68,9 +70,12 @@ class LeaderCalls:
                 self.problem = ""
                 return answer
 
-    def _anyone(self, turn: int) -> Route:
-        """Return a route to the group's next member. A member that is not the leader responds with a redirect."""
-        addresses = self._cluster.addresses(self._group)
+    def _anyone(self, turn: int, silent: str | None) -> Route:
+        """Return a route to the group's next member. A member that is not the leader responds with a redirect.
+
+        The `silent` member comes last, because each call would otherwise wait for its timeout again.
+        """
+        addresses = sorted(self._cluster.addresses(self._group), key=lambda address: address == silent)
         known = self._routes.get(self._group)
         return Route(self._group, 0 if known is None else known.term, addresses[turn % len(addresses)])
 

@@ -67,6 +67,8 @@ class Routes:
         """The budget that all of the client's retries share."""
         self.warnings = ServerWarnings()
         """The warning log that all of the client's streams share."""
+        self.silent: dict[int, str] = {}
+        """For each group, the last address at which a call has timed out."""
         self._routes: dict[int, Route] = {}
         self._changed: dict[int, asyncio.Event] = {}
 

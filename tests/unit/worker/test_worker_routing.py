@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
+from paramserver.common.errors import Refusal
+from paramserver.worker.cluster.leader_calls import LeaderCalls
 from paramserver.worker.cluster.routing import Route, Routes
 from paramserver.worker.errors import DeadlineExceeded, InvalidArgument
+from paramserver.worker.transport.network import Method
 from paramserver.worker.transport.retry import Backoff, BackoffOptions, Budget, RetryBudget
+from tests.unit import skipping
 
 
 def test_route_follows_the_highest_term() -> None:
@@ -143,3 +148,20 @@ def test_retry_delay_is_the_maximum_of_backoff_server_hint_and_budget() -> None:
     assert first.next_s() == 0.01
     assert second.next_s() == 1.0
     assert first.next_s(at_least_ms=8000) == 10.0
+
+
+def test_only_the_first_call_waits_for_a_leader_that_hangs() -> None:
+    """The new leader responds without announcing itself, so the cached route remains suspect."""
+    routes, called = Routes(), []
+    routes.learn(group=1, term=1, address="hung:1")
+
+    async def call(address, *_):
+        called.append(address)
+        if address == "hung:1":
+            raise Refusal.from_detail("DEADLINE_EXCEEDED", "no answer", None)
+
+    network, cluster = SimpleNamespace(call=call), SimpleNamespace(addresses=lambda _: ("hung:1", "new:1"))
+    skipping.run(LeaderCalls(network, cluster, routes, 1).call(Method.EDIT_ROWS, None))
+    called.clear()
+    skipping.run(LeaderCalls(network, cluster, routes, 1).call(Method.EDIT_ROWS, None))
+    assert called == ["new:1"]
