@@ -387,7 +387,7 @@ def test_a_run_is_shown_exported_backed_up_and_deleted(name, tmp_path, capsys):
         assert train(name, cluster.endpoints) == (7, train()[1])
         command("model", "export", name, tmp_path / "weights.safetensors")
         (job := Training()).run(name, cluster.endpoints).close()
-    expected = {key: tensor for key, tensor in job.net.state_dict().items() if not key.startswith("frozen")}
+    expected = dict(job.net.state_dict())
     exported = paramserver.load_weights(tmp_path / "weights.safetensors").torch()
     torch.testing.assert_close(exported, expected, rtol=0, atol=0)
 
