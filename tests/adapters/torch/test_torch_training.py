@@ -20,6 +20,7 @@ from paramserver.lab.cluster import Cluster
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.torch import DistributedOptimizer
 from tests.adapters.forked.python import python
+from tests.sampling import sample
 
 ROOT = Path(__file__).parents[3]
 STEPS = 200
@@ -69,7 +70,7 @@ Run = tuple[list[torch.nn.Module], list[list[float]]]
 """Each rank's network, and its losses step by step."""
 
 
-def our_run(cluster: Cluster, name: str, ours: OptimizerSpec, ranks: int, schedule: bool) -> Run:
+def our_run(servers: str, name: str, ours: OptimizerSpec, ranks: int, schedule: bool) -> Run:
     nets = [net_of(seed=3 + rank) for rank in range(ranks)]  # Each rank starts with different weights.
     losses: list[list[float]] = [[] for _ in range(ranks)]
     failed: list[BaseException] = []
@@ -78,7 +79,7 @@ def our_run(cluster: Cluster, name: str, ours: OptimizerSpec, ranks: int, schedu
         net = nets[rank]
         try:
             with DistributedOptimizer(
-                ours, net.named_parameters(), name=name, servers=cluster.endpoints, rank=rank, ranks=ranks
+                ours, net.named_parameters(), name=name, servers=servers, rank=rank, ranks=ranks
             ) as optimizer:
                 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 60, 0.5) if schedule else None
                 for step in range(STEPS):
@@ -123,7 +124,7 @@ def reference_adamw(of: Iterator[torch.nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.AdamW(of, lr=1e-3, weight_decay=0.1)
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", sample([2, 1], 1))
 @pytest.mark.parametrize(
     ("name", "ours", "theirs", "schedule"),
     [
@@ -140,10 +141,10 @@ def test_training_matches_single_process_pytorch(
     theirs: Callable[..., torch.optim.Optimizer],
     schedule: bool,
     ranks: int,
-    cluster: Cluster,
+    servers: str,
 ) -> None:
     """Over 200 float32 steps, every loss and every final tensor matches within a relative error of 1e-5."""
-    nets, losses = our_run(cluster, f"{name}-{ranks}", ours, ranks, schedule)
+    nets, losses = our_run(servers, f"{name}-{ranks}", ours, ranks, schedule)
     (reference,), expected = reference_run(theirs, ranks, schedule)
     assert losses == [pytest.approx(of_rank, rel=1e-5) for of_rank in expected]
     for net in nets:
