@@ -5,6 +5,7 @@ python -m tests.process.change_sequences SEED SEQUENCES SERVERS [LEASE_MS]
 
 import copy
 import itertools
+import random
 import shutil
 import sys
 import tempfile
@@ -40,6 +41,7 @@ KEYS = np.arange(6)
 DIM, EXPIRY = 2, 3
 ADAM = paramserver.adam(0.125)
 NAMES = (f"sequence-{number}" for number in itertools.count())
+RANDOM = st.integers(0, 2**32).map(random.Random)
 SOME_KEYS = st.lists(st.sampled_from(KEYS.tolist()), min_size=1, max_size=3, unique=True)
 
 
@@ -124,10 +126,10 @@ class ChangeSequences(RuleBasedStateMachine):
         self.lab, self.counts, self.name, self.numbers = lab, counts, next(NAMES), itertools.count()
         self.expected, self.models, self.saved, self.handle, self.seen = Expected(), [], None, None, None
 
-    @initialize(workers=st.integers(1, 3), mode=st.sampled_from(["bsp", "asp", "ssp"]), data=st.data())
-    def create(self, workers, mode, data):
+    @initialize(workers=st.integers(1, 3), mode=st.sampled_from(["bsp", "asp", "ssp"]), source=RANDOM)
+    def create(self, workers, mode, source):
         """Every sequence starts with a step and a change."""
-        self.workers, self.mode, self.shares = workers, mode, data.draw(st.booleans())
+        self.workers, self.mode, self.shares = workers, mode, source.random() < 0.5
         self.script = Script({"low": 1500, "top": 3}, {"user": {}, "item": {}})
         self.subscribers = [
             paramserver.Subscriber(self.lab.reader, self.name, copy_tables=True, refresh_interval=0),
@@ -136,7 +138,7 @@ class ChangeSequences(RuleBasedStateMachine):
         self.counts["sequences"] += 1
         self.start()
         self.train([0, 1, 2])
-        self.change(data, keeps=True, fault=None)
+        self.change(source)
 
     def open(self, rank):
         script, plain = self.script, paramserver.table(DIM, ADAM, max_rows=60, init_scale=0.0, buckets=4)
@@ -188,6 +190,11 @@ class ChangeSequences(RuleBasedStateMachine):
         self.train(keys, rank % self.workers)
         self.counts["kill a worker"] += 1
 
+    @rule(source=RANDOM)
+    def change_again(self, source):
+        """Changes are twice as likely as the other rules."""
+        self.change(source)
+
     @rule()
     def restart(self):
         generation = self.lab.reader.describe(self.name).generation
@@ -195,15 +202,17 @@ class ChangeSequences(RuleBasedStateMachine):
         assert self.lab.reader.describe(self.name).generation == generation
         self.counts["restart"] += 1
 
-    @rule(data=st.data(), keeps=st.booleans(), fault=st.sampled_from([*[None] * 17, "worker", "worker", "leader"]))
-    def change(self, data, keeps, fault):
+    @rule(source=RANDOM)
+    def change(self, source):
+        """A seed decides the details, because Hypothesis rarely completes a rule with many draws."""
+        keeps, fault = source.random() < 0.5, source.choices([None, "worker", "leader"], [88, 8, 4])[0]
         script, number = copy.deepcopy(self.script), next(self.numbers)
         rename, remove, fresh = {}, [], []
         kinds = ["add table", "add layer", "fresh", "widen", "rename", "remove table", "remove layer", "set"]
-        for kind in sorted(data.draw(st.sets(st.sampled_from(kinds), min_size=1, max_size=3))):
+        for kind in sorted(source.sample(kinds, source.randint(1, 3))):
             old = sorted(set(script.tables) & set(self.script.tables))
-            table = data.draw(st.sampled_from(old)) if old else None
-            layer = data.draw(st.sampled_from(sorted(set(script.layers) & set(self.script.layers))))
+            table = source.choice(old) if old else None
+            layer = source.choice(sorted(set(script.layers) & set(self.script.layers)))
             if kind == "add table":
                 script.tables[f"table{number}"] = {}
             elif kind == "add layer":
@@ -221,7 +230,7 @@ class ChangeSequences(RuleBasedStateMachine):
                 remove.append(table)
                 del script.tables[table]
             elif kind == "set" and table:
-                key, value = data.draw(st.sampled_from([("admit_after", 2), ("expire_after_steps", EXPIRY)]))
+                key, value = source.choice([("admit_after", 2), ("expire_after_steps", EXPIRY)])
                 if script.tables[table].pop(key, None) is None:
                     script.tables[table][key] = value
         script.changes = script.changes if keeps else {}
@@ -233,10 +242,10 @@ class ChangeSequences(RuleBasedStateMachine):
         self.script = script
         self.stop()
         if fault == "worker":
-            self.kill_during(data.draw(st.integers(0, 60)) / 1000)
-        self.start_with_a_dead_leader(data.draw(st.integers(0, 1))) if fault == "leader" else self.start()
+            self.kill_during(source.uniform(0, 0.2))
+        self.start_with_a_dead_leader(source.randint(0, 1)) if fault == "leader" else self.start()
         self.counts["change"] += 1
-        if data.draw(st.booleans()):
+        if source.random() < 0.5:
             self.equals_the_dictionaries()
             self.train([1, 3])
 
@@ -259,9 +268,10 @@ class ChangeSequences(RuleBasedStateMachine):
         self.counts["kill a leader"] += 1
 
     @precondition(lambda self: self.script.tables)
-    @rule(data=st.data(), keys=SOME_KEYS, value=st.none() | st.integers(-3, 3))
-    def edit(self, data, keys, value):
-        name = data.draw(st.sampled_from(sorted(self.script.tables)))
+    @rule(source=RANDOM)
+    def edit(self, source):
+        name, keys = source.choice(sorted(self.script.tables)), source.sample(KEYS.tolist(), 2)
+        value = source.choice([None, None, -1, 0, 3])
         table, expected = self.handle.tables[name], self.expected.tables[name]
         if value is None:
             assert table.delete(keys) == sum(expected.rows.pop(key, None) is not None for key in keys)
