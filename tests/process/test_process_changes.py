@@ -161,6 +161,10 @@ def test_a_table_that_joins_shared_storage_trains_as_in_a_new_model(client):
     _, expected = trained(client.model(name := next(NAMES), tables=shared("ab"), rank=0), 0)
     spec, found = trained(client.model(name, tables=shared("abc"), rank=0, change=Change()), 2 << 32)
     assert found == expected == trained(client.model(next(NAMES), paramserver.Spec.of(spec), rank=0), 2 << 32)[1]
+    # The first member is now one that is behind itself.
+    assert (
+        trained(client.model(name, tables=shared("cd"), rank=0, change=Change(remove=["a", "b"])), 1 << 32)[1] == found
+    )
 
 
 @pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.bsp(elastic=True)], ids=["asp", "elastic"])

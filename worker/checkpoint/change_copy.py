@@ -110,7 +110,7 @@ def _table(plan: Plan, spec: TableSpec, saved: Checkpoint) -> SavedTable:
             table = replace(table, spec=spec)  # The keys stay the same, so the admission counts remain valid.
             break
     else:
-        own = [one.updates - one.spec.member.behind for one in members]
+        own = [one.updates and one.updates - one.spec.member.behind for one in members]  # A new member has none.
         # Adam's bias correction and `lr_decay` need each member's own number of updates.
         counts = spec.optimizer.kind == "adam" or bool(spec.optimizer.numbers().get("lr_decay"))
         late = (one._replace(behind=(max(own) - count) * counts) for one, count in zip(spec.members, own, strict=False))
