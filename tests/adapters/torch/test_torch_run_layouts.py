@@ -127,9 +127,10 @@ def test_a_wrapped_layer_is_stored_under_its_plain_name(servers, wrapper):
         return net
 
     job = {"name": wrapper.__name__, "servers": servers}
-    train(wrapped(), 2, **job)
-    assert train(parallel(None), 3, **job)[0] == 2
-    assert train(wrapped(), 4, **job)[::2] == (3, train(wrapped(), 4)[2])
+    stored = train(wrapped(), 2, **job)[2]
+    first, before, after = train(parallel(None), 3, **job)
+    assert (first, before) == (2, stored)
+    assert train(wrapped(), 4, **job)[:2] == (3, after)
 
 
 class EightBit(nn.Linear):
