@@ -46,6 +46,9 @@ def _pip_requirements(group: str) -> str:
 def _create(group: str, directory: Path) -> None:
     if group not in FROM_CONDA:
         subprocess.run([sys.executable, "-m", "venv", directory], check=True)
+        # The pip that comes with Python 3.11 takes much longer to read the index pages of large projects.
+        upgrade = ["install", "-q", "--disable-pip-version-check", "pip>=25,<27"]
+        subprocess.run([directory / "bin/python", "-m", "pip", *upgrade], check=True)
     elif conda := next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None):
         command = [conda, "create", "-qy", "-p", directory, "--override-channels", "-c", "conda-forge"]
         subprocess.run([*command, *FROM_CONDA[group]], check=True)
