@@ -64,7 +64,6 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "run-speed": lambda: run.speed(stored("run"), "gpt"),
     "run-hosts": lambda: run.speed(stored("run_servers"), "hosts"),
     "modes-throughput": lambda: modes.throughput(stored("modes")),
-    "modes-tables": lambda: modes.tables(stored("modes")),
     "modes-accuracy": lambda: modes.accuracy(stored("modes")),
     "publish": lambda: report.publish(stored("publish")),
     "codecs": lambda: report.codecs(stored("codecs")),

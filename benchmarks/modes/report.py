@@ -35,15 +35,3 @@ def accuracy(result: dict[str, Any]) -> str:
         for mode, values in row["samples"].items()
     ]
     return sourced(grid(("Mode", "Seeds", "Mean accuracy", "Worst", "Points from BSP"), lines), row)
-
-
-def tables(result: dict[str, Any]) -> str:
-    if (row := result["rows"].get("tables")) is None:
-        return "Not measured."
-    samples = row["samples"]
-    ratios = [one / other for one, other in zip(samples["paramserver, ASP"], samples["paramserver, BSP"], strict=True)]
-    summary = (
-        f"In {len(ratios)} turns, ASP updates a median of {median(ratios):.2f} times as many rows per second as BSP "
-        f"({min(ratios):.2f} to {max(ratios):.2f})."
-    )
-    return sourced([summary], row | {"peers": {}})
