@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from paramserver.processes.child import completed
+from tests.adapters.forked.python import python
 
 EXAMPLE = str(Path(__file__).parents[3] / "examples/keras_cnn.py")
 WAIT_S = 240.0
@@ -27,8 +28,8 @@ def test_two_workers_learn_the_classes_that_only_the_other_has(tmp_path):
         image[6 * label + 2 : 6 * label + 6] = 255
     np.savez(tmp_path / "data.npz", x_train=images, y_train=labels, x_test=images, y_test=labels)
     launch = [sys.executable, "-m", "paramserver", "launch", "--local-servers", str(tmp_path / "state"), "-n", "2"]
-    script = [sys.executable, EXAMPLE, "--data", str(tmp_path / "data.npz"), "--rounds", "5"]
-    ran = completed([*launch, "--", *script], WAIT_S)
+    script = [python(), EXAMPLE, "--data", str(tmp_path / "data.npz"), "--rounds", "5"]
+    ran = completed([*launch, "--cold-restarts", "--", *script], WAIT_S)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     first, second = re.findall(r"worker \d: 32 images, 5 rounds, test accuracy (\S+)", ran.stdout)
     assert first == second

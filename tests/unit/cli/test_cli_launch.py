@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import select
 import signal
 import subprocess
@@ -264,7 +265,8 @@ def test_workers_that_ignore_sigterm_are_killed_after_the_grace_period() -> None
         process.send_signal(signal.SIGTERM)
         _, error = remaining_output(process)
     assert process.returncode == 128 + signal.SIGTERM
-    assert "SIGKILL for rank 0, 1" in error
+    # Each worker has its own deadline, so a busy launcher may report them in two lines.
+    assert ", ".join(re.findall("SIGKILL for rank (.*)", error)) == "0, 1"
     assert not any(is_running(pid) for pid in pids)
 
 
