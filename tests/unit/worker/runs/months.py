@@ -386,16 +386,17 @@ class Operator(RuleBasedStateMachine):
 
     # --- accidents
 
-    @rule(move=st.booleans())
-    def move_or_copy_the_storage(self, move):
+    @rule(move=st.booleans(), cluster=CLUSTERS)
+    def move_or_copy_the_storage(self, move, cluster):
         old, self.home, self.jobs = self.home, f"{self.root}/{next(self.values)}", []
         self.stale = None if move else old
         if (remote := Storage(old)._remote) is None:
             os.path.exists(old) and (os.rename if move else shutil.copytree)(old, self.home)
-            return
-        for path in remote.find(old):
+        for path in remote.find(old) if remote else ():
             remote.cp_file(path, self.home + path.removeprefix(remote._strip_protocol(old)))
             move and remote.rm_file(path)
+        if self.start("gpt", cluster, 2, None):
+            self.train(0, 1, (), False, None)
 
     @rule(action=st.sampled_from(["copy", "lose", "restore", "restore"]), cluster=st.integers(0, 1), pick=PICK)
     def copy_lose_or_restore_the_servers(self, action, cluster, pick):
@@ -431,7 +432,11 @@ class Operator(RuleBasedStateMachine):
             kept.files.remove(name)
             if how != "delete":
                 kept.files.write(name, data if how == "flip" else data[: pick % len(data)])
-        self.damaged.add(name.partition("/")[0]) if "/" in name else self.fragile.add(run)
+        self.damaged.add(path := name.partition("/")[0]) if "/" in name else self.fragile.add(run)
+        for at in range(12 if "/" in name else 0):
+            if self.choose(run, at)[2] == path:  # A rollback to this version must be rejected.
+                self.roll_back(run, None, at, None)
+                break
 
     @rule(run=RUNS)
     def add_files_of_the_user(self, run):
