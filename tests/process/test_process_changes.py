@@ -84,6 +84,16 @@ def test_a_change_runs_once_and_is_logged_shown_and_saved(cluster, client, tmp_p
     assert json.loads(shown.splitlines()[-1])["changes"][-1]["changes"][0]["name"] == "again"
 
 
+def test_a_named_change_without_effect_is_recorded_at_once(client, caplog):
+    """While it is pending, it could explain an unknown name in a later change."""
+    name, marker = next(NAMES), Change(name="marker")
+    day(client, name)
+    assert day(client, name, marker) == {"low": 2, "top": 2}
+    assert "changed at step 1" in caplog.text
+    with pytest.raises(InvalidArgument, match="no table or tensor 'usr'"):
+        opened(client, name, [marker, Change(remove=["usr"])])
+
+
 def test_a_new_model_has_had_its_scripts_changes(client):
     changes = [Change(remove=["gone"], fresh=["top"]), Change(fresh=["low"], name="second")]
     name = next(NAMES)

@@ -121,7 +121,7 @@ def planned(found: ModelSpec, asked: ModelSpec, changes: Sequence[Declared]) -> 
     due = (
         differs(found, asked)
         or any(is_unnamed(one) and one.name in shared for one in found.tables)
-        or any(any(one[1:]) and (one.name or found.history is not None) for one in pending(found, changes))
+        or any(one.name or (any(one) and found.history is not None) for one in pending(found, changes))
     )
     return Plan(found, asked, changes) if due and _comparable(found, asked) else None
 
