@@ -30,7 +30,7 @@ exit codes:
   {OK:<4} success
   {CHECK_FAILED:<4} a check failed
   {USAGE:<4} invalid flags or configuration; nothing was started
-  {REFUSED:<4} rejected by the servers; nothing was changed
+  {REFUSED:<4} rejected in the current state; nothing was changed
   {UNREACHABLE:<4} servers unreachable
   {INTERNAL:<4} internal error (a bug)
   {STORAGE:<4} storage failed (see docs/operate/disks.md)

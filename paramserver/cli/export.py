@@ -12,7 +12,7 @@ from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
 from paramserver.cli import codes, flags, runs
-from paramserver.cli.changes import JSON, SERVERS
+from paramserver.cli.changes import JSON
 from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.connecting import told
 from paramserver.cli.flags import Flag
@@ -39,7 +39,7 @@ FLAGS = (
     Flag("NAME", f"the name of a model, a Run or published weights; {runs.AT}", flags.name_value, metavar="NAME",
          required=True),
     Flag("FILE", "a .safetensors file, which is written atomically", flags.path, metavar="FILE", required=True),
-    SERVERS,
+    runs.OPTIONAL_SERVERS,
     Flag("--dtype", "round floats to bf16 or fp16, or quantize matrices to int8 (default: keep their types)",
          flags.choice("bf16", "fp16", "int8"), metavar="DTYPE"),
     Flag("--prune", "the fraction of all matrix elements to set to zero, smallest magnitudes first", _fraction, 0.0,

@@ -419,7 +419,7 @@ def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
 LIST = runs.StorageVerb(
     "List the models and runs of a cluster, or the runs in a storage.",
     f"examples:\n  paramserver model list {SOME}\n  paramserver model list --storage s3://bucket/runs\n",
-    (*LOOKING, runs.STORAGE),
+    runs.LOOKING_ANYWHERE,
     "model list",
     _list,
 )
@@ -440,7 +440,7 @@ ROUNDS = Verb(
 SAVE = runs.StorageVerb(
     "Save a checkpoint of a model while it trains: weights, optimizer state, learning rates and tracked state.",
     f"example:\n  paramserver model save digits digits.safetensors {SOME}\n",
-    (VERSIONED, PATH, SERVERS, STEP, MILESTONE, WEIGHTS_ONLY, runs.STORAGE, TIMEOUT, JSON),
+    (VERSIONED, PATH, runs.OPTIONAL_SERVERS, STEP, MILESTONE, WEIGHTS_ONLY, runs.STORAGE, TIMEOUT, JSON),
     "model save",
     _save,
     _check_save,
@@ -448,7 +448,7 @@ SAVE = runs.StorageVerb(
 LOAD = runs.StorageVerb(
     "Load a checkpoint as a new model, or replace the model of that name, which must have the same spec.",
     f"example:\n  paramserver model load digits.safetensors --name digits {SOME}\n",
-    (FILE, SERVERS, NAME, MAX_ROWS, runs.STORAGE, TIMEOUT, JSON),
+    (FILE, runs.OPTIONAL_SERVERS, NAME, MAX_ROWS, runs.STORAGE, TIMEOUT, JSON),
     "model load",
     _load,
 )
@@ -462,7 +462,7 @@ GROW = Verb(
 DELETE = runs.StorageVerb(
     "Delete a model on all servers, a Run with its files, or one version or milestone of a Run.",
     f"examples:\n  paramserver model delete digits {SOME}\n  paramserver model delete gpt@warm --storage runs\n",
-    (VERSIONED, SERVERS, YES, FORCE, runs.STORAGE, TIMEOUT, JSON),
+    (VERSIONED, runs.OPTIONAL_SERVERS, YES, FORCE, runs.STORAGE, TIMEOUT, JSON),
     "model delete",
     _delete,
 )

@@ -33,6 +33,10 @@ STORAGE = Flag("--storage", "the directory or URL of a Run's files (default: PAR
                metavar="LOCATION")  # fmt: skip
 TO = Flag("--to", "the step or milestone to return to, in place of RUN@VERSION", flags.text_value, metavar="VERSION")
 TIMEOUT = Flag("--timeout", "seconds to wait for the operation", flags.number(0.1, 86_400), 600.0, "SECONDS")
+OPTIONAL_SERVERS = SERVERS._replace(
+    help="server addresses; required without a storage (default: PARAMSERVER_SERVERS)", required=False
+)
+LOOKING_ANYWHERE = (*(OPTIONAL_SERVERS if one == SERVERS else one for one in LOOKING), STORAGE)
 
 
 class StorageVerb(Verb):
@@ -41,7 +45,7 @@ class StorageVerb(Verb):
     @staticmethod
     def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, ...]:
         alone = parsed.storage or os.environ.get("PARAMSERVER_STORAGE", "") not in ("", "servers")
-        return tuple(one._replace(required=False) if one == SERVERS and alone else one for one in known)
+        return tuple(SERVERS if one == OPTIONAL_SERVERS and not alone else one for one in known)
 
 
 @contextlib.contextmanager
@@ -216,14 +220,14 @@ def _rollback(values: flags.Values) -> int:
 VERSIONS = StorageVerb(
     "List the kept versions of a Run, beginning with the one from which it resumes.",
     f"examples:\n  paramserver model versions gpt {SOME}\n  paramserver model versions gpt --storage state/runs\n",
-    (RUN, *LOOKING, STORAGE),
+    (RUN, *LOOKING_ANYWHERE),
     "model versions",
     _versions,
 )
 ROLLBACK = StorageVerb(
     "Make a stopped Run resume from another version. In files, you can undo this until the job stores a new version.",
     f"examples:\n  paramserver model rollback gpt@1200 {SOME}\n  paramserver model rollback gpt@best --storage runs\n",
-    (RUN, TO, SERVERS, STORAGE, TIMEOUT, JSON),
+    (RUN, TO, OPTIONAL_SERVERS, STORAGE, TIMEOUT, JSON),
     "model rollback",
     _rollback,
 )
