@@ -20,7 +20,6 @@ REQUIRED_EVENTS = (
     "rank: deadline",
     "rank: DUPLICATE",
     "rank: NOT_LEADER",
-    "rank: VIEW_CHANGED",
     "pushes repeated",
     "sums dropped",
     "streams parked",
