@@ -19,6 +19,8 @@ from paramserver.processes.ports import ReservedPorts
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 ZEROS = {"w": np.zeros(1000, np.float32)}
 

@@ -18,6 +18,8 @@ from paramserver.worker.push.row_step import RowStep
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
+pytestmark = pytest.mark.slow
+
 RANKS = 3
 KEYS = np.arange(2000)
 """With blocks of 4,096 bytes, each part's share of a push is several log entries."""
@@ -58,7 +60,6 @@ def count_up(model, steps):
 
 
 @pytest.mark.parametrize(("mode", "dense"), [(paramserver.asp(), False), (paramserver.ssp(1), True)], ids=str)
-@pytest.mark.slow
 def test_every_push_counts_once_through_a_failover_and_an_abandoned_step(cluster, client, mode, dense):
     """A leader is killed, and rank 2 restarts with a push in flight. Every row ends with 25 pushes per rank."""
     name, steps = f"counting {mode}", 25

@@ -19,6 +19,8 @@ from tests.process.param_groups_helpers import GRADIENTS, grouped, plain
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
+pytestmark = pytest.mark.slow
+
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 TABLES = {"ids": paramserver.table(2, paramserver.sgd(1.0), max_rows=10, init_scale=0.0)}
 
@@ -75,7 +77,6 @@ def assert_old_clients_are_rejected(cluster, older, checkpoint):
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.slow
 def test_new_features_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
     """Three servers are upgraded in turn, and new features work only after the last. Old clients then reject the new
     models, and the cluster rejects a downgraded server.

@@ -19,6 +19,8 @@ from paramserver.processes.ports import ReservedPorts
 from paramserver.worker.cluster.locks import list_locks
 from tests.unit.cli.launchers import NO_SERVERS, ROOT, Launcher, is_running
 
+pytestmark = pytest.mark.slow
+
 WORKER = """
 import json, os, signal, sys, time
 import library
@@ -146,7 +148,6 @@ def test_the_restart_limit_ends_the_job_on_every_machine(node):
 
 
 @pytest.mark.parametrize("stopped", [0, 1])
-@pytest.mark.slow
 def test_stopping_one_launcher_lets_all_workers_save_and_resume(machines, node, stopped):
     """One launcher receives SIGTERM, and both workers save. The other waits for its return without using a restart."""
     other, slow_save = 1 - stopped, machines.directory / f"slow-save-{1 - stopped}"
@@ -209,7 +210,6 @@ def test_a_machine_that_never_starts_is_named(node, node_rank, cause):
     assert "] started" not in launcher.output
 
 
-@pytest.mark.slow
 def test_hosts_survive_the_loss_of_each_launcher(machines):
     """The launchers of node ranks 2 and 0 are killed and replaced in turn. All workers restart twice and finish."""
     hosts = ",".join(f"127.0.0.1:{port}" for port in machines.enter_context(ReservedPorts(3)).numbers)
@@ -234,7 +234,6 @@ def test_hosts_survive_the_loss_of_each_launcher(machines):
     assert "the launcher of node rank 0 was lost: restart 2 of 3" in launchers[1].output
 
 
-@pytest.mark.slow
 def test_a_stopped_host_keeps_its_server_only_for_hosts_that_stop_too(machines):
     """Two of three launchers are stopped. Both stay while one's worker saves, and then leave the third behind."""
     hosts = ",".join(f"127.0.0.1:{port}" for port in machines.enter_context(ReservedPorts(3)).numbers)

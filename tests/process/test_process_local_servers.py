@@ -24,6 +24,8 @@ from paramserver.cli.launcher.servers import STATE_FILE
 from paramserver.processes.child import tied
 from paramserver.processes.ports import ReservedPorts
 
+pytestmark = pytest.mark.slow
+
 PARAMSERVER = (sys.executable, "-m", "paramserver")
 ENVIRONMENT = {
     "PYTHONPATH": str(Path(__file__).parents[2]),
@@ -136,7 +138,6 @@ def occupy_ports(directory: Path, stack: ExitStack) -> None:
             continue
 
 
-@pytest.mark.slow
 def test_job_resumes_on_new_ports_after_launcher_is_killed(launch: Start, tmp_path: Path) -> None:
     """The launcher is killed at step 3, and its ports are taken. The next launch resumes, and a third saves the
     model.
@@ -161,7 +162,6 @@ def test_job_resumes_on_new_ports_after_launcher_is_killed(launch: Start, tmp_pa
     assert clean_stops(tmp_path / "run") == [2, 2, 2]
 
 
-@pytest.mark.slow
 def test_server_restarts_do_not_count_toward_max_restarts(launch: Start) -> None:
     """Two servers are killed in a job with `--max-restarts 0`. Both restart, and the worker finishes."""
     job = launch("--max-restarts", "0", "--", *train("2", "wait"))

@@ -21,6 +21,8 @@ from tests.process.raw_client import STEADY, caught_up
 from tests.process.small import SMALL
 from tests.process.training import MODEL, RANKS, Training
 
+pytestmark = pytest.mark.slow
+
 STEPS = 10
 
 
@@ -182,7 +184,6 @@ def health(cluster: Cluster, *flags: str) -> tuple[int, str]:
     return result.returncode, result.stdout
 
 
-@pytest.mark.slow
 def test_health_and_readiness_follow_the_quorum(cluster: Cluster) -> None:
     """The servers are killed one by one, and `health` exits with 0, 1 and then 69. Readiness requires a quorum.
 

@@ -16,6 +16,8 @@ from paramserver.server.shard.machine import ShardMachine
 from paramserver.worker.checkpoint import files
 from paramserver.worker.tables.names import shared_name
 
+pytestmark = pytest.mark.slow
+
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 TABLE = paramserver.table(2, paramserver.sgd(1.0), max_rows=20, init_scale=0.0)
 STORED = shared_name(2, "ab")
@@ -23,7 +25,6 @@ SHARED = {STORED: replace(TABLE, members=(Member("a", 10, 0.0, 1), Member("b", 1
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.slow
 def test_edits_and_changes_wait_for_the_last_server_of_09949b0c(tmp_path):
     with tarfile.open(COMPAT / "release-09949b0c.tar.xz") as stored:
         stored.extractall(tmp_path / "release", filter="data")

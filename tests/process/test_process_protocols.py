@@ -19,6 +19,8 @@ from paramserver.processes.ports import ReservedPorts
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
+pytestmark = pytest.mark.slow
+
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 ONES = {"w": np.ones(4, np.float32)}
 
@@ -57,7 +59,6 @@ def other(request: pytest.FixtureRequest) -> dict[str, str]:
     return {"PARAMSERVER_PROTOCOL": "raft"} if request.param == "raft" else request.getfixturevalue("release")
 
 
-@pytest.mark.slow
 def test_paxos_fails_over_and_its_directory_requires_paxos(cluster: Cluster, release: dict[str, str]) -> None:
     """Training survives a leader kill. Raft and an older release both reject that node's directory and leave it
     intact.
@@ -128,7 +129,6 @@ def test_a_stored_paxos_directory_opens(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["raft", "paxos"])
-@pytest.mark.slow
 def test_a_group_resumes_from_the_log_of_a_diverged_replica(name: str) -> None:
     """Node 1 is down, node 3 lags, and node 2 is distrusted. The group resumes without loss and rebuilds node 2."""
 

@@ -24,6 +24,8 @@ from paramserver.model.versions import PARTS
 from paramserver.worker.push.engine import Engine
 from tests.process.training import STABLE_OPTIONS
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:

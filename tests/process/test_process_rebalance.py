@@ -19,14 +19,13 @@ from paramserver.processes.child import Child
 from tests.process.membership_helpers import nodes_by_group, run_command
 from tests.process.training import PATIENT_S, STABLE_OPTIONS, Training
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 def members(cluster):
     return Admin(cluster.running_endpoints.split(","), timeout_s=PATIENT_S).members()
 
 
-@pytest.mark.slow
 def test_a_cluster_is_spread_over_its_zones_and_shrinks_during_training(tmp_path):
     """`rebalance` gives every group a replica in each zone, then drains two of five nodes. The result is unchanged."""
     zones = dict(enumerate("aabcc", 1))
@@ -69,7 +68,6 @@ def peak_bytes(pid):
     return 1024 * int(next(line for line in lines if line.startswith("VmHWM")).split()[1])
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_forks")
 def test_memory_is_estimated_checked_and_returned(tmp_path):
     """Peak memory stays within the estimate, an oversized model is rejected, and a drained server frees memory."""
@@ -103,7 +101,6 @@ def start(cluster, node, *flags, environment=None):
     cluster.start_server(node, wait=False)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_forks")
 def test_grow_to_applies_only_to_a_new_cluster(tmp_path):
     """`--grow-to` sets the group count at the first start. Later it changes neither that count nor the cluster ID."""
@@ -124,7 +121,6 @@ def test_grow_to_applies_only_to_a_new_cluster(tmp_path):
         assert [cluster.status(node, timeout_s=PATIENT_S).cluster for node in (1, 2)] == [identity] * 2
 
 
-@pytest.mark.slow
 def test_rebalance_is_rejected_with_older_server(tmp_path):
     """One of two servers runs release 652e0370. Whichever server leads, `rebalance` exits with 3 and gives the
     cause.

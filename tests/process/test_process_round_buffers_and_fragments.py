@@ -14,6 +14,8 @@ from paramserver.lab.cluster import Cluster
 from paramserver.worker.checkpoint import files
 from tests.process.small import SMALL
 
+pytestmark = pytest.mark.slow
+
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 OUTER = paramserver.momentum(0.7, 0.9, nesterov=True)
 
@@ -162,7 +164,6 @@ def test_a_run_is_saved_loaded_and_deleted_under_one_name(client, tmp_path, suff
     assert not [listed for listed in client.models() if listed.name.startswith(name)]
 
 
-@pytest.mark.slow
 def test_commands_group_fragments_but_not_similarly_named_models(cluster, client, tmp_path):
     """The `model` commands treat `shown.0` and `shown.1` as one run. Models that share a tensor name stay separate."""
     advance(fragments(client, "shown")[0])

@@ -17,6 +17,8 @@ from paramserver.worker.transport.this_host import on_this_host
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
+pytestmark = pytest.mark.slow
+
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 INITIAL = {"w": np.linspace(-1, 1, 9000, dtype=np.float32), "b": np.ones(7, np.float32)}
 
@@ -124,7 +126,6 @@ def test_only_addresses_of_this_machine_are_local():
     assert on_this_host(["127.0.0.1:7101", "localhost:7102", "a..b:7103"]) == {"127.0.0.1:7101", "localhost:7102"}
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_stripes_begin_when_all_servers_of_652e0370_are_upgraded(tmp_path):
     """Models are contiguous during a rolling upgrade, and new ones are striped after it. Both layouts train

@@ -14,6 +14,8 @@ from paramserver.worker.push.stream import GroupPusher
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
+pytestmark = pytest.mark.slow
+
 COMPAT = Path(__file__).parents[1] / "compat" / "checkpoint-6.npz"
 DENSE = {name: np.ones(1024, np.float32) for name in "abc"}
 TABLES = {
@@ -169,7 +171,6 @@ def test_a_save_continues_on_another_replica_when_its_server_dies(clusters, clie
 
 
 @pytest.mark.parametrize("mode", [paramserver.bsp(), paramserver.asp()], ids=["bsp", "asp"])
-@pytest.mark.slow
 def test_small_tables_are_spread_over_the_groups_and_survive_a_backup(clusters, clients, tmp_path, mode):
     """Six small tables start in different groups. Their rows are unchanged after a load and after a restore."""
     tables = {

@@ -31,6 +31,8 @@ from tests.process.tokens_helpers import ONES, ZEROS, admin, await_known, is_den
 from tests.process.tokens_helpers import cluster as cluster
 from tests.process.tokens_helpers import folder as folder
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).parents[2] / "docs" / "operate" / "security.md"
 COLUMNS = ("reader", "worker", "admin", "node")
 STORED = (
@@ -301,7 +303,6 @@ def test_stored_directory_with_tokens_requires_tls_and_enforces_them(folder: Pat
         ports.close()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_isolated_server_accepts_tokens_for_limited_time(folder: Path, tmp_path: Path) -> None:
     """A server without a quorum cannot learn of revocations. It rejects tokens after `--token-trust-ms`, until the

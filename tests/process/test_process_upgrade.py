@@ -18,6 +18,8 @@ from paramserver.worker import Model
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
+pytestmark = pytest.mark.slow
+
 RELEASE = Path(__file__).resolve().parents[1] / "compat/release-344465b.tar.xz"
 STEPS = 28
 STAGE = 4
@@ -46,7 +48,6 @@ with paramserver.connect(servers) as client:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.slow
 def test_fault_33_rolling_upgrade_with_old_and_new_workers(tmp_path: Path) -> None:
     """The servers are upgraded in turn while one old and one new worker train. Both match the NumPy reference."""
     with tarfile.open(RELEASE) as stored:

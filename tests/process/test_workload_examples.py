@@ -42,7 +42,7 @@ def run(cluster, tmp_path):
 
 
 def test_the_gallery_lists_every_example():
-    assert set(gallery.BY_NAME) == {path.stem for path in EXAMPLES.glob("*.py")}
+    assert set(gallery.BY_NAME) == {path.stem for path in EXAMPLES.glob("*/*.py")}
 
 
 @pytest.mark.slow
