@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 200ff5885a2a83abd43b5b956604adcc33657ab1d1873488b5dac1e21fb1bca6
+# chart: 728fd227dccbf3ed85bd7414b21c643cc870084ae95e0d6eabe1325dfdda1efb
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
