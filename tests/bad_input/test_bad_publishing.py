@@ -270,8 +270,8 @@ def test_conflicts_with_internal_version_names_are_explained(client: paramserver
 @pytest.mark.parametrize("name", ["-x", "--help"])
 def test_delete_hint_works_for_name_that_looks_like_flag(client: paramserver.Client, name: str) -> None:
     open_model(client, name)
-    with pytest.raises(errors.SpecMismatch) as caught:
-        client.model(name, {"w": (1,)}, optimizer=paramserver.sgd(0.1))
+    with pytest.raises(errors.SpecMismatch) as caught:  # A change cannot replace the optimizer.
+        client.model(name, {"w": (1,)}, optimizer=paramserver.adam(0.1))
     assert run_delete_hint(caught.value.hint) == 0
     assert name not in [model.name for model in client.models()]
 

@@ -9,6 +9,7 @@ import pytest
 
 from paramserver.cli import entry, export, flags, server
 from paramserver.cli.flags import Flag
+from paramserver.cli.runs import StorageVerb
 from paramserver.server import config, defaults
 
 FLAGS = (
@@ -129,6 +130,8 @@ def test_servers_may_come_from_the_environment(command: entry.Command, monkeypat
 
     def found(*args: str) -> tuple[flags.Values, list[str]]:
         some = tuple(flag for flag in entry.module_of(command).FLAGS if flag.key == "servers")
+        if isinstance(entry.module_of(command), StorageVerb):
+            some = StorageVerb.adjust(some, argparse.Namespace(storage=None))
         parser = argparse.ArgumentParser()
         flags.add(parser, some)
         return flags.read(some, *parser.parse_known_args(args))
