@@ -57,7 +57,7 @@ def test_the_ensemble_beats_its_members(run):
     assert min(result["voting"], result["weighted"], result["stacking"]) >= result["members"] > 85
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_maddpg_beats_a_random_policy(run, tmp_path):
     result, _ = run("maddpg", 2, "step 0/", "--steps", "500")
     assert result["return"] > result["random policy"] + 4
