@@ -59,7 +59,7 @@ format: install ## Format the code, and apply ruff's automatic fixes
 	$(BIN)/ruff check --fix-only .
 	$(BIN)/ruff format .
 
-test: ## Run lint and the core tests, except the slow and long ones (about ten minutes on two cores)
+test: ## Run lint and the core tests, except the slow and long ones
 	@$(MAKE) --no-print-directory --silent --jobs=2 install $(call env,protoc)
 	@tools/test.sh
 
