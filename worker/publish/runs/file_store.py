@@ -65,7 +65,7 @@ class FileStore(Store):
         """The uploads that an unconfirmed list may name."""
         self._abandoned: set[str] = set()
         self._deleted: set[str] = set()
-        """A storage may go on listing a directory that has been emptied."""
+        """A storage may still list a directory that has been emptied."""
         self._copied: History | None = None
         self._accept(history, [])
 
