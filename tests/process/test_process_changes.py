@@ -1,5 +1,6 @@
 """Recorded changes of a model (T10 changes-once), and what notices an edit of rows (T8 edits-once)."""
 
+import asyncio
 import itertools
 import json
 import tarfile
@@ -19,6 +20,7 @@ from paramserver.numerics.optimizers import OPTIMIZERS
 from paramserver.numerics.tables.spec import Member
 from paramserver.processes.child import Child
 from paramserver.serving.replica import LoadedVersions
+from paramserver.worker.api import model_changes
 from paramserver.worker.checkpoint import files
 from paramserver.worker.tables.names import shared_name
 
@@ -204,6 +206,28 @@ def test_of_two_workers_with_different_changes_one_learns_the_cause(cluster, cli
             errors = [future.exception() for future in [pool.submit(work, 0, one), pool.submit(work, 1, other)]]
     (error,) = filter(None, errors)
     assert "there is no table 'user'; there are buyer" in str(error)
+
+
+@pytest.mark.parametrize("overtaken", [True, False], ids=["another worker changed it", "its load expired"])
+def test_a_worker_that_lost_its_turn_looks_again(cluster, client, monkeypatch, overtaken):
+    day(client, name := next(NAMES))
+    claims, apply_change = [], model_changes.apply_change
+
+    async def granted(claim):
+        claims.append(claim)
+
+    async def interrupted(*arguments):
+        monkeypatch.setattr(model_changes, "apply_change", apply_change)
+        if not overtaken:
+            claims[0].lost = "its lease was not renewed in time"
+            raise FailedPrecondition("the lease of this load expired", "load the checkpoint again")
+        with paramserver.connect(cluster.endpoints, timeout=100) as other:
+            await asyncio.to_thread(day, other, name, Change(fresh=["top"]))
+        return await apply_change(*arguments)
+
+    monkeypatch.setattr(model_changes.Claim, "granted", granted)
+    monkeypatch.setattr(model_changes, "apply_change", interrupted)
+    assert day(client, name, Change(fresh=["top"])) == {"low": 2 + overtaken, "top": 1 + overtaken}
 
 
 def test_half_an_asynchronous_push_does_not_block_a_change(client):

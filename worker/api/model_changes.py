@@ -49,9 +49,9 @@ class ModelChanger:
                 continue
             self.state = "another worker must apply the change: one with `initial`, such as rank 0, and the same script"
             if initial is not None:
-                async with self._turn(asked.name):
+                async with self._turn(asked.name) as turn:
                     due = await self._due(asked)
-                    if due is None or (not due[0].replacing and await self._applied(*due, initial, rows)):
+                    if due is None or (not due[0].replacing and await self._applied(*due, initial, rows, turn)):
                         continue
             await asyncio.sleep(POLL_S)
         if found.spec.history is None and not self._changed:
@@ -73,22 +73,24 @@ class ModelChanger:
             )
         return found, plan
 
-    async def _applied(self, found: Description, plan: Plan, initial: Initial, rows: InitialRows) -> bool:
+    async def _applied(self, found: Description, plan: Plan, initial: Initial, rows: InitialRows, turn: Claim) -> bool:
         self.state = "the change copies the model once its old workers have stopped; a large model needs more time"
         try:
             await apply_change(self.editor, self.new_saver, found, plan, initial, rows)
         except SpecMismatch:  # Only an older leader compares the specs.
             cause = "changing a model needs named tables, which a server lacks: it runs an older version"
             raise FailedPrecondition(cause, "upgrade all servers") from None
-        except FailedPrecondition as error:
-            if not Condition.BUSY.matches(error.cause):  # A save is running, or a worker was killed during its change.
+        except (FailedPrecondition, NotFound) as error:
+            # A save may be running, or a worker was killed during its change. After an outage, two workers may try.
+            busy = Condition.BUSY.matches(error.cause) or turn.lost
+            if not busy and (await self.editor.catalogue.describe(found.spec.name)).model == found.model:
                 raise
             return False
         self._changed = True
         return True
 
     @contextlib.asynccontextmanager
-    async def _turn(self, name: str) -> AsyncIterator[None]:
+    async def _turn(self, name: str) -> AsyncIterator[Claim]:
         """Hold the lock for this model's changes. It only avoids conflicts, because a change is atomic without it."""
         claim = Claim(self.editor.catalogue, f"{name}.change"[:NAME_CHARACTERS_MAX], 0)
         try:
@@ -96,7 +98,7 @@ class ModelChanger:
                 await claim.granted()
             except FailedPrecondition:  # An access token may cover only the model's own name.
                 await (claim := Claim(self.editor.catalogue, name, 0)).granted()
-            yield
+            yield claim
         finally:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(GIVE_UP_TIMEOUT_S):
