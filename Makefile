@@ -143,20 +143,20 @@ protos: install $(call env,protoc) ## Regenerate the stubs from proto/
 bench: install ## Run the short benchmarks that need no other system, and print JSON
 	@for name in codecs commit failover kernels push_pull; do echo "== $$name"; $(BIN)/python -m benchmarks.$$name $(ARGS) || exit 1; done
 
-bench-push-pull: install-peers ## Compare push and pull with other systems (5 minutes)
+bench-push-pull: install-peers ## Compare push and pull with other systems (2 minutes)
 	@tools/bench_push_pull.sh $(ARGS)
 
-bench-failover: install ## Measure how long training stalls after a leader is lost (6 minutes)
+bench-failover: install ## Measure how long training stalls after a leader is lost (3 minutes)
 	@tools/bench_failover.sh
 
-bench-faults: install-peers ## Inject the same faults into paramserver and other systems (15 minutes)
+bench-faults: install-peers ## Kill a server of paramserver and of other systems (7 minutes)
 	@tools/bench_faults.sh $(ARGS)
 
-bench-diloco: install-peers install-torchft ## Compare DiLoCo with torchft (25 minutes)
-	@tools/bench_diloco.sh $(ARGS)
+bench-diloco: install-peers install-torchft ## Compare DiLoCo with torchft, and print JSON
+	@$(BIN)/python -m benchmarks.diloco $(ARGS)
 
-bench-recipe: install $(call env,torch) ## Compare a standard PyTorch job with DDP (35 minutes)
-	@.venv-torch/bin/python -m benchmarks.recipe $(ARGS); code=$$?; $(BIN)/python -m tools.tables write && $(BIN)/python -m benchmarks.charts && exit $$code
+bench-recipe: install $(call env,torch) ## Compare a standard PyTorch job with DDP, and print JSON
+	@.venv-torch/bin/python -m benchmarks.recipe $(ARGS)
 
 clean: ## Remove environments, caches and build outputs
 	rm -rf .venv .venv-* build dist .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis

@@ -1,5 +1,5 @@
 """Benchmarks of paramserver. Run one with `python -m benchmarks.NAME`; docs/benchmarks.md lists them.
 
-Results are stored in benchmarks/results/ and docs/benchmarks/. A "peer" is another system that paramserver is compared
+The manual's tables come from benchmarks/results/. A "peer" is another system that paramserver is compared
 with, and "ours" means paramserver. A label such as "F1 stall" names a rule in docs/invariants.md.
 """

@@ -1,6 +1,6 @@
 """CPU time of the C extension compared with NumPy, for a 64 MB model in blocks of 2 MB.
 
-    python -m benchmarks.kernels --out docs/benchmarks/kernels.json
+    python -m benchmarks.kernels --out kernels.json
 
 The two take turns on one thread. Each figure is the median of five rounds.
 """
@@ -18,7 +18,6 @@ from typing import Any
 import numpy as np
 
 from benchmarks.common import machine, results
-from benchmarks.common.markdown import grid, sourced
 from paramserver.common.checksum import crc32c
 from paramserver.numerics import codecs, gradient_codecs, kernels
 from paramserver.numerics.optimizers import OptimizerSpec, adamw, momentum, sgd
@@ -79,15 +78,6 @@ def run() -> dict[str, Any]:
         rows.append({"operation": name, "numpy_ms": numpy_ms, "c_ms": c_ms})
     head = {"benchmark": "kernels", "command": machine.command("kernels"), "machine": machine.machine()}
     return {**head, "versions": machine.versions(), "kernels": kernels.in_use(), "rows": rows}
-
-
-def table(result: dict[str, Any]) -> str:
-    head = ("Operation", "NumPy, ms", f"C ({result['kernels']}), ms", "Speedup")
-    rows = (
-        [row["operation"], row["numpy_ms"], row["c_ms"], round(row["numpy_ms"] / row["c_ms"], 1)]
-        for row in result["rows"]
-    )
-    return sourced(grid(head, rows), result)
 
 
 def main() -> None:

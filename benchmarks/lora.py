@@ -1,6 +1,6 @@
 """Measure the bytes per step on a worker's TCP connections while LoRA fine-tunes DistilGPT2.
 
-    python -m benchmarks.lora --out benchmarks/results/lora.json
+    python -m benchmarks.lora --out lora.json
 
 Needs PyTorch, Transformers, PEFT and Linux, and downloads the model. It measures no times.
 """
@@ -15,7 +15,7 @@ import stat
 import struct
 from typing import Any
 
-from benchmarks.common import machine, markdown, results
+from benchmarks.common import machine, results
 from paramserver.lab.cluster import Cluster
 
 MODEL = "distilbert/distilgpt2"
@@ -65,19 +65,6 @@ def measure(optimized: str, store_frozen: bool) -> dict[str, Any]:
     sent, received = map(max, zip(*counts[WARM_UP:], strict=True))
     sizes = {"trained": sum(one.nbytes for one in trained), "stored": stored, "sent": sent, "received": received}
     return {"optimizer": optimized, "store_frozen": store_frozen} | sizes
-
-
-def table(result: dict[str, Any]) -> str:
-    rows = [
-        [
-            run["optimizer"],
-            f"`{run['store_frozen']}`",
-            *(f"{run[key] / run['trained']:.2f}" for key in ("sent", "received")),
-            f"{run['stored'] / 1e6:.1f} MB",
-        ]
-        for run in result["runs"]
-    ]
-    return "\n".join(markdown.grid(["The optimizer has", "`store_frozen`", "Sent", "Received", "Stored weights"], rows))
 
 
 def main() -> None:

@@ -2,9 +2,9 @@
 
     python -m benchmarks.protocols
 
-It runs the measurements of `benchmarks.commit` on both protocols in turns, and writes
-benchmarks/results/protocols.json. `--parts` replaces only those parts of the stored result.
-docs/benchmarks/protocols.md describes the method.
+It runs the measurements of `benchmarks.commit` on both protocols in turns. `--parts` replaces only those parts of the
+result in `--out`. In the partition, one of five voters misses some entries, and then becomes the only node that reaches
+all others. The time runs from the loss of the leader to that node's first commit.
 """
 
 from __future__ import annotations
@@ -157,7 +157,7 @@ def main() -> None:
     parser.add_argument("--seconds", default=1.5, type=float, help="duration of each throughput measurement")
     parser.add_argument("--kills", default=20, type=int, help="leader kills per protocol")
     parser.add_argument("--partitions", default=4, type=int, help="partitions per kind for Paxos (Raft runs one)")
-    parser.add_argument("--out", default=str(results.ROOT / "benchmarks/results/protocols.json"), metavar="FILE")
+    parser.add_argument("--out", default="protocols.json", metavar="FILE")
     options = parser.parse_args()
     result = json.loads(Path(options.out).read_text()) if Path(options.out).exists() else {}
     result |= {"benchmark": "protocols", "command": "python -m benchmarks.protocols"}

@@ -1,8 +1,9 @@
 """Recovery after killing all servers, backup and restore, for one large model with Adam.
 
-    python -m benchmarks.recovery --out benchmarks/results/recovery.json
+    python -m benchmarks.recovery --out recovery.json
 
-Three servers with default settings and one worker run on this machine. docs/benchmarks/recovery.md has the method.
+Three servers with default settings and one worker run on this machine. A recovery runs from restarting the servers
+with a cold page cache until the worker has pulled the model. The backup is written to the same disk during training.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Any
 import numpy as np
 
 import paramserver
-from benchmarks.common import machine, markdown, results
+from benchmarks.common import machine, results
 from paramserver.lab import usage
 from paramserver.lab.cluster import Cluster
 
@@ -145,32 +146,6 @@ def timed_command(cluster: Cluster, *arguments: str) -> float:
     if done.returncode:
         raise SystemExit(f"paramserver {' '.join(arguments)} exited with {done.returncode}: {done.stderr}")
     return time.monotonic() - began_s
-
-
-def table(result: dict[str, Any]) -> str:
-    """The tables of docs/benchmarks/recovery.md."""
-    kills = [
-        (
-            number,
-            one["data_mb"],
-            one["read_s"],
-            one["recovery_s"],
-            round(one["recovery_s"] / one["read_s"], 2),
-            one["recovery_cpu_s"],
-            one["first_step_s"],
-        )
-        for number, one in enumerate(result["kills"], start=1)
-    ]
-    head = ("Kill", "Data directories (MB)", "Read (s)", "Recovery (s)", "Recovery / read", "CPU (s)", "Next step (s)")
-    others = [
-        (f"Step, median of {result['steps']}", result["step_s"]),
-        (f"Step, longest of {result['steps']}", result["step_s_max"]),
-        (f"Step during the backup, longest of {result['backup_steps']}", result["backup_step_s_max"]),
-        (f"`backup create` during training ({result['backup_mb']} MB)", result["backup_s"]),
-        ("`backup restore` into three new servers", result["restore_s"]),
-    ]
-    lines = [f"Model: {result['model_mb']} MB of fp32 weights.", "", *markdown.grid(head, kills), ""]
-    return markdown.sourced([*lines, *markdown.grid(("Operation", "Seconds"), others)], result)
 
 
 if __name__ == "__main__":

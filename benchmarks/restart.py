@@ -1,8 +1,8 @@
 """The time from a worker's SIGKILL to the next step on a busy machine, and what the standbys cost the job once.
 
-    .venv-torch/bin/python -m benchmarks.restart --out benchmarks/results/restart.json
+    .venv-torch/bin/python -m benchmarks.restart --out restart.json
 
-It takes about four minutes. docs/benchmarks/recovery.md has the method.
+It takes about four minutes. Two workers train a two-layer GPT-2 on three local servers, and one is killed every 15 s.
 """
 
 from __future__ import annotations
@@ -16,10 +16,9 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from statistics import median
 from typing import Any
 
-from benchmarks.common import machine, markdown, results
+from benchmarks.common import machine, results
 from paramserver.lab.cluster import PARAMSERVER, wait_for
 
 WORKERS, KILLS, PERIOD_S = 2, 3, 15
@@ -72,13 +71,6 @@ def measure() -> dict[str, Any]:
         standbys = {int(line.split()[-1]) for line in lines if "has a standby" in line}
         used = [sum(psutil.Process(pid).cpu_times()[:2]) for pid in standbys if psutil.pid_exists(pid)]
         return {"stalls_s": stalls, "standby_cpu_s": [round(one, 2) for one in used]}
-
-
-def table(result: dict[str, Any]) -> str:
-    stalls, used = ([one for run in result["runs"] for one in run[key]] for key in ("stalls_s", "standby_cpu_s"))
-    figures = (f"{median(values):.2f} ({max(values):.2f})" for values in (stalls, used))
-    head = ("Kills", "Kill to next step, s (worst)", "CPU time of a standby, s (worst)")
-    return markdown.sourced(markdown.grid(head, [(len(stalls), *figures)]), result)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """The fixed cost of a step: a clipped 2 MB model compared with DDP, and the timeline of its step in every process.
 
-    .venv-torch/bin/python -m benchmarks.small_step --out benchmarks/results/small_step.json
+    .venv-torch/bin/python -m benchmarks.small_step --out small_step.json
 
 All processes share one monotonic clock. Each records when the functions in `EVENTS` return.
 """
@@ -21,7 +21,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.common import machine, markdown, results
+from benchmarks.common import machine, results
 from benchmarks.common.gloo import exit_without_teardown
 from paramserver.lab.cluster import Cluster
 
@@ -149,13 +149,6 @@ def measure() -> dict[str, Any]:
         "steps_ms": {name: [round(median(own), 1), round(max(own), 1)] for name, own in steps.items()},
         "timeline": sorted([round(median(offsets(roles[one[0]][one[3]])), 1), *one[:3]] for one in EVENTS),
     }
-
-
-def table(result: dict[str, Any]) -> str:
-    rows = [(name, *own, round(own[0] / result["steps_ms"]["DDP"][0], 2)) for name, own in result["steps_ms"].items()]
-    steps = markdown.grid(("System", f"Median of {TURNS * STEPS} steps, ms", "Worst, ms", "Time / DDP"), rows)
-    timeline = markdown.grid(("Median time in the step, ms", "Process", "Thread", "Event"), result["timeline"])
-    return markdown.sourced([*steps, "", *timeline], result)
 
 
 if __name__ == "__main__":

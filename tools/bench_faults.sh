@@ -1,14 +1,8 @@
 #!/usr/bin/env bash
-# Runs the same fault drills on paramserver and on other systems, then regenerates the tables and charts.
-# Arguments are passed to benchmarks.faults.peers, for example --quick.
+# Kills a server of each other system, measures paramserver's failover, then rewrites the manual's tables and chart.
+# Arguments are passed to benchmarks.faults.peers, for example --faults kill_server,pause_server,kill_worker.
 set -eu
 cd "$(dirname "$0")/.."
-out=benchmarks/results
-ours=$(mktemp -d)
-trap 'rm -rf "$ours"' EXIT
-# A failed check exits with 1. Its result is stored too, so that the table shows it.
-.venv/bin/paramserver chaos run --plan benchmarks/faults/peers/ours.json --out "$ours/run" || test $? -eq 1
-cp "$ours/run/chaos.json" "$out/faults_ours.json"
-.venv/bin/python -m benchmarks.faults.peers --out "$out/faults_peers.json" "$@" >/dev/null
-.venv/bin/python -m benchmarks.charts
-.venv/bin/python -m tools.tables write
+out=benchmarks/results/faults_peers.json
+.venv/bin/python -m benchmarks.faults.peers --faults kill_server --repetitions 3 --out "$out" "$@" >/dev/null
+tools/bench_failover.sh

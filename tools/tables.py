@@ -14,21 +14,15 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks import export, gallery, kernels, lora, protocols, recovery, report, restart, small_step
-from benchmarks.commit import report as commits
+from benchmarks import export, gallery, report
 from benchmarks.common.results import stored
-from benchmarks.diloco import report as diloco
 from benchmarks.faults import report as faults
 from benchmarks.faults.peers import report as peers
 from benchmarks.headline import headline
-from benchmarks.modes import report as modes
 from benchmarks.network import report as network
 from benchmarks.push_pull import report as push_pull
-from benchmarks.recipe import report as recipe
 from benchmarks.run import report as run
-from benchmarks.scale._report import resizing
 from benchmarks.tables import dlrm
-from benchmarks.tables import report as embedding_tables
 from tests.mutations import catalogue
 from tools import options_table
 
@@ -40,32 +34,13 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "headline": headline,
     "failover": faults.failover,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
-    "recovery": lambda: recovery.table(stored("recovery")),
-    "restart": lambda: restart.table(stored("restart")),
-    "tables-speed": lambda: embedding_tables.speed(stored("tables")),
-    "tables-scale": lambda: embedding_tables.scale(stored("tables")),
-    "dlrm-steps": lambda: dlrm.steps_table(stored("dlrm")),
     "dlrm-prefetch": lambda: dlrm.steps_table(stored("dlrm-prefetch")),
-    "dlrm-kills": lambda: dlrm.kills_table(stored("dlrm")),
-    "small-step": lambda: small_step.table(stored("small_step")),
-    "scale-resize": lambda: resizing(stored("scale")),
-    "commit": lambda: commits.table(stored("commit")),
-    "protocols": lambda: protocols.table(stored("protocols")),
     "push-pull": lambda: push_pull.table(stored("push_pull-figures")),
-    "kernels": lambda: kernels.table(stored("kernels")),
-    "push-pull-tls": lambda: push_pull.table(stored("push_pull-tls")),
-    "push-pull-stalls": lambda: push_pull.table(stored("push_pull-stalls")),
-    **{f"diloco-{name}": lambda name=name: diloco.block(name, stored("diloco")) for name in diloco.BLOCKS},
     **{f"network-{name}": lambda make=make: make(stored("network")) for name, make in network.BLOCKS.items()},
-    "lora": lambda: lora.table(stored("lora")),
-    "recipe": lambda: recipe.page(stored("recipe")),
     "run-large": lambda: run.large(stored("run")),
     "run-sizes": lambda: run.sizes(stored("run")),
     "run-speed": lambda: run.speed(stored("run"), "gpt"),
     "run-hosts": lambda: run.speed(stored("run_servers"), "hosts"),
-    "modes-throughput": lambda: modes.throughput(stored("modes")),
-    "modes-accuracy": lambda: modes.accuracy(stored("modes")),
-    "publish": lambda: report.publish(stored("publish")),
     "codecs": lambda: report.codecs(stored("codecs")),
     "export": lambda: export.table(stored("export")),
     "gallery": lambda: gallery.page(stored("gallery")),

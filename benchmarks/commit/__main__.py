@@ -1,6 +1,6 @@
 """Measure commit speed and failover time, compared with etcd and PySyncObj.
 
-    python -m benchmarks.commit --parts ours,etcd,pysyncobj,idle --out benchmarks/results/commit.json
+    python -m benchmarks.commit --parts ours,etcd,pysyncobj,idle --out commit.json
 
 Three nodes run as processes on loopback with fsync. The client runs in another process, and every command is
 acknowledged. The state machine is an append-only counter on the real log, transport and runtime

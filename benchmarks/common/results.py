@@ -7,13 +7,11 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-DIRECTORIES = (ROOT / "benchmarks/results", ROOT / "docs/benchmarks")
 
 
 def stored(name: str) -> Any:
     """Load the stored result with this name."""
-    paths = [directory / f"{name}.json" for directory in DIRECTORIES]
-    return json.loads(next(filter(Path.exists, paths), paths[0]).read_text(encoding="utf-8"))
+    return json.loads((ROOT / f"benchmarks/results/{name}.json").read_text(encoding="utf-8"))
 
 
 def write(result: dict[str, Any], out: str | None) -> None:

@@ -1,7 +1,7 @@
 """Measure DiLoCo: loss, traffic, process groups, and what faults cost.
 
-    python -m benchmarks.diloco --out docs/benchmarks/diloco.json
-    python -m benchmarks.diloco --parts kill,thin --out docs/benchmarks/diloco.json     # keeps the other parts
+    python -m benchmarks.diloco --out diloco.json
+    python -m benchmarks.diloco --parts kill,thin --out diloco.json     # keeps the other parts
 
 loss              four workers train a next-character model, exchanging every step or in rounds; and one worker alone
 kill              a leader is killed in each round

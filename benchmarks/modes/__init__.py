@@ -1,1 +1,1 @@
-"""Compare the synchronous and asynchronous training modes. See docs/benchmarks/modes.md."""
+"""Compare the synchronous and asynchronous training modes."""

@@ -1,4 +1,9 @@
-"""Compare the synchronous and asynchronous training modes. See docs/benchmarks/modes.md."""
+"""Compare the synchronous and asynchronous training modes.
+
+Four workers train the bundled MLP on three servers with fsync. In `straggler` one worker is always five times slower,
+and in `jitter` a random worker is. They sleep to represent a larger model. `cost` has no sleep. `accuracy` lowers the
+learning rate to zero, because SSP can end several points below BSP at a constant rate.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +26,15 @@ from benchmarks.peers.environment import Unavailable
 
 DENSE = {"straggler": dense.straggler, "jitter": dense.jitter, "cost": dense.cost, "accuracy": dense.accuracy}
 ROWS = (*DENSE, "tables")
-STORED = Path(__file__).resolve().parents[1] / "results" / "modes.json"
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.modes", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=ROWS, default=list(ROWS), help="the rows to run (default: all)")
-    parser.add_argument("--quick", action="store_true", help="use small sizes, and store nothing without --out")
-    parser.add_argument("--out", type=Path, help="the file to merge into (default: benchmarks/results/modes.json)")
+    parser.add_argument("--quick", action="store_true", help="use small sizes")
+    parser.add_argument("--out", type=Path, help="the file to merge the rows into")
     arguments = parser.parse_args()
-    out = arguments.out or (None if arguments.quick else STORED)
+    out = arguments.out
     context = {"command": machine.command("modes"), "machine": machine.machine(), "versions": machine.versions()}
     rows = {}
 

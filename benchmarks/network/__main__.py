@@ -23,10 +23,24 @@ from paramserver.processes.errors import ProcessError
 PARTS = {**training.PARTS, **training.MUON_PARTS, **steps.PARTS, "disturbances": disturbances.measure}
 
 
+def pooled(runs: list[list[steps.Row]]) -> list[steps.Row]:
+    """Return the rows of the first run, with the step times, elections and checks of all runs."""
+    for later in runs[1:]:
+        for row, again in zip(runs[0], later, strict=True):
+            if isinstance(row.get("transfers"), list):
+                row["transfers"] += again["transfers"]
+            if "elections" in row:
+                row["elections"] += again["elections"]
+            if "exact" in row:
+                row["exact"] &= again["exact"]
+    return runs[0]
+
+
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.network", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS), help="measure only these parts")
-    parser.add_argument("--out", help="the JSON file to write; parts that are not measured keep their results in it")
+    parser.add_argument("--out", help="the JSON file to write; it keeps the other parts if they are of this release")
+    parser.add_argument("--runs", type=int, default=1, help="repeat each part, and pool its step times [1]")
     options = parser.parse_args(arguments)
     if (problem := unavailable()) is not None:
         print(f"This benchmark cannot run here: {problem}.", file=sys.stderr)
@@ -36,7 +50,8 @@ def main(arguments: list[str]) -> int:
     except Unavailable as remedy:
         print(f"This benchmark needs PyTorch for gloo: run `{remedy}`.", file=sys.stderr)
         return 2
-    kept = json.loads(Path(options.out).read_text())["parts"] if options.out and Path(options.out).exists() else {}
+    before = json.loads(Path(options.out).read_text()) if options.out and Path(options.out).exists() else {}
+    kept = before["parts"] if before.get("versions") == versions() else {}
     result: dict[str, Any] = {
         "command": parser.prog,
         "machine": machine(),
@@ -47,7 +62,7 @@ def main(arguments: list[str]) -> int:
     }
     for name in options.only:
         try:
-            rows = result["parts"][name] = PARTS[name]()
+            rows = result["parts"][name] = pooled([PARTS[name]() for _ in range(options.runs)])
         except ProcessError as error:
             print(f"Part {name} failed: {error}", file=sys.stderr)
             return 2

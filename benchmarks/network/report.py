@@ -8,19 +8,10 @@ from typing import Any
 
 from benchmarks.common.markdown import grid, sourced
 from benchmarks.network import sizing, training
-from benchmarks.network.steps import DEFAULT_BLOCKS, GLOO, OURS, TCP, TLS, UNCONTROLLED, Row
+from benchmarks.network.steps import Row
 from paramserver.admin.sizing import SERVER_BYTES_PER_S
 
 Result = dict[str, Any]
-COMPARED = ("4x3", "4x6", "8x8")
-VARIANTS = {OURS: "Standard", TLS: "TLS", DEFAULT_BLOCKS: "Blocks of 1 MiB", UNCONTROLLED: "No window limits"}
-
-
-def find(result: Result, system: str, workers: int, servers: int | None = None) -> list[Row]:
-    """Return the system's rows that use the default congestion control, sorted by the number of servers."""
-    rows = [row for rows in result["parts"].values() for row in rows if row.get("system") == system]
-    rows = [row for row in rows if row["workers"] == workers and servers in (None, row["servers"])]
-    return sorted((row for row in rows if row["congestion"] is None), key=lambda row: row["servers"])
 
 
 def transfers(row: Row) -> float:
@@ -28,23 +19,8 @@ def transfers(row: Row) -> float:
     return median(row["transfers"])
 
 
-def speed_against_gloo(result: Result, row: Row) -> float:
-    return transfers(find(result, GLOO, row["workers"])[0]) / transfers(row)
-
-
 def _spread(row: Row) -> str:
     return f"{transfers(row):.2f} ({max(row['transfers']):.2f})"
-
-
-def steps(result: Result) -> str:
-    head = ("Workers, servers", "Mbit/s", "paramserver", "gloo", "Plain TCP", "Speed against gloo", "Share of limit")
-    lines = []
-    for ours in (result["parts"][part][0] for part in COMPARED if part in result["parts"]):
-        workers, servers = ours["workers"], ours["servers"]
-        times = (ours, find(result, GLOO, workers)[0], find(result, TCP, workers, servers)[0])
-        ratios = (speed_against_gloo(result, ours), sizing.limit(workers, servers) / transfers(ours))
-        lines.append((f"{workers}, {servers}", ours["mbit"], *map(_spread, times), *(f"{one:.2f}" for one in ratios)))
-    return sourced(grid(head, lines), result)
 
 
 def speed_against_ddp(result: Result, part: str, name: str) -> float:
@@ -53,49 +29,19 @@ def speed_against_ddp(result: Result, part: str, name: str) -> float:
 
 
 def whole_steps(result: Result) -> str:
-    head = ("Workers, servers", "Mbit/s", "Compute", "DDP", "Default", "Speed", "`local_update`", "Speed")
+    head = ("Workers, servers", "Mbit/s", "Steps", "DDP", "Default", "Speed", "`local_update`", "Speed")
     lines = []
     for part in filter(result["parts"].__contains__, training.PARTS):
         rows = {row["training"]: row for row in result["parts"][part]}
         ddp = rows[training.DDP]
         place = f"{ddp['workers']}, {ddp['servers']}" + " on the workers' hosts" * ddp["colocated"]
-        line = [place, ddp["mbit"], ddp["compute"], _spread(ddp)]
+        line = [place, ddp["mbit"], len(ddp["transfers"]), _spread(ddp)]
         for name in (training.REMOTE, training.LOCAL):
             line += (
                 [_spread(rows[name]), f"{speed_against_ddp(result, part, name):.2f}"] if name in rows else [None] * 2
             )
         lines.append(line)
     return sourced(grid(head, lines), result)
-
-
-def muon_steps(result: Result) -> str:
-    head = ("Workers, servers", "Mbit/s", "Compute", "DDP", "paramserver", "Speed")
-    lines = []
-    for part in filter(result["parts"].__contains__, training.MUON_PARTS):
-        ddp, ours = result["parts"][part]
-        times = _spread(ddp), _spread(ours), f"{speed_against_ddp(result, part, training.MUON):.2f}"
-        lines.append((f"{ddp['workers']}, {ddp['servers']}", ddp["mbit"], ddp["compute"], *times))
-    return sourced(grid(head, lines), result) if lines else "Not measured yet."
-
-
-def variants(result: Result) -> str:
-    head = ("Workers, servers", "Variant", "Steps", "Step time", "Relative speed", "Leader changes")
-    rows = [
-        row for part in (*COMPARED, "variants") for row in result["parts"].get(part, ()) if row["system"] in VARIANTS
-    ]
-    lines = []
-    for row in sorted(rows, key=lambda row: (row["workers"], row["servers"])):
-        standard = find(result, OURS, row["workers"], row["servers"])[0]
-        name = f"Hosts use {row['congestion'].upper()}" if row["congestion"] else VARIANTS[row["system"]]
-        figures = (len(row["transfers"]), _spread(row), f"{transfers(standard) / transfers(row):.2f}", row["elections"])
-        lines.append((f"{row['workers']}, {row['servers']}", name, *figures))
-    return "\n".join([*grid(head, lines), "", f"Otherwise, the hosts' default is {result['congestion'].upper()}."])
-
-
-def disturbances(result: Result) -> str:
-    head = ("Disturbance", "Step time", "Bystander's step time", "Leader changes", "Peak server memory, MB")
-    keys = ("disturbance", "transfers", "bystander", "elections", "server_peak_mb")
-    return "\n".join(grid(head, ([row.get(key) for key in keys] for row in result["parts"]["disturbances"])))
 
 
 def servers_needed(_: Result) -> str:
@@ -128,10 +74,6 @@ def large(_: Result) -> str:
 
 BLOCKS: dict[str, Callable[[Result], str]] = {
     "training": whole_steps,
-    "muon": muon_steps,
-    "steps": steps,
-    "variants": variants,
-    "disturbances": disturbances,
     "servers": servers_needed,
     "large": large,
 }

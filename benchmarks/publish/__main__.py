@@ -1,6 +1,6 @@
 """Measure how soon readers get new weights: compared with Redis and a directory, during faults, and with many readers.
 
-    python -m benchmarks.publish --out benchmarks/results/publish.json
+    python -m benchmarks.publish --out publish.json
 
 One trainer publishes 32 million bfloat16 weights to four readers through three servers on loopback with fsync. All
 processes share the same cores. Redis has a primary and a replica, which must acknowledge each write. The directory is

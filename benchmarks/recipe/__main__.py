@@ -1,4 +1,12 @@
-"""Compare the standard PyTorch training recipe on paramserver with DDP. See docs/benchmarks/recipe.md."""
+"""Compare the standard PyTorch training recipe on paramserver with DDP.
+
+`agreement` and `optimizers` compare the losses with DDP's. `recovery`, `optimizer_recovery` and `host_loss` compare
+runs with and without faults. `rate` and `clipping` time those features. `goodput` and `hosts` count the steps per
+minute that are not repetitions, while workers are killed, and take about 11 minutes each.
+
+`hosts` and `host_loss` need root, iproute2 and nftables, and `host_loss` downloads DistilGPT2. The exit code is 1 if a
+loss differs from DDP's by more than 1e-4 and by more than a single process does, or if faults change the weights.
+"""
 
 from __future__ import annotations
 
@@ -30,16 +38,15 @@ ROWS = {
     "goodput": goodput,
     "hosts": on_hosts,
 }
-STORED = Path(__file__).resolve().parents[1] / "results" / "recipe.json"
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.recipe", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=ROWS, default=list(ROWS), help="the rows to run (default: all)")
-    parser.add_argument("--quick", action="store_true", help="use small sizes, and store nothing without --out")
-    parser.add_argument("--out", type=Path, help="the file to merge into (default: benchmarks/results/recipe.json)")
+    parser.add_argument("--quick", action="store_true", help="use small sizes")
+    parser.add_argument("--out", type=Path, help="the file to merge the rows into")
     arguments = parser.parse_args()
-    out = arguments.out or (None if arguments.quick else STORED)
+    out = arguments.out
     stored = json.loads(out.read_text())["rows"] if out and out.exists() else {}
     context = {
         "quick": arguments.quick,

@@ -15,11 +15,6 @@ PERIODS_S = tuple(5 * 1.02**number for number in range(380))
 """Times between failures, from 5 s to about 2.5 hours."""
 
 
-def ours(costs: Costs, period_s: float) -> float:
-    """Return paramserver's useful steps per minute with one failure every `period_s`."""
-    return 60 * max(0.0, 1 - costs["restart_s"] / period_s) / costs["step_s"]
-
-
 def ddp(costs: Costs, period_s: float) -> tuple[float, int]:
     """Return DDP's useful steps per minute at its best checkpoint interval, and that interval.
 
@@ -33,21 +28,3 @@ def ddp(costs: Costs, period_s: float) -> tuple[float, int]:
     near = math.sqrt(2 * costs["save_s"] * period_s) / costs["step_s"]  # Young's formula
     best = max(range(1, math.ceil(2 * near) + 2), key=rate)
     return rate(best), best
-
-
-def break_even_s(costs: Mapping[str, Costs]) -> float | None:
-    """Return the longest time between failures at which paramserver is faster than DDP.
-
-    Return None if it is never faster, and infinity if it is still faster at the end of PERIODS_S.
-    """
-    ahead = [period for period in PERIODS_S if ours(costs["paramserver"], period) > ddp(costs["DDP"], period)[0]]
-    return None if not ahead else math.inf if ahead[-1] == PERIODS_S[-1] else ahead[-1]
-
-
-def break_even_words(costs: Mapping[str, Costs]) -> str:
-    seconds = break_even_s(costs)
-    if seconds is None:
-        return "DDP is ahead at every failure rate"
-    if seconds == math.inf:
-        return "paramserver is ahead at every failure rate"
-    return f"paramserver is ahead when failures are less than {float(f'{seconds:.2g}'):,.0f} s apart"

@@ -1,6 +1,6 @@
 """Many ranks, large models and clusters that resize, on real processes.
 
-    python -m benchmarks.scale --out benchmarks/results/scale.json
+    python -m benchmarks.scale --out scale.json
 
 Each module of this package that does not start with an underscore is one part. Its `measure(quick)` returns the part's
 figures, and its docstring describes the method.

@@ -1,1 +1,1 @@
-"""Embedding tables compared with torch RPC and Redis. docs/benchmarks/tables.md has the method."""
+"""Embedding tables compared with torch RPC and Redis."""

@@ -1,8 +1,11 @@
 """Embedding tables on three replicas with fsync, compared with torch RPC and Redis.
 
-    python -m benchmarks.tables --out benchmarks/results/tables.json
+    python -m benchmarks.tables --out tables.json
 
-It needs .venv-torch, redis-server, 12 GB of memory and 30 GB of disk space. docs/benchmarks/tables.md has the method.
+It needs .venv-torch, redis-server, 12 GB of memory and 30 GB of disk space.
+
+In each step, a worker looks up and updates 4,096 x 26 Zipf-distributed ids with Adagrad, without a model. The other
+systems keep one copy in memory, and their workers do not wait for each other. The systems take turns.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Whole steps of a recommender with one table per feature, compared with DDP and TorchRec.
 
-    .venv-torch/bin/python -m benchmarks.tables.dlrm --out benchmarks/results/dlrm.json
+    .venv-torch/bin/python -m benchmarks.tables.dlrm --out dlrm.json
 
 It takes about 15 minutes, 16 GB of memory and 30 GB of disk space. docs/benchmarks/tables.md has the method.
 """
@@ -23,7 +23,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.common import machine, markdown, results
-from benchmarks.recipe import failures, goodput
+from benchmarks.recipe import goodput
 from paramserver.processes.child import Child
 
 SYSTEMS = {
@@ -111,25 +111,6 @@ def steps_table(result: dict[str, Any]) -> str:
     ]
     head = ("Tables", "System", "Step, ms", "Runs", "Speed / DDP", "Speed / TorchRec")
     return markdown.sourced(markdown.grid(head, rows), result)
-
-
-def kills_table(result: dict[str, Any]) -> str:
-    ours, theirs = (result[part] for part in KILLED)
-    rows: list[tuple[Any, ...]] = [
-        (name, one["with kills"]["mean"], one["kills"], one["repeated_steps"], round(one["recovery"]["worst"], 1))
-        for name, one in (("paramserver", ours), (f"TorchRec, checkpoint every {CHECKPOINT_STEPS} steps", theirs))
-    ]
-    rate, interval = failures.ddp(theirs["costs"], PERIOD_S)
-    rows.append((f"TorchRec, calculated for its best interval of {interval} steps", rate, None, None, None))
-    own, other = ours["costs"], theirs["costs"]
-    words = failures.break_even_words({"paramserver": own, "DDP": other}).replace("DDP", "TorchRec")
-    costs = (
-        f"A mean step takes {1e3 * own['step_s']:.0f} ms, and a kill costs {own['restart_s']:.1f} s. With TorchRec, a "
-        f"step takes {1e3 * other['step_s']:.0f} ms, a checkpoint {other['save_s']:.1f} s, and a kill costs "
-        f"{other['restart_s']:.1f} s plus the repeated steps. Calculated from these, {words}."
-    )
-    head = ("System", "Useful steps per minute", "Kills", "Repeated steps", "Longest time to a new step, s")
-    return markdown.sourced([*markdown.grid(head, rows), "", costs], result)
 
 
 def main() -> None:

@@ -56,4 +56,3 @@ def test_stalls_suite_kills_leader_and_reports_stall() -> None:
     assert set(lag["loop_lag_ms"]) == {"1", "2", "3"}
     assert len(kills["kills"]) == 1
     assert kills["worst_stall_ms"] >= 0
-    assert report.table(result)

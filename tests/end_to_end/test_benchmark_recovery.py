@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import recovery
-
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
@@ -16,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.timeout(300)
 def test_benchmark_measures_kill_backup_and_restore(tmp_path: Path) -> None:
-    """A run with a 2 MB model reports one kill and a 6 MB backup. The result renders as a table."""
+    """A run with a 2 MB model reports one kill and a 6 MB backup."""
     out = tmp_path / "found.json"
     flags = ["--model-mb", "2", "--kills", "1", "--steps", "1", "--out", str(out)]
     result = subprocess.run(
@@ -25,4 +23,3 @@ def test_benchmark_measures_kill_backup_and_restore(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stderr
     report = json.loads(out.read_text())
     assert (len(report["kills"]), report["backup_mb"]) == (1, 6)
-    assert "Model: 2 MB" in recovery.table(report)

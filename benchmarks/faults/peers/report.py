@@ -63,7 +63,7 @@ def page(result: dict[str, Any], ours: dict[str, Any] | None) -> str:
     all_episodes = episodes(result, ours)
     head = ("System", "Runs", "Script sees", "Median (worst) stall, ms", "Lost updates", "Duplicated", "Resumes")
     lines = []
-    for fault in KINDS:
+    for fault in (kind for kind in KINDS if grouped(kind, result["episodes"])):
         rows = (
             [name, len(runs), sees(runs), stall(runs), lost(runs), duplicated(runs), goes_on(runs)]
             for name, runs in grouped(fault, all_episodes)

@@ -1,4 +1,4 @@
-"""The recipe benchmark runs at its quick size, merges its rows into stored results and renders them."""
+"""The recipe benchmark runs at its quick size, and merges its rows into earlier results."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.recipe import report
 from paramserver.processes.child import completed
 
 ROOT = Path(__file__).parents[3]
@@ -16,9 +15,9 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.mark.long
 def test_a_partial_run_is_merged_into_the_stored_results(tmp_path: Path) -> None:
-    """`--only agreement` adds its row and keeps the stored row. The report marks the other rows as unmeasured."""
+    """`--only agreement` adds its row and keeps the stored row."""
     out = tmp_path / "recipe.json"
-    kept = json.loads((ROOT / "benchmarks/results/recipe.json").read_text())["rows"]["recovery"]
+    kept = {"met": True}
     out.write_text(json.dumps({"rows": {"recovery": kept}}))
     command = [sys.executable, "-m", "benchmarks.recipe", "--quick", "--only", "agreement"]
     done = completed([*command, "--out", str(out)], 110, ROOT)
@@ -30,4 +29,3 @@ def test_a_partial_run_is_merged_into_the_stored_results(tmp_path: Path) -> None
     assert rows["recovery"] == kept
     assert rows["agreement"]["met"]
     assert rows["agreement"]["clipped_steps"] > 0
-    assert report.page(result).count("Not measured yet.") == len(report.TITLES) - 2

@@ -33,9 +33,8 @@ def elastic() -> dict[str, Any]:
     return {**ABOUT, "steps": 3000, "rows": [row], "replay": {"same_digest": True}}
 
 
-def test_result_provides_report_tables_and_ratios() -> None:
+def test_result_provides_ratios() -> None:
     result = report.result({"elastic": elastic(), "loss": loss_result()}, quick=False)
-    assert "| Four, one killed halfway | 1.632 | 1,200 |" in report.block("elastic", result)
     assert result["ratios"] == {"diloco_bytes": 200}
 
 
@@ -47,15 +46,3 @@ def test_quick_run_cannot_be_merged_into_a_full_result(tmp_path: Path) -> None:
     assert list(stored(str(out), quick=False)) == ["elastic"]
     with pytest.raises(SystemExit, match="name another file"):
         stored(str(out), quick=True)
-
-
-def test_cost_separates_lost_steps_of_failed_and_other_workers() -> None:
-    """`steps_lost` lists the failed worker first, and again last if it was restarted. The report totals its lost
-    steps separately from those of the other workers.
-    """
-    row = {"fault": "kill_worker", "waited_s": 3.5, "finished": True, "failed": 0, "steps_lost": [25, 0, 50, 50]}
-    assert report.cost(row, workers=3) == ["3.5", 75, 50, "yes"]
-    row |= {"waited_s": None, "watched_s": 150, "finished": False, "steps_lost": [25, 50, 50]}
-    assert report.cost(row, workers=3) == ["over 150", 25, 100, "no"]
-    row |= {"fault": "kill_coordinator", "failed": 3}
-    assert report.cost(row, workers=3) == [None, None, 125, "no, 3 of 3 workers exit"]

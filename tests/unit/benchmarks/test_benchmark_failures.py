@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 
 from benchmarks.recipe import failures
@@ -42,15 +40,5 @@ def test_costs_from_one_run_predict_other_checkpoint_intervals():
     assert rate == pytest.approx(rates[interval], rel=0.04)
 
 
-def test_analysis_finds_recovery_time_and_break_even_point():
-    """The analysis matches a simulated run. At the break-even time between failures, it predicts equal throughput
-    for paramserver and DDP.
-    """
-    run = simulated(0.6, 0.4)
-    assert run["recovery"]["worst"] == pytest.approx(1.0)
-    assert failures.ours(run["costs"], 30) == pytest.approx(run["with kills"]["mean"], rel=0.01)
-    ddp = {"step_s": 0.5, "save_s": 0.4, "restart_s": 6.0}
-    seconds = failures.break_even_s({"paramserver": run["costs"], "DDP": ddp})
-    assert failures.ours(run["costs"], seconds) == pytest.approx(failures.ddp(ddp, seconds)[0], rel=0.01)
-    assert failures.break_even_s({"paramserver": ddp | {"restart_s": 0}, "DDP": ddp}) == math.inf
-    assert failures.break_even_s({"paramserver": ddp | {"step_s": 5}, "DDP": ddp}) is None
+def test_analysis_finds_recovery_time():
+    assert simulated(0.6, 0.4)["recovery"]["worst"] == pytest.approx(1.0)
