@@ -200,6 +200,7 @@ def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report:
     }
     for name in [name for name, versions in wanted.items() if is_run(versions)]:
         wanted[name] = _run_to_save(client, name, wanted[name][-1], timeout_s, report)
+    to.omitted = tuple(name for name, versions in wanted.items() if not versions)
     digests = {one.digest.hex() for versions in wanted.values() for one in versions}
     there = to.manifest
     kept = replace(

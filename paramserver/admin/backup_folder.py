@@ -175,6 +175,8 @@ class BackupWriter:
     _lock: int = field(repr=False)
     _made: bool = False
     """True if this process created the directory."""
+    omitted: tuple[str, ...] = ()
+    """The runs whose files this process cannot open."""
 
     def begin(self, cluster: str, folders: Iterable[str]) -> None:
         """Start the backup, or resume the unfinished one.

@@ -30,6 +30,7 @@ NEW = Flag("DIR", "a new or empty directory, or one with an interrupted backup",
            metavar="DIR", required=True)  # fmt: skip
 FOLDER = Flag("DIR", "the directory that backup create wrote", flags.path, metavar="DIR", required=True)
 TIMEOUT = Flag("--timeout", "seconds to wait for each model", flags.number(0.1, 86_400), 3600.0, "SECONDS")
+PARTIAL = Flag("--allow-partial", "exit with 0 even if a run is omitted because its files cannot be opened")
 LINE_S = 10.0
 """The interval between progress lines about one file, when there is no terminal to show a progress bar."""
 
@@ -91,7 +92,10 @@ def _create(values: flags.Values) -> int:
     with _told(), backup_folder.open_new(Path(values["DIR"])) as to:
         with connected(values, ASK_TIMEOUT_S) as client:
             made = backup.create(client, admin_of(values), to, timeout_s=values["timeout"], report=report)
-    _end(values, made, f"the backup in {escape(values['DIR'])} is complete")
+    _end(values, made, f"the backup in {escape(values['DIR'])} is {'partial' if to.omitted else 'complete'}")
+    if to.omitted and not values["allow_partial"]:
+        hint = "set PARAMSERVER_STORAGE to their storage, or back that up separately and pass --allow-partial"
+        raise CommandError(f"the backup can be restored, but lacks these runs: {', '.join(to.omitted)}", hint)
     return codes.OK
 
 
@@ -154,7 +158,7 @@ CREATE = Verb(
     "Back up a running cluster: models, optimizer state, learning rates, published weights, rounds and access tokens. "
     "Run the same command again to resume after an interruption.",
     "example:\n  paramserver backup create /backups/monday --servers ps-1:7101\n",
-    (NEW, SERVERS, TIMEOUT, JSON),
+    (NEW, SERVERS, TIMEOUT, PARTIAL, JSON),
     "backup create",
     _create,
 )

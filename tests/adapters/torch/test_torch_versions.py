@@ -454,7 +454,9 @@ def test_a_run_is_shown_backed_up_and_deleted(one_server, name, store, tmp_path,
         with opener.open(f"http://{address}/state") as page:
             (card,) = (one for one in json.load(page)["models"] if one["name"] == name)
         assert [one["version"] for one in card["versions"]] == [3, 4, 2, 1]
-        assert "elsewhere: NOT INCLUDED" in command("backup", "create", tmp_path / "backup", **own)
+        printed = command("backup", "create", tmp_path / "backup", code=1, **own)
+        assert re.search(r"(?s)elsewhere: NOT INCLUDED.* is partial.*lacks these runs: elsewhere\n", printed)
+        assert "is partial" in command("backup", "create", tmp_path / "partial", "--allow-partial", **own)
         command("model", "delete", name, "--yes", **own)
     assert os.listdir(store) == []
     monkeypatch.setenv("PARAMSERVER_STORAGE", str(tmp_path / "new"))
