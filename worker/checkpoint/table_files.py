@@ -37,12 +37,12 @@ _INDEX = re.compile(r"|Unnamed: \d+(\.\d+)?|__index_level_\d+__")
 """The names that pandas gives to an index without a name."""
 _INTEGER = re.compile(r"[+-]?\d+")
 _LIST = re.compile(r"\[|\(.*,")
-_TEXT = re.compile(r"(?!nan$|inf$|None$)[^\W\d]|\d{4}-\d\d-")
-"""The start of a label or a date. A column of these is ignored."""
+_NUMBER = re.compile(r"(?!\d{4}-\d\d-)[(+−-]?(inf|[.,]?\d[\d\s.,eE+−)-]*)$")
+"""Also matches forms that are then rejected, such as "(1.5)". It does not match a date."""
 _COMPRESSED: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
 UNREADABLE = (".json", ".jsonl", ".npy", ".npz", ".pt", ".pth", ".pkl", ".xlsx", ".zip")
 _OTHER_FORMATS = (*UNREADABLE, ".csv", ".tsv", ".txt", ".csv.gz", ".tsv.gz", ".safetensors")
-_LAYOUT = "write a header, name the column of keys 'key', and keep only that column and the values"
+_LAYOUT = "begin with one header line, name the column of keys 'key', and keep only that column and the values"
 
 Batch: TypeAlias = tuple[Sequence[str], Sequence[Any]]
 """The names of a file's columns, and some consecutive cells of each."""
@@ -125,8 +125,8 @@ def _csv(path: Path, size: int) -> Iterator[Batch]:
                 rows, names = chain([names], rows), ["key", *map(str, range(1, len(names)))]
             while batch := list(islice(rows, size)):
                 if odd := next((row for row in batch if len(row) != len(names)), None):
-                    cause = f"the line that starts with {odd[0][:40]!r} has {len(odd)} fields, not {len(names)}"
-                    raise CheckpointError(cause, _LAYOUT)
+                    cause = f"the line {separator.join(odd)[:40]!r} has {len(odd)} fields, but the first line"
+                    raise CheckpointError(f"{cause}, {head[0].strip()[:40]!r}, has {len(names)}", _LAYOUT)
                 yield names, [np.array(cells, object) for cells in zip(*batch, strict=True)]
     except (UnicodeError, csv.Error, EOFError, lzma.LZMAError) as error:
         raise CheckpointError(f"neither Parquet nor CSV in UTF-8: {error}", "save it in one of these formats") from None
@@ -145,13 +145,20 @@ def _layout(spec: TableSpec, names: Sequence[str], columns: Sequence[Any], *, ke
         raise CheckpointError(f"cannot tell which column has the keys: {listed(map(repr, names), ', ')}", _LAYOUT)
     if certain and keys_only:
         return found[0], None
-    firsts = {at: str(columns[at][0]) for at in named if at != found[0]}
-    lists = [at for at, cell in firsts.items() if _LIST.match(cell)]
-    values = lists or [at for at, cell in firsts.items() if not _TEXT.match(cell)]
+    others = [at for at in named if at != found[0]]
+    lists = [at for at in others if _mostly(_LIST, columns[at])]
+    # An empty column is ignored, unless its name is like that of a value, such as e0.
+    values = lists or [at for at in others if _mostly(_NUMBER, columns[at], if_empty=names[at][-1] in digits)]
     # Columns such as e0, e1, e10, e2 are in the order of their numbers, however the file has sorted them.
     if len({names[at].rstrip(digits) for at in values}) == 1 and all(names[at][-1] in digits for at in values):
         values.sort(key=lambda at: int(names[at][len(names[at].rstrip(digits)) :]))
     return found[0], values
+
+
+def _mostly(form: re.Pattern[str], cells: Any, *, if_empty: bool = False) -> bool:
+    """Return whether at least half of the first cells have this form, without counting missing values."""
+    present = [text for text in map(str, cells[:100]) if text not in ("", "nan", "None", "NaT")]
+    return 2 * sum(bool(form.match(text)) for text in present) >= len(present) if present else if_empty
 
 
 def _keys(name: str, cells: Any) -> Keys:

@@ -22,6 +22,8 @@ FRAMES = {
     "lists of scalars": pd.DataFrame({"user": KEYS, "vector": [list(row) for row in ROWS]}),
     "wide": WIDE.add_prefix("e").assign(customer=KEYS),
     "sorted by name": WIDE.add_prefix("e").assign(key=KEYS, title="Up", day=pd.Timestamp(0)).sort_index(axis=1),
+    "odd text": WIDE.add_prefix("e").assign(key=KEYS, a=["1984", "Up", "Heat"], b=["[REC]", "2 Guns", "#1"]),
+    "missing text": WIDE.add_prefix("e").assign(key=KEYS, title=[None, "Up", None], note=None),
     "more columns": pd.DataFrame({"User Id": KEYS, "clicks": 3, "row": list(ROWS)}),
     "unsigned": WIDE.add_prefix("e").assign(key=KEYS.astype(np.uint64)),
     "text keys": WIDE.add_prefix("e").assign(id=KEYS.astype(str)),
@@ -71,6 +73,8 @@ def test_a_range_index_a_missing_header_and_a_series_give_the_keys(tmp_path):
         (FRAMES["wide"].assign(e3=[1, np.nan, 1]), "not finite|not a number"),
         (FRAMES["arrays"].assign(key=KEYS.astype(float)), "not an exact 64-bit integer"),
         (FRAMES["wide"].assign(e3=["1.5", "(1.5)", "1.5"]), "not a number"),
+        (FRAMES["wide"].assign(e3=["N/A", "1", "1"], score=0.5), "column 'e3' has 'N/A' for key -5"),
+        (FRAMES["wide"].assign(e3=np.nan, score=0.5), "found 13|not a number"),
         (FRAMES["arrays"].assign(key=list("abc")), "'a' is not an exact 64-bit integer"),
         (FRAMES["lists"].assign(item_id=KEYS), "cannot tell which column has the keys"),
     ],
@@ -79,6 +83,12 @@ def test_a_bad_file_is_rejected_with_its_cause(tmp_path, file, frame, cause):
     WRITERS[file](frame, tmp_path / file)
     with pytest.raises(CheckpointError, match=cause):
         contents(tmp_path / file)
+
+
+def test_a_line_above_the_header_is_named(tmp_path):
+    (tmp_path / "a.csv").write_text("sep=,\n" + FRAMES["wide"].to_csv())
+    with pytest.raises(CheckpointError, match="the first line, 'sep=,', has 2"):
+        contents(tmp_path / "a.csv")
 
 
 @pytest.mark.parametrize("text", ["0\n5\n", ",name,mail\n0,Ann,a\n", "name,age\nAnn,31\n"])
