@@ -31,7 +31,7 @@ def test_code_excerpt_matches_its_source_file(file: str, code: str) -> None:
 
 
 def test_page_has_all_sections_and_every_excerpt_names_its_file() -> None:
-    assert len(re.findall("^## ", PAGE, re.MULTILINE)) == 7
+    assert len(re.findall("^## ", PAGE, re.MULTILINE)) == 9
     assert PAGE.count("```python") == len(EXCERPTS) >= 9
 
 

@@ -299,6 +299,30 @@ def test_commands_report_existing_rows_and_take_negative_numbers(cluster, client
     assert cli.main(["table", "write", name, "user", "--keys", "1", "--servers", cluster.endpoints]) == 2
 
 
+def test_a_write_resets_optimizer_state_and_two_changes_reset_a_table(cluster, client, capsys):
+    """The guide's recipe empties one table. The other keeps its rows, and its counters start again."""
+    name, tables = next(NAMES), ("user", "item")
+
+    def counters():
+        assert cli.main(["status", "--json", "--servers", cluster.endpoints]) == 0
+        shown = json.loads(capsys.readouterr().out)["tables"]
+        own = (one for one in shown if one["model_name"] == name)
+        return {one["table"]: (one["rows"], one["admitted"], one["evicted"]) for one in own}
+
+    with opened(client, name, tables=tables) as model:
+        step(model)
+        first = (user := model.tables["user"]).lookup([1])
+        user.write([1], first)
+        step(model)
+        assert user.lookup([1]).tolist() == (2 * first).tolist() != model.tables["item"].lookup([1]).tolist()
+        model.tables["item"].write([2], ROW)
+        model.tables["item"].delete([2])
+        assert counters() == {"user": (1, 1, 0), "item": (1, 2, 1)}
+    reset = [Change(remove=["user"], name="drop users"), Change(name="add users again")]
+    with opened(client, name, reset, tables=tables):
+        assert counters() == {"user": (0, 0, 0), "item": (1, 1, 0)}
+
+
 def test_a_resumed_backup_or_restore_notices_edits(tmp_path, monkeypatch, capsys):
     def interrupted(_):
         raise BackupError("interrupted")
