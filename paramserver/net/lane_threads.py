@@ -118,6 +118,7 @@ class LaneThreads:
         self._lane.end()
         self._reader.join()
         self._lane.close()  # Neither thread uses the socket any more.
+        del self._callbacks  # They refer to the owner, which refers to this object.
 
     def _end(self, problem: Exception | None) -> None:
         with self._lock:

@@ -156,7 +156,7 @@ class MethodHandlers:
         try:
             return await work()
         except Refusal as refusal:
-            reached = refusal
+            reached = refusal.with_traceback(None)  # The traceback would form a reference cycle.
         except asyncio.CancelledError:
             raise
         except Exception as error:
@@ -192,6 +192,9 @@ async def abort(context: Context, refusal: Refusal) -> None:
     """End the call with an error. This raises gRPC's `AbortError`, or `CancelledError` if the client is gone."""
     try:
         await context.abort(status_code(refusal), refusal.message, ((ERROR_METADATA_KEY, refusal.detail()),))
+    except grpc.aio.AbortError as error:
+        asyncio.get_running_loop().call_soon(error.with_traceback, None)  # gRPC keeps it in a reference cycle.
+        raise
     except grpc.aio.InternalError:
         # The client has disconnected. gRPC would log an `InternalError` as a failure of the handler, so report a
         # cancellation instead.

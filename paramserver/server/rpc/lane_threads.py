@@ -254,5 +254,7 @@ class _Shared:
     def _close(self) -> None:
         self._write_failed(None)
         self._lane.close()
-        # This frees a partial frame without waiting for the garbage collector.
+        # This frees a partial frame and breaks the reference cycles, because a server rarely collects garbage.
         self._buffers, self._into = iter(()), memoryview(b"")
+        self._callbacks = LaneCallbacks(received=lambda *_: None, ended=lambda _: None)
+        self._read_stall = self._write_stall = _Stall(self._loop, 0, lambda: None)

@@ -233,7 +233,6 @@ class PushLane:
         self._load = load
         self._notify = partial(notify, post)
         self._stalled = stalled
-        self._closed = False
         self._pressed = False
         """Whether the sending thread should wake the event loop after each reply that it has sent. If this is false,
         the loop learns of sent replies the next time that it wakes for another reason.
@@ -243,8 +242,8 @@ class PushLane:
         )
         self._arrived = ArrivedFrames(
             stream,
-            may=lambda: not self._closed and outbox.room.is_set(),
-            offered=self._offered,
+            may=lambda: outbox.listener is not None and outbox.room.is_set(),
+            offered=partial(self._offered, outbox, load),
             admitted=self._threads.taken,
         )
         self._over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -257,7 +256,6 @@ class PushLane:
             self._look()
             await self._over
         finally:
-            self._closed = True
             self._outbox.listener = None
             self._threads.close()
 
@@ -274,15 +272,16 @@ class PushLane:
             self._end()
 
     def _written(self) -> None:
-        if not self._closed and (reply := self._outbox.next()) is not None:
+        if self._outbox.listener is not None and (reply := self._outbox.next()) is not None:
             self._load.returned(len(reply.payload))
             self._outbox.written()
             self._look()
             self._arrived.go_on()
 
-    def _offered(self, frame: PushFrame) -> None:
-        self._outbox.unanswered += not frame.more
-        self._load.pushed(len(frame.payload))
+    @staticmethod  # A reference cycle through `_arrived` would keep a closed lane's frames in memory.
+    def _offered(outbox: StreamOutbox, load: StreamLoad, frame: PushFrame) -> None:
+        outbox.unanswered += not frame.more
+        load.pushed(len(frame.payload))
 
     def _refuse(self, refusal: Refusal, *, at_once: bool = False) -> None:
         self._outbox.end(refusal)

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId, NodeId, Payload, ReplicaId
 from paramserver.consensus.runtime import GroupHandle
-from paramserver.consensus.runtime.interface import Applied, Outcome, ReadIndex, ReadOutcome, WorkerThreads
+from paramserver.consensus.runtime.interface import Applied, Outcome, ReadIndex, ReadOutcome, Refused, WorkerThreads
 from paramserver.numerics.codecs import Codec
 from paramserver.server.features import STRIPES, nodes_without
 from paramserver.server.shard.aggregation import GradientAggregator, outlives_views
@@ -94,8 +94,7 @@ class ShardLeader:
         self._address_of = address_of
         self._on_alarm = on_alarm
         self._on_leading = on_leading
-        self._leading = False
-        self._handing_over = False
+        self._leading = self._handing_over = self._must_retry = False
         self._pause = (0, 0)
         """During a pause, the `cut` that was passed to `pause` and the number of ticks left. Otherwise (0, 0)."""
         self._term = 0
@@ -248,7 +247,11 @@ class ShardLeader:
         self._threads.run(thread, work, done)
 
     def propose(self, payload: Payload, crc: int, done: Callable[[Outcome], None]) -> None:
-        self.handle().propose(payload, crc, self.spectator.proposed(done))
+        def ended(outcome: Outcome) -> None:
+            self._must_retry |= isinstance(outcome, Refused)
+            done(outcome)
+
+        self.handle().propose(payload, crc, self.spectator.proposed(ended))
 
     def look_again(self) -> None:
         """Retry the streams' pending frames, because memory may have become available in the `SumWindow`."""
@@ -325,7 +328,8 @@ class ShardLeader:
                 if (model := self._handle_result(result)) is not None:
                     touched[model] = None
         if self._leading:
-            for aggregator in self._aggregators.values():
+            retry, self._must_retry = self._must_retry, False
+            for aggregator in self._aggregators.values() if retry else ():
                 aggregator.propose_again()
             for model in touched:
                 if model in self._aggregators:  # A later entry of the same batch may have deleted the model.

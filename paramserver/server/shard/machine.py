@@ -88,6 +88,8 @@ class ShardMachine:
         self.group = group
         self._spill = spill
         self.shards: Mapping[int, Shard] = {}
+        self._sized = (0, 0)
+        """The model of the latest command, and the total size of the other shards, which only a command can change."""
         self.deleted: Deleted = NOTHING_DELETED
         self.snapshot_cost: CopyOnWriteCost | None = None
         """The extra memory that the snapshot in progress retains, or None if no snapshot is being written."""
@@ -99,6 +101,8 @@ class ShardMachine:
             command = decode(entry.payload)
         except MalformedCommand as error:
             return Rejected(reason=RejectReason.MALFORMED, message=str(error))
+        if command.model != self._sized[0]:
+            self._sized = command.model, self.size_bytes() - self._bytes_of(command.model)
         with np.errstate(all="ignore"):
             match command:
                 case UpdateBlock(staged=True):
@@ -170,9 +174,14 @@ class ShardMachine:
         self.end_snapshot()
         shards, self.deleted = snapshots.load(chunks, self._spill)
         self.shards = {shard.info.create.model: shard for shard in shards}
+        self._sized = 0, sum(self._bytes_of(model) for model in self.shards if model)
 
     def size_bytes(self) -> int:
-        return sum(shard.size_bytes() for shard in self.shards.values())
+        model, others = self._sized
+        return others + self._bytes_of(model)
+
+    def _bytes_of(self, model: int) -> int:
+        return 0 if (shard := self.shards.get(model)) is None else shard.size_bytes()
 
     # --- updates -----------------------------------------------------------------------------------------------------
 

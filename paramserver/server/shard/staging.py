@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import groupby
+from weakref import WeakMethod
 
 from paramserver.common.checksum import crc32c
 from paramserver.consensus.runtime.interface import Outcome, Refused
@@ -35,7 +36,7 @@ class ReleasedSums:
     def __init__(self, create: CreateShard, leader: ShardProposer, refused: Callable[[Refused], None]) -> None:
         self._create = create
         self._leader = leader
-        self._refused = refused
+        self._refused = WeakMethod(refused)  # A reference cycle would keep a deleted model in memory.
         self._due: list[BlockSum] = []
 
     def __bool__(self) -> bool:
@@ -84,6 +85,6 @@ class ReleasedSums:
         if isinstance(outcome, Refused) and any(one.alive for one in rounds):
             if outcome.busy:
                 self._due += rounds
-            else:
-                self._refused(outcome)
+            elif refused := self._refused():
+                refused(outcome)
         self._leader.effects.flush()
