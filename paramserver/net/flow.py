@@ -185,10 +185,10 @@ class ControlledSocket:
         self._limit(path)
         return count
 
-    def sendmsg(self, buffers: Sequence[memoryview]) -> int:
+    def sendmsg(self, buffers: Sequence[memoryview], ancillary: Sequence[Any] = (), flags: int = 0) -> int:
         if self._uses_bbr and self._path().round_trip_s <= NEAR_S:
             self._leave_bbr()
-        return self._connection.sendmsg(buffers)
+        return self._connection.sendmsg(buffers, ancillary, flags)
 
     def _leave_bbr(self) -> None:
         """Switch from BBR to a loss-based congestion control, which fills the receiver's window.

@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import contextlib
 import queue
+import socket
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from paramserver.net.lanes import Lane
+from paramserver.net.lanes import Lane, advance, framed
+
+DIRECT_BYTES_MAX = 256 << 10
+"""Sending up to this many bytes costs the event loop less than waking the sending thread."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,7 +26,7 @@ class LaneCallbacks:
     received: Callable[[bytes, memoryview], None]
     """Called with the header and the payload of each frame. If it raises an exception, receiving stops."""
     sent: Callable[[], None] = lambda: None
-    """Called after the kernel has accepted each frame."""
+    """Called after the kernel has accepted each frame, possibly before `send` returns."""
     ended: Callable[[Exception | None], None]
     """Called once, with None if the peer closed the lane between two frames, and otherwise with the error."""
 
@@ -57,7 +61,8 @@ class LaneThreads:
         self._callbacks = callbacks
         self._room = None if ahead is None else threading.Semaphore(ahead)
         self._on_close = closed
-        self._frames: queue.SimpleQueue[tuple[bytes, memoryview | bytes] | None] = queue.SimpleQueue()
+        self._frames: queue.SimpleQueue[list[memoryview] | None] = queue.SimpleQueue()
+        self._queued = self._done = 0
         self._lock = threading.Lock()
         self._ended = self._closed = False
         # The threads are daemons, so that a training script can exit without calling close().
@@ -70,7 +75,15 @@ class LaneThreads:
 
     def send(self, header: bytes, payload: memoryview | bytes) -> None:
         """Queue a frame. The payload must not change until `sent` is called for the frame."""
-        self._frames.put((header, payload))
+        parts = framed(header, payload)
+        if len(payload) <= DIRECT_BYTES_MAX and self._queued == self._done and not self._closed:
+            with contextlib.suppress(OSError):  # The sending thread waits for room, or gets the same error.
+                advance(parts, self._lane.connection.sendmsg(parts, (), socket.MSG_DONTWAIT))
+        if parts:
+            self._queued += 1
+            self._frames.put(parts)
+        else:
+            self._callbacks.sent()
 
     def taken(self) -> None:
         """Allow the delivery of one more frame."""
@@ -109,10 +122,11 @@ class LaneThreads:
 
     def _send(self) -> None:
         try:
-            while (frame := self._frames.get()) is not None:
-                self._lane.send(*frame)
-                del frame
+            while (parts := self._frames.get()) is not None:
+                while parts:
+                    advance(parts, self._lane.connection.sendmsg(parts))
                 self._callbacks.sent()
+                self._done += 1
         except Exception as error:
             self._end(error)
         self._lane.end()

@@ -129,7 +129,9 @@ class FaultySocket:
             self.carried = True
         return count
 
-    def sendmsg(self, buffers: Sequence[memoryview]) -> int:
+    def sendmsg(self, buffers: Sequence[memoryview], ancillary: Sequence[Any] = (), flags: int = 0) -> int:
+        if flags & socket.MSG_DONTWAIT and self.fault is not None:
+            raise BlockingIOError  # A fault may block, so it must strike on the sending thread.
         *head, last = buffers
         block = len(last) >= BLOCK_BYTES_MIN
         if block and self._strikes(CUT, TO_WORKER):
@@ -140,7 +142,7 @@ class FaultySocket:
             return sum(map(len, buffers))
         if len(last) > PIECE_BYTES and self._trickles(TO_WORKER):
             buffers = [buffers[0][:PIECE_BYTES]]
-        count = self._real.sendmsg(buffers)
+        count = self._real.sendmsg(buffers, ancillary, flags)
         if block:
             self.carried = True
         return count

@@ -23,7 +23,7 @@ from paramserver.server.rpc.lanes import LaneListener
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, block_header, encode_block
 
-NOWAIT_BYTES_MAX = 128 << 10
+NOWAIT_BYTES_MAX = 256 << 10
 """A lane may hold one unsent frame of this size that does not count toward `--pulls-bytes-max`."""
 SHARE = 4
 """Pulls may use at most 1 / SHARE of a node's lanes."""

@@ -42,7 +42,7 @@ from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, unp
 LOOKUP_THREAD = "lookup"
 REQUEST_BYTES_MAX = 8 * (LOOKUP_KEYS_MAX + TABLES_MAX) + 1024
 PAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + (64 << 10)
-INLINE_BYTES_MAX = 128 << 10
+INLINE_BYTES_MAX = 256 << 10
 """Up to this size, reading the rows on the event loop costs the loop less than passing the work to a thread."""
 BEHIND_STEPS_MAX = 4
 """A follower rejects a lookup if it is more than this many steps behind the requested version. The client then tries
