@@ -15,12 +15,14 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import queue
 import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NoReturn, TypeVar
 
 from paramserver.consensus.core.dataclass import dataclass
@@ -35,6 +37,10 @@ T = TypeVar("T")
 
 EXIT_INVARIANT_BROKEN = 70
 """The process exit code after a broken invariant or another bug (EX_SOFTWARE)."""
+BATCH_S = 0.004
+"""How long a result may wait for those of the jobs behind it. The event loop then handles several groups at once,
+and their entries share a write, a frame and a response.
+"""
 
 
 def end_process(error: BaseException) -> NoReturn:
@@ -342,7 +348,7 @@ class NamedThreads:
             jobs_max: The number of queued jobs at which `run` raises. Reaching it is a bug, because callers limit their
                 jobs.
             leave: Used instead of `post` for jobs that return None. Such a job has no result, so the event loop does
-                not need to be woken for it.
+                not need to be woken for it. It is also used for up to `BATCH_S` while more jobs are queued.
         """
         self._post = post
         self._leave = leave or post
@@ -388,17 +394,27 @@ class NamedThreads:
         try:
             if self._at_start is not None:
                 self._at_start(name)
+            wake_at_s = math.inf
             while (job := jobs.get()) is not None:
                 work, done = job
-                self._report(done, work())
-                del job, work, done  # Otherwise, their payloads would stay in memory until the next job arrives.
+                result, now_s = work(), time.monotonic()
+                if result is not None:
+                    wake_at_s = min(wake_at_s, now_s + BATCH_S)
+                if wake := wake_at_s <= (now_s + BATCH_S if jobs.empty() else now_s):
+                    wake_at_s = math.inf
+                self._report(partial(done, result), self._post if wake else self._leave)
+                del (
+                    job,
+                    work,
+                    done,
+                    result,
+                )  # Otherwise, their payloads would stay in memory until the next job arrives.
         except BaseException as error:
             self._fatal(error)
 
-    def _report(self, done: Callable[[Any], None], result: Any) -> None:
-        post = self._leave if result is None else self._post
+    def _report(self, letter: Callable[[], None], post: Post) -> None:
         try:
-            post(lambda: done(result))
+            post(letter)
         except RuntimeError:
             if not self._closing:
                 raise

@@ -27,6 +27,24 @@ def test_a_job_without_a_result_is_reported_without_a_wake_up() -> None:
     assert threads.close()
 
 
+@pytest.mark.parametrize(("batch_s", "wake_ups"), [(3600, 1), (0, 4)])
+def test_queued_jobs_share_a_wake_up_for_a_limited_time(monkeypatch, batch_s, wake_ups):
+    """The last job has no result, but must still wake the event loop for those before it."""
+    monkeypatch.setattr("paramserver.consensus.runtime.threads.BATCH_S", batch_s)
+    letters, results, queued = [], [], threading.Event()
+    threads = NamedThreads(lambda one: letters.append((one, True)), leave=lambda one: letters.append((one, False)))
+    for work in (queued.wait, lambda: 2, lambda: 3, lambda: 4, lambda: None):
+        threads.run("apply", work, results.append)
+    queued.set()
+    while len(letters) < 5:
+        threads._threads["apply"].join(0.01)
+    assert threads.close()
+    for letter, _ in letters:
+        letter()
+    assert results == [True, 2, 3, 4, None]
+    assert sum(wakes for _, wakes in letters) == wake_ups
+
+
 def test_prestarted_thread_works_when_no_new_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
     """At the thread limit, a job on the declared apply thread still runs. A job for a new thread raises
     RuntimeError.
