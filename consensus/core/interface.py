@@ -480,6 +480,9 @@ class Core(Protocol):
         the core decides from the elapsed time.
         """
 
+    def calm(self) -> bool:
+        """Return True only if the latest `tick` has added nothing to `ready`."""
+
     def propose(self, payload: Payload, crc: int, kind: EntryKind = EntryKind.NORMAL) -> tuple[int, int]:
         """Append a command and return its (term, index).
 

@@ -459,7 +459,10 @@ class GroupHandle:
         self._core.tick(elapsed_ms, beat=beat)
         self._admin_requests.tick(elapsed_ms)
         self._snapshots.tick(now_ms)
-        self._mark()
+        # Most ticks only count time. Looking for work after each would cost more than the tick itself.
+        busy = beat or self.asleep is not None or self._admin_requests.transfers or not self._core.calm()
+        if busy or self._core.observable_state() != self._observed_state:
+            self._mark()
 
     def storage(self, *, stalled: bool) -> None:
         """Report that the node's disk has stalled or recovered (bug: stalled_leader_stays)."""

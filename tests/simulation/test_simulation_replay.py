@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.consensus.core.replica.core import ReplicaCore
 from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.run import run_seed
 from paramserver.lab.simulation import run_seed as train_seed
+from tests.sampling import sample
 from tests.simulation.system_seeds import run_system_seed
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -28,23 +30,20 @@ def test_a_seed_replays_exactly() -> None:
     assert run_seed(3).trace_hash != run_seed(4).trace_hash
 
 
+@pytest.mark.parametrize("seed", sample(range(12), 1))
+def test_skipping_the_work_after_calm_ticks_changes_no_trace(seed, monkeypatch) -> None:
+    skipping = run_seed(seed).trace_hash
+    monkeypatch.setattr(ReplicaCore, "calm", lambda core: False)
+    assert run_seed(seed).trace_hash == skipping
+
+
 @pytest.mark.slow
 def test_trace_does_not_depend_on_python_hash_seed() -> None:
-    """Two subprocesses with different PYTHONHASHSEED values produce the same trace hashes as this process."""
-    hashes = []
-    for hash_seed in ("1", "2"):
-        result = subprocess.run(
-            [sys.executable, "-c", CODE],
-            cwd=ROOT,
-            env={**os.environ, "PYTHONHASHSEED": hash_seed},
-            stdout=subprocess.PIPE,
-            text=True,
-            check=True,
-        )
-        hashes.append(result.stdout)
-    assert hashes[0] == hashes[1]
+    """A subprocess with another PYTHONHASHSEED produces the same trace hashes as this process."""
+    environment = {**os.environ, "PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"}
+    there = subprocess.check_output([sys.executable, "-c", CODE], cwd=ROOT, env=environment, text=True)
     here = [run_seed(3), run_seed(5), train_seed(7), run_system_seed(3)]
-    assert hashes[0].split() == [report.trace_hash for report in here]
+    assert there.split() == [report.trace_hash for report in here]
 
 
 def test_a_failure_shows_seed_faults_and_trace(monkeypatch: pytest.MonkeyPatch) -> None:

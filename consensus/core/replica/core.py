@@ -317,6 +317,10 @@ class ReplicaCore(ABC, Generic[E]):
             self._election.tick(elapsed)
         self._unload()
 
+    def calm(self) -> bool:
+        output = self._durability.outgoing or self._reads.results or self._replication.due
+        return self._state.leader != 0 and not output and not self._transfer.transferee
+
     def _tick_leader(self, elapsed_ms: int, beat: bool | None) -> None:
         awaited = len(self._reads) > 0 or not self._quiescence.leadership_confirmed()
         self._replication.tick(elapsed_ms, beat=beat, awaited=awaited)

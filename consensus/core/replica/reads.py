@@ -106,7 +106,8 @@ class Reads:
         """The results that the host has not collected yet."""
 
     def __len__(self) -> int:
-        return len(self._waiting) + sum(len(one.reads) for one in self._rounds) + len(self._forwarded)
+        asked = sum(len(one.reads) for one in self._rounds) if self._rounds else 0
+        return len(self._waiting) + asked + len(self._forwarded)
 
     # --- new reads --------------------------------------------------------------------------------------------------
 

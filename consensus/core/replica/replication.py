@@ -390,6 +390,10 @@ class Replication:
 
     # --- requests ---------------------------------------------------------------------------------------------------
 
+    @property
+    def due(self) -> bool:
+        return self._due
+
     def send_due(self) -> None:
         """Send each peer the entries that its window has room for."""
         if not self._due:

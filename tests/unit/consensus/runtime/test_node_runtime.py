@@ -24,6 +24,15 @@ def test_three_nodes_elect_replicate_and_apply_everywhere() -> None:
     assert leader.listener.of("leading") == [("leading", leader.handle.leader()[2])]
 
 
+def test_a_calm_group_is_not_asked_for_work_after_every_tick(monkeypatch) -> None:
+    cluster = Cluster()
+    kind, asked = type(cluster.leader().handle), []
+    carry_out = kind.carry_out
+    monkeypatch.setattr(kind, "carry_out", lambda handle: (asked.append(handle), carry_out(handle)))
+    cluster.run(1000)
+    assert 0 < max(map(asked.count, cluster.handles())) < 100
+
+
 def test_single_node_commits_proposal() -> None:
     cluster = Cluster(nodes=1)
     outcomes = cluster.propose(b"alone")
