@@ -68,7 +68,7 @@ test-slow: install ## Run the core tests that take longest
 
 test-long: install $(call env,torch) ## Run the complete sweeps, of which CI runs samples
 	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS); core=$$?; \
-		$(call pytest,.venv-torch/bin/python,torch frameworks,$(PARALLEL) -m long) && exit $$core
+		KERAS_BACKEND=torch $(call pytest,.venv-torch/bin/python,torch frameworks keras,$(PARALLEL) -m long) && exit $$core
 
 mutants: install $(call env,torch) ## Reintroduce each known bug, and check that a test fails
 	@$(BIN)/python -m tests.mutations.runner $(ARGS)

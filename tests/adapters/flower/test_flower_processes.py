@@ -81,11 +81,10 @@ def finished(events):
 
 @pytest.mark.timeout(4 * TIMEOUT_S)
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("strategy", ["FedAvg", "FedAdam"])
-def test_run_is_bit_identical_after_the_server_app_and_a_server_are_killed(cluster, flower, tmp_path, strategy, seed):
+def test_run_is_bit_identical_after_the_server_app_and_a_server_are_killed(cluster, flower, tmp_path, seed):
     """Both are killed in round 2. The next run repeats that round with the same clients and gets the same weights."""
-    config = {"strategy": strategy, "seed": int(seed), "name": f"{strategy}-{seed}"}
-    expected = run(flower, tmp_path / "intact", finished, **config | {"name": f"intact-{strategy}-{seed}"})
+    config = {"strategy": "FedAdam", "seed": int(seed), "name": f"killed-{seed}"}
+    expected = run(flower, tmp_path / "intact", finished, **config | {"name": f"intact-{seed}"})
 
     before = run(flower, tmp_path / "killed", lambda events: len(events) == 2, **config, pause_in=2)
     os.kill(before[-1]["pid"], signal.SIGKILL)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from pathlib import Path
@@ -14,6 +15,7 @@ from tests.adapters.forked.python import python
 
 EXAMPLE = str(Path(__file__).parents[3] / "examples/keras_cnn.py")
 WAIT_S = 240.0
+pytestmark = [pytest.mark.long] * (os.environ.get("KERAS_BACKEND") == "torch")  # CI runs it on JAX.
 
 
 @pytest.mark.timeout(WAIT_S + 30)

@@ -261,6 +261,7 @@ def test_invalid_option_is_rejected_with_its_name(cluster: Cluster, options: dic
         DiLoCo(net, inner_of(net), name="bad", servers=cluster.endpoints, **{"sync_every": SYNC_EVERY, **options})
 
 
+@pytest.mark.long
 def test_the_example_learns(cluster: Cluster) -> None:
     """Two launched workers run examples/diloco_torch.py for eight rounds, and the loss falls below 2.5."""
     script = Path(__file__).parents[3] / "examples/diloco_torch.py"

@@ -77,6 +77,7 @@ def test_example_matches_torchrec_on_a_data_file(example, servers, tmp_path, mon
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.long
 def test_example_serves_during_training_and_survives_kills(tmp_path):
     """Predictions are served at step 10. A server and a worker are then killed, and the result is unchanged."""
     marker = tmp_path / "pid"

@@ -238,6 +238,7 @@ for name in ("calm", "killed"):
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.long
 def test_the_example_ends_with_the_same_weights_after_kills(servers, tmp_path):
     """The nanoGPT example is killed three times. Every printed digest equals the fault-free digest."""
     (tmp_path / "killing.py").write_text(KILLING)

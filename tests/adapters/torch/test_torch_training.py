@@ -124,15 +124,18 @@ def reference_adamw(of: Iterator[torch.nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.AdamW(of, lr=1e-3, weight_decay=0.1)
 
 
+LONG = pytest.mark.long
+
+
 @pytest.mark.parametrize("ranks", sample([2, 1], 1))
 @pytest.mark.parametrize(
     ("name", "ours", "theirs", "schedule"),
     [
         ("sgd", paramserver.sgd(0.05), lambda of: torch.optim.SGD(of, lr=0.05), False),
         ("adam", paramserver.adam(1e-3), lambda of: torch.optim.Adam(of, lr=1e-3), False),
-        ("adamw", paramserver.adamw(1e-3, weight_decay=0.1), reference_adamw, False),
         ("adamw-scheduled", paramserver.adamw(1e-3, weight_decay=0.1), reference_adamw, True),
-        ("scheduled", paramserver.adam(1e-3), lambda of: torch.optim.Adam(of, lr=1e-3), True),
+        pytest.param("adamw", paramserver.adamw(1e-3, weight_decay=0.1), reference_adamw, False, marks=LONG),
+        pytest.param("scheduled", paramserver.adam(1e-3), lambda of: torch.optim.Adam(of, lr=1e-3), True, marks=LONG),
     ],
 )
 def test_training_matches_single_process_pytorch(
@@ -254,6 +257,7 @@ def parse_output(out: str) -> tuple[dict[tuple[str, str], set[str]], set[str]]:
 
 
 @pytest.mark.timeout(400)  # Two runs can take minutes on a busy machine.
+@pytest.mark.long
 def test_example_is_bit_identical_after_a_server_and_a_worker_are_killed(cluster: Cluster) -> None:
     """A leader is killed at step 40 and a worker at step 70. The losses and the digest equal a fault-free run."""
     lines: list[str] = []
