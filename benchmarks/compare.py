@@ -89,6 +89,13 @@ def _restart() -> float:
     return 1e3 * median(measure()["stalls_s"])
 
 
+def _deployed() -> float:
+    import runpy
+
+    job = runpy.run_path(str(Path(__file__).with_name("deployed") / "job.py"))  # Older commits lack this file.
+    return float(job["measure"](job["Case"](megabytes=4, rows=20_000))["step_ms"])
+
+
 def _small_step() -> float:
     from benchmarks import small_step
 
@@ -103,6 +110,7 @@ BENCHMARKS: dict[str, Callable[[], float]] = {
     "shared-hosts": partial(_local_update, shared=True),
     "recommender": _recommender,
     "small-step": _small_step,
+    "deployed": _deployed,
     "restart": _restart,
     "failover": partial(_stall, "kill_leader", 5, "kill_leader"),
     "transfer": partial(_stall, "transfer_storm", 3, "transfer"),

@@ -16,6 +16,8 @@ from pathlib import Path
 
 from benchmarks import export, gallery, report
 from benchmarks.common.results import stored
+from benchmarks.deployed import long_job
+from benchmarks.deployed import report as deployed
 from benchmarks.faults import report as faults
 from benchmarks.faults.peers import report as peers
 from benchmarks.headline import headline
@@ -34,6 +36,8 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "headline": headline,
     "failover": faults.failover,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
+    "deployed": lambda: deployed.table(stored("deployed")),
+    "long-job": lambda: long_job.table(stored("long_job")),
     "dlrm-prefetch": lambda: dlrm.steps_table(stored("dlrm-prefetch")),
     "push-pull": lambda: push_pull.table(stored("push_pull-figures")),
     **{f"network-{name}": lambda make=make: make(stored("network")) for name, make in network.BLOCKS.items()},

@@ -16,7 +16,7 @@ from benchmarks.common import results, secured
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.processes.child import Child
 
-WARM_UP, STEPS = 20, 50
+WARM_UP, STEPS = 10, 20
 
 
 class Case(NamedTuple):

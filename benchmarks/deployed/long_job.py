@@ -67,7 +67,8 @@ def measure(case: Case, minutes: float, intervals: int, pause_s: float, model_pa
 def table(result: dict[str, Any]) -> str:
     """Return the first, the middle and the last interval. The stored result has all of them."""
     series = result["series"]
-    rows = ([series[at][key] for key in COLUMNS] for at in sorted({0, (len(series) - 1) // 2, len(series) - 1}))
+    shown = {0, (len(series) - 1) // 2, len(series) - 1}
+    rows = ([one[key] for key in COLUMNS] for at, one in enumerate(series) if at in shown)
     return markdown.sourced(markdown.grid(list(COLUMNS.values()), rows), result)
 
 

@@ -34,7 +34,11 @@ SYSTEMS = {
     "any_key": "The collection with `any_key=True`",
     "modules": "One `EmbeddingBag` per table",
 }
-SIZES = {"26": (2048, tuple(SYSTEMS)), "100": (512, ("collection", "torchrec", "prefetch"))}
+SIZES = {
+    "26": (2048, tuple(SYSTEMS)),
+    "40": (1024, ("torchrec", "prefetch")),
+    "100": (512, ("collection", "torchrec", "prefetch")),
+}
 """The batch size and the systems for each number of tables."""
 KILLED = {"kills-paramserver": "prefetch", "kills-torchrec": "torchrec"}
 WARM_UP, STEPS = 10, 40
