@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import sys
 from pathlib import Path
 
 import pytest
 
+from paramserver.lab import hosts as lab
 from paramserver.lab.cluster import PARAMSERVER, Cluster, wait_for
+from paramserver.processes.child import Child
 from paramserver.torch import Versions
 from tests.adapters.forked.python import python
 from tests.sampling import sample
@@ -64,13 +67,33 @@ def test_a_restart_uses_a_local_copy_unless_it_is_torn_suspect_or_rolled_back(tm
     assert finished(tmp_path, job) == [(0, 0), (3, 2), (5, 2), (2, 2), (2, 2)]
 
 
+@pytest.mark.skipif(bool(lab.unavailable()), reason="needs network namespaces")
 @pytest.mark.timeout(300)
-def test_two_machines_exchange_their_copies_and_use_the_files_after_losing_one(tmp_path, launch):
-    arguments = "ddp", "step", "step", "host lost"
-    first, second = (launch(f"--nnodes 2 --node-rank {rank}", *arguments) for rank in range(2))
-    wait_for(lambda: (tmp_path / "lose").exists() or not first.running, "the third start", 280)
-    second.kill()
-    assert finished(tmp_path, first, launch("--nnodes 2 --node-rank 1", *arguments)) == [(0, 0), (3, 2), (5, 2), (2, 2)]
+@pytest.mark.parametrize("case", sample([("fsdp", 0), ("ddp", 2)], 1), ids=str)
+def test_three_hosts_lose_one_and_resume_from_the_copies_on_the_others(tmp_path, case):
+    """A worker is killed first. The host then takes its launcher, its server and its disk with it."""
+    wrap, lost = case
+    (secret := tmp_path / "secret").write_text("0123456789abcdef" * 4)
+    secret.chmod(0o600)
+    with lab.Hosts(3) as hosts, contextlib.ExitStack() as stack:
+
+        def start(host, disk):
+            command = [*PARAMSERVER, "launch", "--restart-together", "--cold-restarts", "--max-restarts", "9"]
+            command += ["--hosts", ",".join(map(hosts.address, range(3))), "--node-rank", str(host)]
+            command += ["--local-servers", str(tmp_path / disk), "--secret-file", str(secret), "--", python()]
+            command += ["-m", "tests.adapters.torch.copies_job", str(tmp_path), wrap, "step", "host lost"]
+            variables = ENVIRONMENT | {"PARAMSERVER_TEST_HOST": hosts._file(host)}
+            launcher = Child(disk, hosts.command(host, command), tmp_path / f"{disk}.log", environment=variables)
+            stack.callback(launcher.kill)
+            launcher.start()
+            return launcher
+
+        launchers = [start(host, f"disk-{host}") for host in range(3)]
+        wait_for(lambda: (tmp_path / "lose").exists() or not launchers[0].running, "the second start", 280)
+        launchers[lost].kill()
+        wait_for(lambda: "was killed, so its workers" in launchers[lost].output(), "the host to be down", 60)
+        launchers[lost] = start(lost, "empty-disk")
+        assert finished(tmp_path, *launchers) == [(0, 0), (3, 2), (5, 2)]
 
 
 def test_one_process_continues_without_room_and_its_launcher_reports_an_unstored_end(tmp_path, launch):

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from paramserver.cli.launcher.memory import WorkerMemory
+from paramserver.lab.cluster import wait_for
 from paramserver.torch import Run, Versions
 from paramserver.worker.adapters.pytorch.run.job import decision, job, pacing
 from paramserver.worker.adapters.pytorch.run.job.decision import Action, Vote
@@ -101,6 +102,33 @@ def test_a_day_of_the_default_schedule_keeps_its_budget_and_a_fresh_durable_vers
     assert max(new - old for old, new in itertools.pairwise([*copies, now])) < 2 + pause_s / 0.018
 
 
+@pytest.mark.parametrize(("steps", "delay_s"), [(1, 0.0), (1, 0.1), (4, 0.1), (30, 0.02), (30, 0.0)])
+def test_sending_the_copies_to_the_next_machine_fits_into_the_same_budget(steps, delay_s):
+    """A copy pauses training for 0.01 s, and its transfer then delays `steps` steps of a second by `delay_s` each."""
+    pacer, now, sending, copies = pacing.Pacer(), 0.0, 0, 0
+    for _ in range(10_000):
+        now, sending = now + 1 + delay_s * bool(sending), max(0, sending - 1)
+        pacer.step_ended(now, None if sending else steps)
+        if pacer.local_due(now):
+            assert not sending
+            pacer.paused(now, 0.01)
+            now, sending, copies = now + 0.01, steps, copies + 1
+    assert 1 - 10_000 / now < 0.019
+    assert now / copies < 2 + max(steps * (1 + delay_s), (0.01 + steps * delay_s) / 0.018)
+
+
+def test_reserving_memory_for_the_first_copy_does_not_postpone_the_second_upload():
+    pacer = pacing.Pacer()
+    for now in (1, 2, 3):
+        pacer.step_ended(now)
+    pacer.paused(6, 0.25)
+    pacer.copied(3, 3.25, 1000, 3)
+    pacer.step_ended(7.25)
+    pacer.uploaded(5)
+    pacer.step_ended(8.25)
+    assert list(pacer.costs) == [0.25]
+
+
 @pytest.fixture
 def launcher_memory(monkeypatch):
     with contextlib.closing(WorkerMemory(1)) as memory:
@@ -123,6 +151,7 @@ def test_a_run_with_default_settings_keeps_storing_durable_versions(tmp_path, la
             net.bias.data.fill_(step + 1)
             clock.now += 10 + 2 * bool(run._job._uploads.current)
             run._job.wait()
+            wait_for(lambda: run._job._local.background_s, "the copy's check", 60, poll_s=0.001)
             durable.add(run.durable_step)
             if step == 200 or (len(durable) == 5 and step == run.durable_step + 12):
                 raise Crash

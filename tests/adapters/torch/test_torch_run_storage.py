@@ -19,8 +19,8 @@ from paramserver import errors
 from paramserver.cli.launcher.memory import WorkerMemory, forbids_restart
 from paramserver.lab.cluster import wait_for
 from paramserver.torch import Run, Versions
-from paramserver.worker.adapters.pytorch.run.job import pacing
-from paramserver.worker.adapters.pytorch.run.store import slots, watch
+from paramserver.worker.adapters.pytorch.run.job import groups, pacing
+from paramserver.worker.adapters.pytorch.run.store import local, slots, watch
 from paramserver.worker.publish.runs.storage import Storage
 from tests.adapters.torch.processes import Processes
 from tests.adapters.torch.runs import Crash, Training, train
@@ -163,6 +163,49 @@ def test_a_local_copy_is_used_only_if_it_descends_from_the_durable_version(tmp_p
     elif event in ("moved", "another storage"):
         store = shutil.move(store, tmp_path / "new") if event == "moved" else tmp_path / "new"
     assert count(store, 9, name) == expected
+
+
+def test_a_large_tensor_that_is_not_finite_spoils_no_local_copy_and_raises_at_the_next(tmp_path, copies):
+    """Such a tensor is checked in the copy, after the pause. The bytes before it misalign it there."""
+    net = torch.nn.ParameterList([torch.nn.Parameter(torch.zeros(3, dtype=torch.uint8), False), torch.zeros(1 << 17)])
+
+    def train(run):
+        for step in run.steps(9):
+            net[1].data[-1] = step + 1 if step < 4 else torch.nan
+
+    with Run("job", storage=tmp_path, net=net) as run, pytest.raises(errors.NonFinite, match="after 5 steps"):
+        train(run)
+    assert run.step == 6
+    with Run("job", storage=tmp_path, net=net) as run:
+        assert run.step == net[1][-1] == 4
+
+
+def copy_without_room_for_mirrors(storage):
+    with contextlib.closing(WorkerMemory(1)) as memory, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PARAMSERVER_MEMORY", memory.paths)
+        patch.setattr(pacing.Pacer, "local_due", lambda *_: True)
+        patch.setattr(pacing.Pacer, "due", lambda *_, **__: False)
+        patch.setattr(local.log, "warning", lambda text, *_: warnings.append(text))
+        patch.setattr(slots.Slots, "has_room", lambda _, size: size == sizes.setdefault("share", size))
+        warnings, sizes = [], {}
+        count(storage, 9, after=flush_2_and_crash_in_6)
+        return count(storage, 9), sum("after a lost machine" in one for one in warnings)
+
+
+def test_machines_without_room_for_mirrors_warn_and_keep_their_own_copies(two, tmp_path):
+    assert two.run(copy_without_room_for_mirrors, storage=str(tmp_path)) == [((5, 5), 2), ((5, 5), 0)]
+
+
+def open_as_another_release(storage):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(groups, "_RELEASE", str(dist.get_rank()))
+        count(storage, 1)
+
+
+def test_ranks_of_different_releases_raise_instead_of_hanging(two, tmp_path):
+    assert all(
+        "the release of paramserver" in one for one in two.errors(open_as_another_release, storage=str(tmp_path))
+    )
 
 
 def test_a_copy_never_overwrites_the_slot_that_is_being_uploaded_or_the_only_complete_one(memory):

@@ -206,6 +206,14 @@ class TorchGroup(WorkerGroup):
             dist.all_to_all_single(found, values.to(self._device), received, sent, self._group)
         return found
 
+    def swap(self, sent: torch.Tensor, receiver: int, received: torch.Tensor, sender: int) -> None:
+        """Send and receive at once, except for an empty tensor. On gloo, this may overlap with collective calls."""
+        group: Any = self._group
+        calls = (group.recv, received, sender), (group.send, sent, receiver)
+        with _explained():
+            for work in [call([tensor], peer, 0) for call, tensor, peer in calls if len(tensor)]:
+                work.wait()
+
     def average(self, tensor: torch.Tensor | None) -> None:
         """Replace a plain tensor with its mean over the processes."""
         if tensor is not None:

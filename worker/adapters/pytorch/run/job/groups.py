@@ -18,6 +18,8 @@ from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 _UPLOAD_TIMEOUT = timedelta(days=1)
 """One rank's upload may take far longer than another's. Each rank notices when its own upload stalls."""
+_RELEASE = "0.7"
+"""Change this when the ranks' collective calls change, because ranks with different calls would hang."""
 
 
 def create(
@@ -38,7 +40,7 @@ def create(
         if dist.get_backend() == "paramserver":
             raise InvalidArgument("Run does not work with the paramserver backend", "use nccl or gloo")
         world = TorchGroup(dist.group.WORLD)
-        world.agree("Run", settings, timeout)
+        world.agree("Run", {"the release of paramserver": _RELEASE, **settings}, timeout)
         script = internals.timeout_of(dist.group.WORLD)
         added = _interface(world, servers, timeout)
         os.environ.update(added)

@@ -177,7 +177,7 @@ class Job:
                 self.ballots.count()
                 self._store_and_wait(step, position, Vote())
                 self._probe.reach(step)
-        self._pacer.step_ended(now := time.monotonic())
+        self._pacer.step_ended(now := time.monotonic(), self._local.background_s)
         previous, scheduled = self.ballots.count(), is_scheduled(step, self._copied, self._every)
         if previous.step and not previous.uploading:
             self._uploads.collect()
@@ -231,9 +231,9 @@ class Job:
             return
         self._local.wait()
         began = time.monotonic()
-        share = self._copier.capture(step)
+        share = self._copier.capture(step, durable=durable)
         self.pause_s = time.monotonic() - began
-        self._pacer.paused(began, self.pause_s - self._local.reserve_s)
+        self._pacer.paused(began + self._local.reserve_s, self.pause_s - self._local.reserve_s)
         if share is None:
             return
         draft = replace(
@@ -243,7 +243,8 @@ class Job:
             self._local.seal(share, draft.manifest, draft.following)
         if durable:
             self._copied = step
-            self._pacer.copied(began, self.pause_s, share.division.blocks[-1].stop * share.division.block_bytes)
+            size = share.division.blocks[-1].stop * share.division.block_bytes
+            self._pacer.copied(began, self.pause_s, size, self._local.reserve_s)
             self._uploads.begin(draft)
 
     def _store_and_wait(self, step: int, position: Mapping[str, Any], votes: Vote) -> None:

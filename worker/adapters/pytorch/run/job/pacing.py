@@ -22,7 +22,7 @@ Its allocation may be shorter than the interval, and may end without a warning. 
 """
 REPLICAS = 3
 _DAY_S = 86_400
-_SAMPLES = 5
+_SAMPLES, _NEGLIGIBLE = 5, 0.002
 
 
 class Pacer:
@@ -35,8 +35,12 @@ class Pacer:
         """`servers` is the number of servers if they store the versions. `machines` write them to files otherwise."""
         self._bytes_per_s = BYTES_PER_DAY / _DAY_S * max(1.0, servers / REPLICAS if servers else machines)
         self.pauses: deque[float] = deque(maxlen=_SAMPLES)
-        """How long the last copies interrupted training."""
+        """How long the last copies interrupted training, plus the delay from checking and sending them."""
         self._paused_at = 0.0
+        self._steps: int | None = None
+        """The number of steps since the last copy, until its work in the background has ended."""
+        self._in_a_row = 0
+        """The number of copies since the last step without such work, which is needed to measure their delay."""
         self._quiet: deque[float] = deque(maxlen=4 * _SAMPLES)
         """The durations of recent steps without an upload."""
         self._busy: list[float] | None = None
@@ -58,8 +62,17 @@ class Pacer:
         self.costs.extend(costs)
         self.pauses.extend(pauses)
 
-    def step_ended(self, now: float) -> None:
-        if self._last is not None:
+    def step_ended(self, now: float, background_s: float | None = 0.0) -> None:
+        """`background_s` is how long the last copy was checked and sent to the next machine, or None until then."""
+        if self._steps is None or (background_s is not None and background_s <= _NEGLIGIBLE * (now - self._paused_at)):
+            self._steps, self._in_a_row = None, 0
+        elif background_s is None:
+            self._steps += 1
+        else:
+            usual = (self._steps + 1) * statistics.median(self._quiet or [math.inf])
+            self.pauses[-1] += min(max(0.0, now - self._paused_at - usual - self.pauses[-1]), background_s)
+            self._steps = None
+        if self._last is not None and (self._busy is not None or not self._in_a_row):
             (self._quiet if self._busy is None else self._busy).append(now - self._last)
         self._last = now
         if self._settling is not None and self._quiet:
@@ -70,11 +83,12 @@ class Pacer:
 
     def paused(self, now: float, pause_s: float) -> None:
         """Note any copy, whether or not it is uploaded."""
-        self._paused_at = now
+        self._paused_at, self._steps, self._in_a_row = now, 0, self._in_a_row + 1
         self.pauses.append(pause_s)
 
-    def copied(self, now: float, pause_s: float, size: int) -> None:
-        """Note a copy whose upload begins."""
+    def copied(self, now: float, pause_s: float, size: int, reserve_s: float = 0) -> None:
+        """Note a copy whose upload begins. `reserve_s` of its pause went to new memory, which is needed only once."""
+        pause_s, self._last = pause_s - reserve_s, self._last and self._last + reserve_s
         self._copied_at, self._pause_s, self._size, self._busy = now, pause_s, size, []
 
     def uploaded(self, seconds: float | None) -> None:
@@ -108,7 +122,8 @@ class Pacer:
         return now - self._copied_at >= interval
 
     def local_due(self, now: float) -> bool:
-        return now - self._paused_at >= self._interval(now, self._pause()) / LOCAL_PART
+        ready = self._steps is None and self._in_a_row < _SAMPLES
+        return ready and now - self._paused_at >= self._interval(now, self._pause()) / LOCAL_PART
 
     def _pause(self) -> float:
         # The first copy competes with the job's start, so its pause would postpone the second for too long.

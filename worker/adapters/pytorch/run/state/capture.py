@@ -1,7 +1,8 @@
 """Copies a rank's share of the state into host memory, between two iterations (J3 boundary-capture).
 
 The ranks fingerprint their tensors and exchange the fingerprints. This shows which tensors they have in common, and
-whether replicas of a parameter have diverged (J4 good-versions).
+whether replicas of a parameter have diverged (J4 good-versions). Large CPU tensors of a local copy are checked for
+non-finite values in the copy, while training continues.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import math
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
@@ -31,6 +33,7 @@ Memory = Callable[[int, int, "torch.device | None"], "torch.Tensor | None"]
 """Returns memory for a share, given its size, the largest rank's size, and the GPU. None skips the copy."""
 
 _KEPT = "nothing was stored, and the previous version is kept"
+_LARGE_BYTES = 1 << 18
 
 
 def _on_host(vectors: Mapping[K, torch.Tensor]) -> dict[K, torch.Tensor]:
@@ -73,6 +76,8 @@ class Captured:
     objects: list[dict[str, str]]
     weights: list[str]
     """The result of `Copier.weights` on each rank."""
+    is_finite: Callable[[], bool]
+    """Makes the checks that the capture of a local copy has left out. If they fail, the next capture raises."""
 
 
 class Copier:
@@ -89,10 +94,11 @@ class Copier:
         buffers = {(name, path): tensor for name, one in modules.items() for path, tensor in _untrained(one).items()}
         self._exempt = set(_non_finite(buffers))
         """The tensors that were not finite from the start, such as an attention mask."""
+        self._invalid: NonFinite | None = None
 
-    def capture(self, step: int) -> Captured | None:
+    def capture(self, step: int, *, durable: bool = True) -> Captured | None:
         """Copy the share. All ranks must call this together, and all raise if the state of any rank is invalid."""
-        return self._capture(step, self._group, self._memory)
+        return self._capture(step, self._group, self._memory, durable=durable)
 
     def capture_aside(self, step: int, group: WorkerGroup) -> Captured:
         """Copy the state of `group`, which may be this rank alone, into new memory."""
@@ -114,7 +120,7 @@ class Copier:
         return digest([plain_data.dumps([*blobs, *values], "the weights", sys.maxsize)]).hex()
 
     @torch.no_grad()
-    def _capture(self, step: int, group: WorkerGroup, memory: Memory) -> Captured | None:
+    def _capture(self, step: int, group: WorkerGroup, memory: Memory, *, durable: bool = True) -> Captured | None:
         guarded: dict[str, tuple[str, str]] = {}
         blobs: dict[str, torch.Tensor] = {}
         for one in self._objects.values():
@@ -122,9 +128,20 @@ class Copier:
         reports = group.collect(lambda: self._report(blobs, guarded))
         division, rank = Division([one["sizes"] for one in reports]), group.index
         # Of the ranks that hold a tensor, only the one that copies its beginning checks it.
-        own = (one.blob for one in division.pieces[rank] if not one.start and one.blob in guarded)
-        group.collect(lambda: _check_finite({guarded[blob]: blobs[blob] for blob in own}, step))
-        _check_replicas([one["replicas"] for one in reports], step)
+        own = {one.blob: one for one in division.pieces[rank] if not one.start and one.blob in guarded}
+        diverged = _divergence([one["replicas"] for one in reports], step)
+        large = (one for one in own.values() if one.size == blobs[one.blob].nbytes >= _LARGE_BYTES)
+        later = set() if durable or diverged else {one for one in large if blobs[one.blob].is_cpu}
+
+        def check() -> None:
+            if self._invalid is not None and group is self._group:
+                invalid, self._invalid = self._invalid, None
+                raise invalid
+            _check_finite({guarded[blob]: blobs[blob] for blob, one in own.items() if one not in later}, step)
+
+        group.collect(check)
+        if diverged:
+            raise diverged
         gpus = {one.device for one in blobs.values() if one.device.type == "cuda"}
         sizes = [len(one) * division.block_bytes for one in division.blocks]
         if (share := memory(sizes[rank], max(sizes), next(iter(gpus), None))) is None:
@@ -135,9 +152,16 @@ class Copier:
             source = bytes_of(blobs[blob])[start : start + size]
             share[offset : offset + size].copy_(source, non_blocking=source.device in gpus)
         events = [torch.cuda.current_stream(gpu).record_event(torch.cuda.Event(blocking=True)) for gpu in gpus]
-        return Captured(
-            share.numpy(), events, division, *([one[key] for one in reports] for key in ("objects", "weights"))
-        )
+        data, objects, weights = share.numpy(), [one["objects"] for one in reports], [one["weights"] for one in reports]
+        copies = {guarded[key]: torch.frombuffer(data[at : at + n], dtype=blobs[key].dtype) for key, _, n, at in later}
+        return Captured(data, events, division, objects, weights, partial(self._is_finite, copies, step))
+
+    def _is_finite(self, tensors: Mapping[tuple[str, str], torch.Tensor], step: int) -> bool:
+        try:
+            _check_finite(tensors, step)
+        except NonFinite as error:
+            self._invalid = error
+        return self._invalid is None
 
     @torch.no_grad()
     def check(self) -> None:
@@ -221,14 +245,15 @@ def _check_finite(tensors: Mapping[tuple[str, str], torch.Tensor], step: int) ->
         raise NonFinite(cause, _KEPT, tensor=path, step=step)
 
 
-def _check_replicas(ranks: Sequence[Mapping[str, str]], step: int) -> None:
+def _divergence(ranks: Sequence[Mapping[str, str]], step: int) -> FailedPrecondition | None:
     seen: dict[str, tuple[int, str]] = {}
     for rank, replicas in enumerate(ranks):
         for part, blob in replicas.items():
             first, expected = seen.setdefault(part, (rank, blob))
             if blob != expected:
                 tensor = part.partition("\0")[0]
-                raise FailedPrecondition(
+                return FailedPrecondition(
                     f"ranks {first} and {rank} have diverged: {tensor} differs after {step} steps",
                     f"{_KEPT}; check that every rank calls the DDP or FSDP2 module, and makes the same updates",
                 )
+    return None

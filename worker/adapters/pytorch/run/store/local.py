@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
+import resource
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -12,6 +14,7 @@ import torch
 
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.adapters.pytorch.run.state.capture import Captured
+from paramserver.worker.adapters.pytorch.run.store.places import MIRROR_START
 from paramserver.worker.adapters.pytorch.run.store.slots import Buffer, SlotReader, Slots
 from paramserver.worker.publish.runs.manifest import Manifest
 
@@ -21,7 +24,7 @@ log = logging.getLogger("paramserver")
 class LocalCopies:
     """The memory for this rank's share: the launcher's two slots if all ranks have them, and else a private buffer.
 
-    All ranks must create it together, and call `find` and `memory` together.
+    All ranks must create it together, and call `find`, `memory` and `seal` together.
 
     Args:
         job: Identifies this start of the job. Its versions have this value in their position.
@@ -34,14 +37,16 @@ class LocalCopies:
     ) -> None:
         self._group, self._name, self._step = group, name, durable.step if durable else 0
         self._origin = {"job": job, "lineage": lineage, "base": durable.position.get("job") if durable else None}
-        self._private, self._reserved, self._on_trial = Buffer(), 0, False
+        self._private, self._reserved, self._on_trial, self._numbers = Buffer(), 0, False, itertools.count()
         self.reserve_s = 0.0
         """How long the last copy waited for new memory, which later copies do not need."""
         self.slots: Slots | None = None
         with contextlib.suppress(OSError):
             self.slots = Slots() if wanted else None
-        if not all(group.collect(lambda: self.slots is not None)):
+        if not all(workers := group.collect(lambda: self.slots.workers if self.slots else 0)):
             self.close()
+        self._distance = max(workers) if max(workers) < group.size else 0
+        """How many ranks ahead this rank's mirror is, which is on the next machine. 0 means that there is none."""
 
     def find(self) -> SlotReader | None:
         """Open the newest local copy that continues the newest durable version."""
@@ -53,7 +58,7 @@ class LocalCopies:
                 continues and record["lineage"] == self._origin["lineage"] and record["manifest"]["step"] > self._step
             )
 
-        reader = self.slots.find(self._group, usable) if self.slots else None
+        reader = self.slots.find(self._group, self._distance, usable) if self.slots else None
         self._on_trial = reader is not None
         return reader
 
@@ -67,8 +72,12 @@ class LocalCopies:
             self._on_trial = False
             self.slots.mark(on_trial=False)
 
+    @property
+    def background_s(self) -> float | None:
+        return self.slots.background_s if self.slots else 0.0
+
     def wait(self) -> None:
-        """Wait until the last copy is complete. Call this before a capture, whose collective calls then prove it."""
+        """Wait for the last copy and its mirror. Call this before a capture, whose collective calls then prove it."""
         if self.slots is not None:
             self.slots.join()
 
@@ -99,29 +108,35 @@ class LocalCopies:
                 self.slots = None
                 slots.close(free=True)
                 return self._private.memory(size, gpu)
+            allowed = not 0 <= resource.getrlimit(resource.RLIMIT_FSIZE)[0] < 2 * MIRROR_START
+            if self._distance and not all(self._group.collect(lambda: allowed and slots.has_room(2 * largest))):
+                self._distance = 0
+                if self._group.leads:
+                    message = "run %r needs memory for four copies of %d MB per rank, and `ulimit -f unlimited`; "
+                    message += "after a lost machine, it will therefore resume from its last durable version"
+                    log.warning(message, self._name, largest // 10**6)
             self._reserved = largest
             slots.prepare(size)
         return buffer.memory(size, gpu)
 
     def seal(self, share: Captured, manifest: Manifest, following: Callable[[], Any] | None) -> None:
-        """Make the last copy usable after a restart, once it has arrived."""
+        """Make the last copy usable after a restart, once it has arrived, and send it to the next machine."""
         if self.slots is None:
             return
         rank, first = (self._group.index, self._group.size), share.division.blocks[self._group.index].start
-        position = dict(manifest.position)  # An upload adds to it.
+        position, number = dict(manifest.position), next(self._numbers)  # An upload adds to the position.
 
         def record() -> dict[str, Any]:
-            for event in share.events:
-                event.synchronize()
             fields = {name: getattr(manifest, name) for name in manifest.__slots__} | {"position": position}
             return self._origin | {
                 "manifest": fields,
+                "number": number,
                 "rank": rank,
                 "first": first,
                 "following": following and following(),
             }
 
-        self.slots.seal(share.data.size, record)
+        self.slots.seal(share, record, self._group, self._distance)
 
     def set_uploading(self, uploading: bool) -> None:
         """Protect the last copy from being overwritten, or end that."""

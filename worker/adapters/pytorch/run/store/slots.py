@@ -1,7 +1,7 @@
 """Keeps copies of this rank's share in the launcher's memory, and finds them after a restart (J13 local-copies).
 
-Each rank has two *slots*, which it fills in turn. An upload reads from a slot too. A slot holds a header, the share,
-and a record with the manifest. The header is cleared first and written last, so a slot is complete or empty.
+Each rank has two *slots*, which it fills in turn. An upload reads from a slot too. A slot is a file with two
+`places`: one for this rank's share, and one for the mirror of the same copy from the previous machine.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import json
 import mmap
 import os
 import re
-import struct
 import threading
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,8 @@ import numpy as np
 import torch
 
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
+from paramserver.worker.adapters.pytorch.run.state.capture import Captured
+from paramserver.worker.adapters.pytorch.run.store.places import START, Place, Transfer
 from paramserver.worker.api import plain_data
 from paramserver.worker.environment import FINAL_NOTE, LOCAL_RANK, MEMORY
 from paramserver.worker.publish.contents import Bytes
@@ -29,9 +31,6 @@ from paramserver.worker.publish.runs.manifest import Manifest
 from paramserver.worker.publish.runs.reader import BATCH_BLOCKS, Blobs, RunReader
 
 SLOTS = 2
-_HEADER = struct.Struct("<QQ?")
-"""The size of the share, the size of the record, and whether a restart from this copy has not completed a step yet."""
-_START = mmap.ALLOCATIONGRANULARITY
 _ROOM = 1 << 20
 """Shares grow a little from version to version, for example with a list of losses."""
 _GROUPS, _OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
@@ -95,10 +94,10 @@ class Buffer:
     def _allocate(self, size: int, gpu: torch.device | None) -> torch.Tensor:
         shared = self.descriptor >= 0
         if shared:
-            os.posix_fallocate(self.descriptor, 0, _START + size)  # Touching a page without room would be SIGBUS.
+            os.posix_fallocate(self.descriptor, 0, START + size)  # Touching a page without room would be SIGBUS.
         # A fork would copy private memory that is page-locked, or detach it from the GPU.
         flags = (mmap.MAP_SHARED if shared or gpu else mmap.MAP_PRIVATE) | getattr(mmap, "MAP_POPULATE", 0)
-        return torch.frombuffer(mmap.mmap(self.descriptor, size, flags, offset=_START * shared), dtype=torch.uint8)
+        return torch.frombuffer(mmap.mmap(self.descriptor, size, flags, offset=START * shared), dtype=torch.uint8)
 
     def _lock(self, tensor: torch.Tensor, gpu: torch.device) -> None:
         # PyTorch's own page-locked memory cannot be shared, and its size is rounded up to a power of two.
@@ -139,73 +138,117 @@ class Slots:
             fcntl.flock(self.buffers[0].descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             stack.callback(fcntl.flock, self.buffers[0].descriptor, fcntl.LOCK_UN)  # Forked loaders share the lock.
             self._files = stack.pop_all()
+        self._own = [Place(one.descriptor) for one in self.buffers]
+        self._mirrors, self.workers = [one.mirror() for one in self._own], len(self._machine) // SLOTS
         self.newest = 0
         """The slot with the newest copy that is complete on all ranks."""
         self.uploading: int | None = None
         self.share_bytes = 0
         """The size of this rank's share in the copy that `find` has opened."""
+        self.background_s: float | None = 0.0
+        """How long it took to check the last copy and to send it, or None until that has ended."""
         self._background: list[threading.Thread] = []
 
     def has_room(self, size: int) -> bool:
-        needed = sum(max(0, size - os.fstat(one).st_size) for one in self._machine)
+        needed = sum(max(0, size - 512 * os.fstat(one).st_blocks) for one in self._machine)
         return needed <= _ROOM or needed < 0.8 * available_bytes()
 
     def next(self) -> int:
         """Empty a slot, and return its index. The other slot has a complete copy, or is being uploaded."""
         self.join()
         self.newest = 1 - (self.newest if self.uploading is None else self.uploading)
-        os.pwrite(self.buffers[self.newest].descriptor, bytes(_HEADER.size), 0)
+        self._own[self.newest].write_header()
+        self.background_s = 0.0
         return self.newest
 
     def prepare(self, size: int) -> None:
         """Reserve both slots in the background, because the first write to a page is slow."""
         self._start(lambda: [one.memory(size, None) for one in self.buffers if not one.locked])
 
-    def seal(self, size: int, record: Callable[[], Mapping[str, Any]]) -> None:
-        """Complete the newest slot in the background. `record` returns when the copy has finished."""
-        descriptor = self.buffers[self.newest].descriptor
+    def seal(self, share: Captured, record: Callable[[], Mapping[str, Any]], group: TorchGroup, distance: int) -> None:
+        """Complete the newest slot in the background. `record` may wait for the next step.
+
+        Also send it to the rank that is `distance` ranks ahead, unless that is 0. All ranks must call this together.
+        """
+        own, size, self.background_s = self._own[self.newest], share.data.size, None
+        ahead, behind = _neighbors(group, distance)
+        mirror = Transfer(group, own, ahead, own.mirror(), behind) if distance else None
 
         def write() -> None:
             text = json.dumps(record()).encode()
-            if os.pwrite(descriptor, text, _START + size) == len(text):
-                os.pwrite(descriptor, _HEADER.pack(size, len(text), False), 0)
+            if os.pwrite(own.descriptor, text, START + size) == len(text):
+                own.write_header(size, len(text))
 
-        self._start(write)
+        def send() -> None:
+            began = time.monotonic()
+            try:
+                for event in share.events:
+                    event.synchronize()
+                    began = time.monotonic()
+                writer = self._start(write) if share.is_finite() else None
+                received = mirror.shares(size) if mirror else None
+            finally:
+                self.background_s = time.monotonic() - began
+            if writer:
+                writer.join()
+            if mirror:
+                mirror.records(received)
 
-    def _start(self, work: Callable[[], object]) -> None:
+        self._start(send)
+
+    def _start(self, work: Callable[[], object]) -> threading.Thread:
         def run() -> None:
-            with contextlib.suppress(OSError):  # The next copy reports a lack of memory.
+            # The next copy reports a lack of memory, and the next vote reports that a rank has exited.
+            with contextlib.suppress(OSError, RuntimeError):
                 work()
 
-        self._background.append(threading.Thread(target=run, name="paramserver-run-slots", daemon=True))
-        self._background[-1].start()
-
-    @property
-    def busy(self) -> bool:
-        return any(one.is_alive() for one in self._background)
+        (thread := threading.Thread(target=run, name="paramserver-run-slots", daemon=True)).start()
+        self._background.append(thread)
+        return thread
 
     def join(self) -> None:
         while self._background:
             self._background.pop().join()
 
-    def find(self, group: TorchGroup, usable: Callable[[Mapping[str, Any]], bool]) -> SlotReader | None:
-        """Open the newest usable copy that is complete on all ranks. All ranks must call this together."""
-        records = {one: record for one in self._machine if (record := _record(one)) and usable(record)}
-        own = {(one["manifest"]["step"], one["job"]): at for at, buffer in enumerate(self.buffers)
-               if (one := records.get(buffer.descriptor)) and one["rank"] == (group.index, group.size)}  # fmt: skip
-        if not (common := set.intersection(*group.collect(lambda: set(own)))):
+    def find(self, group: TorchGroup, distance: int, usable: Callable[[Mapping[str, Any]], bool]) -> SlotReader | None:
+        """Open the newest usable copy of which every share exists. All ranks must call this together.
+
+        A rank that lacks its share fetches the mirror from the rank that is `distance` ranks ahead.
+        """
+        ahead, behind = _neighbors(group, distance)
+        records = {one: record for one in (*self._own, *self._mirrors) if (record := one.record()) and usable(record)}
+        own, mirrored = (
+            {one["key"]: at for at, place in enumerate(places) if (one := records.get(place)) and one["rank"] == rank}
+            for places, rank in ((self._own, [group.index, group.size]), (self._mirrors, [behind, group.size]))
+        )
+        suspect = {one["key"] for one in records.values() if one["on_trial"]}
+        size = max((one["size"] for one in records.values()), default=0)
+        reports = group.collect(lambda: (set(own), set(mirrored), suspect, size))
+        held, spare, suspects, sizes = zip(*reports, strict=True)
+        existing = (one | spare[(rank + distance) % group.size] for rank, one in enumerate(held))
+        if not (complete := set.intersection(*existing).difference(*suspects)):
             return None
-        self.newest = own[max(common)]
-        same = {at: one for at, one in records.items() if (one["manifest"]["step"], one["job"]) == max(common)}
-        following = group.collect(lambda: same[self.buffers[self.newest].descriptor]["following"])
-        self.share_bytes = same[self.buffers[self.newest].descriptor]["size"]
+        key = max(complete)
+        self.newest = own.get(key, mirrored.get(key, 0))
+        place = self._own[self.newest]
+        if any(key not in one for one in held):
+            if not all(group.collect(lambda: key in own or self.has_room(max(sizes)))):
+                return None
+            source = None if key in held[behind] else self._mirrors[mirrored[key]]
+            fetch = Transfer(group, source, behind, None if key in own else place, ahead)
+            fetch.records(fetch.shares(source.read_header()[0] if source else 0))
+            if not all(group.collect(lambda: (place.record() or {}).get("key") == key)):
+                return None
+        same = {at: one for at in self._machine if (one := Place(at).record()) and one["key"] == key}
+        following = group.collect(lambda: same[place.descriptor]["following"])
+        self.share_bytes = same[place.descriptor]["size"]
         self.mark(on_trial=True)
         return SlotReader(same, following, group)
 
     def mark(self, *, on_trial: bool) -> None:
-        """While a copy is on trial, no restart uses this rank's slots, because the copy may have caused the failure."""
-        for one in self.buffers:
-            os.pwrite(one.descriptor, bytes([on_trial]), _HEADER.size - 1)
+        """While a copy is on trial, no restart uses this rank's copies, because it may have caused the failure."""
+        for one in (*self._own, *self._mirrors):
+            one.mark(on_trial=on_trial)
 
     def close(self, *, free: bool = False) -> None:
         self.join()
@@ -216,12 +259,8 @@ class Slots:
         self._files.close()
 
 
-def _record(descriptor: int) -> dict[str, Any] | None:
-    with contextlib.suppress(struct.error, ValueError):
-        size, length, on_trial = _HEADER.unpack(os.pread(descriptor, _HEADER.size, 0))
-        record = json.loads(os.pread(descriptor, length, _START + size))
-        return None if on_trial else record | {"size": size, "rank": tuple(record["rank"])}
-    return None
+def _neighbors(group: TorchGroup, distance: int) -> tuple[int, int]:
+    return (group.index + distance) % group.size, (group.index - distance) % group.size
 
 
 class SlotReader(RunReader):
@@ -234,7 +273,7 @@ class SlotReader(RunReader):
         for descriptor, record in records.items():
             self.manifest = Manifest.of(record["manifest"])
             if size := record["size"]:
-                data = np.frombuffer(mmap.mmap(descriptor, size, offset=_START, access=mmap.ACCESS_READ), np.uint8)
+                data = np.frombuffer(mmap.mmap(descriptor, size, offset=START, access=mmap.ACCESS_READ), np.uint8)
                 self._blocks.update(enumerate(data.reshape(-1, self.manifest.block_bytes), record["first"]))
             if record["rank"][0] == group.index:
                 self._own = range(record["first"], record["first"] + size // self.manifest.block_bytes)
