@@ -11,7 +11,7 @@ from benchmarks.tables import dlrm
 def headline() -> str:
     """Return what failures cost a large job, and the speed of smaller jobs compared with other systems."""
     large = [row[:3] for row in run.large_rows(stored("run"))]
-    calm, killed = (run.ratio(stored("run")["rows"]["gpt"], "run", phase) for phase in run.PHASES)
+    calm, killed = (run.ratio(stored("run_small")["rows"]["gpt"], "run", phase) for phase in run.PHASES)
     torchrec = dlrm.speed(stored("dlrm-prefetch")["26"], "prefetch", "torchrec")
     head = ("[1.5 GB of state](docs/benchmarks/run.md#a-large-job)", "Speed without faults", "Cost of a kill (worst)")
     lines = [

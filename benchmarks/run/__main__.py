@@ -5,15 +5,14 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+from functools import partial
 from importlib import metadata
 from pathlib import Path
 
 from benchmarks.common import machine, results
 from benchmarks.run import run_size, speed
 
-ROWS = {"gpt": speed.gpt, "hosts": speed.on_hosts} | run_size.ROWS
-ON_SERVERS = ("hosts",)
-"""These jobs store their versions on the servers, and the others in files."""
+ROWS = {"gpt": speed.gpt} | {name: partial(run_size.measure, settings=one) for name, one in run_size.ROWS.items()}
 STORED = Path(__file__).resolve().parents[1] / "results" / "run.json"
 
 
@@ -25,7 +24,7 @@ def main() -> None:
     arguments = parser.parse_args()
     context = {"machine": machine.machine(), "versions": machine.versions() | {"torch": metadata.version("torch")}}
     for name in arguments.only:
-        out = arguments.out or (STORED.with_stem("run_servers") if name in ON_SERVERS else STORED)
+        out = arguments.out or (STORED.with_stem("run_small") if name == "gpt" else STORED)
         rows = json.loads(out.read_text())["rows"] if out.exists() else {}
         for number in arguments.rounds:
             print(f"running {name}, round {number}", file=sys.stderr, flush=True)

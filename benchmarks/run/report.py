@@ -8,9 +8,14 @@ from typing import Any
 from benchmarks.common.markdown import grid, source
 
 PHASES = ("no faults", "with kills")
-TIME_SHARE, STEP_S = 0.02, 1.0
 SYSTEMS = {"ddp": "torchrun, `torch.save`", "run": "Our launcher, `Run`", "dcp": "Our launcher, `async_save`"}
-_SIZE_KEYS = ("megabytes", "speed", "longest_step_s", "sigterm_s", "write_s", "copies_bytes", "servers_bytes")
+LARGE = {"three_hosts": "`Run`", "three_hosts_async_save": "`async_save`, persistent stager"}
+LARGE_HEAD = (
+    "On three hosts",
+    "Speed without faults",
+    "Killed worker: mean cost (worst)",
+    "Lost host: mean cost (worst)",
+)
 
 
 def ratio(rounds: dict[str, Any], system: str, phase: str) -> float:
@@ -49,45 +54,53 @@ def speed(result: dict[str, Any], job: str) -> str:
     return "\n".join([*grid(header, cells), "", costs, "", source(result)])
 
 
-def _all(rounds: dict[str, Any], key: str) -> list[float]:
-    return [value for one in rounds.values() for value in one[key]]
+def _rounds(result: dict[str, Any], row: str) -> list[dict[str, Any]]:
+    return list(result["rows"].get(row, {}).values())
 
 
-def large_rows(result: dict[str, Any]) -> list[list[str]]:
-    """Return each system with its speed, the cost of a kill, and the numbers of runs and kills."""
+def _failures(rounds: list[dict[str, Any]], kind: str, key: str, unit: str = " s") -> str | None:
+    values = [failure[key] for one in rounds for failure in one.get(kind, ())]
+    return f"{fmean(values):.1f}{unit} ({max(values):.0f}{unit})" if values else None
 
-    def row(system: str, rate: float, mean_s: float, worst_s: float, samples: str = "") -> list[str]:
-        return [system, f"{rate:.3f}", f"{mean_s:.0f} s ({worst_s:.0f} s)", samples]
 
-    def measured(system: str, rounds: dict[str, Any]) -> list[str]:
-        kills, rate = _all(rounds, "kill_s"), fmean(one["speed"] for one in rounds.values())
-        return row(system, rate, fmean(kills), max(kills), f"{len(rounds)}, {len(kills)}")
+def _large_speed(rounds: list[dict[str, Any]]) -> str | None:
+    return f"{fmean(one['speed'] for one in rounds):.3f}" if rounds else None
 
-    peer = result["rows"]["run_size_async_save"]
-    every, restart_s = peer["0"]["every"], fmean(_all(peer, "restart_s"))
-    interval = round(every * fmean(1 / one["speed"] - 1 for one in peer.values()) / TIME_SHARE)
-    cheap = f"`async_save` every {interval} steps, calculated"
+
+def large_rows(result: dict[str, Any]) -> list[list[str | None]]:
+    """Return the cells for `LARGE_HEAD`. A cell that has not been measured is None."""
+    systems = {label: _rounds(result, row) for row, label in LARGE.items()}
     return [
-        measured("`Run`", result["rows"]["run_size"]),
-        measured(f"`async_save` every {every} steps", peer),
-        row(cheap, 1 - TIME_SHARE, restart_s + interval / 2, restart_s + interval),
+        [label, _large_speed(rounds), *(_failures(rounds, kind, "cost_s") for kind in ("worker", "host"))]
+        for label, rounds in systems.items()
     ]
 
 
+def _column(rounds: list[dict[str, Any]]) -> dict[str, str | None]:
+    def middle(key: str, text: str, unit: float = 1) -> str | None:
+        values = [one[key] / unit for one in rounds if key in one]
+        return text.format(median(values)) if values else None
+
+    counts = [len(rounds), *(sum(len(one.get(kind, ())) for one in rounds) for kind in ("worker", "host"))]
+    cells = {
+        "Runs, killed workers, lost hosts": ", ".join(map(str, counts)),
+        "Speed without faults": _large_speed(rounds),
+        "Pause for a copy": middle("pause_s", "{:.2f} s"),
+        "Steps between copies": middle("interval", "{:.0f}"),
+    }
+    for kind, name in ("worker", "Killed worker"), ("host", "Lost host"):
+        cells[f"{name}: cost"] = _failures(rounds, kind, "cost_s")
+        cells[f"{name}: time to restart"] = _failures(rounds, kind, "restart_s")
+        cells[f"{name}: steps repeated"] = _failures(rounds, kind, "repeated", "")
+    return cells | {
+        "Launchers' memory, in total": middle("copies_bytes", "{:.1f} GB", 1e9),
+        "SIGTERM until the step is durable": middle("sigterm_s", "{:.1f} s"),
+        "Plain write and fsync of the state": middle("write_s", "{:.1f} s"),
+    }
+
+
 def large(result: dict[str, Any]) -> str:
-    table = grid(["System", "Speed", "Cost of a kill (worst)", "Runs, kills"], large_rows(result))
-    first_s = fmean(one["kill_s"][0] for one in result["rows"]["run_size"].values())
-    return "\n".join([*table, "", f"The first kill of a run costs `Run` {first_s:.0f} s on average."])
-
-
-def sizes(result: dict[str, Any]) -> str:
-    """Return how the costs of `Run` grow with the state."""
-    cells = []
-    for rounds in (result["rows"][f"run_size{name}"] for name in ("_300", "", "_3000")):
-        middle = {key: median(one[key] for one in rounds.values()) for key in _SIZE_KEYS}
-        row = [f"{middle['megabytes']:,.0f} MB", str(len(rounds)), f"{middle['speed']:.3f}"]
-        row.append(f"{middle['longest_step_s'] - STEP_S:.2f} s")
-        row += [f"{median(_all(rounds, 'restart_s')):.1f} s", "{sigterm_s:.1f} s ({write_s:.1f} s)".format(**middle)]
-        cells.append(row + [f"{middle[key] / 1e9:.2f} GB" for key in ("copies_bytes", "servers_bytes")])
-    header = ["State", "Runs", "Speed", "Longest pause", "Restart", "SIGTERM (plain write)", "Local copies", "Servers"]
-    return "\n".join([*grid(header, cells), "", source(result)])
+    columns = [_column(_rounds(result, row)) for row in ("one_machine", *LARGE)]
+    head = ["", "`Run`, one machine", "`Run`, three hosts", "`async_save`, three hosts"]
+    table = grid(head, ([name, *(one[name] for one in columns)] for name in columns[0]))
+    return "\n".join([*table, "", source(result) if result["rows"] else "This release has not been measured yet."])

@@ -10,10 +10,9 @@ from typing import Any
 from benchmarks.recipe import failures
 from benchmarks.recipe.goodput import WARM_UP_STEPS, Size, analyze, run_with_kills
 from benchmarks.recipe.jobs import TIMEOUT_S, Job, started
-from benchmarks.recipe.settings import HOSTS, MBIT, Settings
+from benchmarks.recipe.settings import Settings
 from benchmarks.recipe.summary import rounded, summary
 from paramserver.lab.cluster import wait_for
-from paramserver.lab.hosts import Hosts
 
 SIZE = Size(period_s=30, kills=2)
 WITHOUT_FAULTS_S = 30
@@ -32,8 +31,8 @@ def _without_faults(job: Job) -> dict[str, Any]:
     }
 
 
-def _measure(settings: Settings, seed: int, hosts: Hosts | None) -> dict[str, Any]:
-    with started(settings, hosts) as job:
+def _measure(settings: Settings, seed: int) -> dict[str, Any]:
+    with started(settings) as job:
         job.await_step(WARM_UP_STEPS)
         if settings.system != "ddp":
             wait_for(lambda: job.output().count("has a standby") >= settings.workers, "the standbys", TIMEOUT_S)
@@ -51,15 +50,10 @@ def _measure(settings: Settings, seed: int, hosts: Hosts | None) -> dict[str, An
     return result | rates | overrides | {"interval": settings.interval}
 
 
-def _round(settings: Settings, intervals: dict[Any, int], number: int, hosts: Hosts | None = None) -> dict[str, Any]:
+def _round(settings: Settings, intervals: dict[Any, int], number: int) -> dict[str, Any]:
     order = list(intervals)[:: -1 if number % 2 else 1]
-    return {one: _measure(replace(settings, system=one, interval=intervals[one]), number, hosts) for one in order}
+    return {one: _measure(replace(settings, system=one, interval=intervals[one]), number) for one in order}
 
 
 def gpt(number: int) -> dict[str, Any]:
     return _round(Settings("run", 100_000, dropout=0.1, shuffle=True), {"ddp": 15, "run": 0, "dcp": 45}, number)
-
-
-def on_hosts(number: int) -> dict[str, Any]:
-    with Hosts(HOSTS, mbit=MBIT) as hosts:
-        return _round(Settings("run", 100_000, workers=HOSTS, network="emulated"), {"ddp": 2, "run": 0}, number, hosts)
