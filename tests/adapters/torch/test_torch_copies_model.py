@@ -11,7 +11,7 @@ import queue
 import random
 import threading
 import types
-from collections import Counter, defaultdict
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -90,7 +90,7 @@ class Machines:
         """For each step, the values of the copies that descend from the durable version."""
         self.promised, self.holders = 0, []
         """The step of the last complete copy, and the machines that hold each machine's part of it."""
-        self.on_trial, self.event = None, "start"
+        self.on_trial = None
 
     def on_all(self, work):
         futures = [self.pool.submit(work, rank) for rank in range(self.count * self.workers)]
@@ -186,15 +186,12 @@ class Machines:
         self.allowed.clear()
         self.promised = 0
 
-    def play(self, counts):
+    def play(self):
         draw = self.draw
         while self.start(draw.choice([-1, -1, -1, draw.randrange(30)])) is None:
-            counts["killed while fetching"] += 1
             self.on_trial = None
-        counts[f"{self.event}: {'copy' if self.on_trial else 'durable'}"] += 1
         if draw.random() < 0.1:
-            self.promised = 0
-            self.event = "first step"
+            self.promised = 0  # The job fails in its first step.
             return
         self.end_step()
         for _ in range(draw.randrange(4)):
@@ -203,12 +200,11 @@ class Machines:
                 self.store(str(self.jobs))
         if draw.random() < 0.6:
             self.copy(draw.randrange(9 * self.wires.size))
-            counts["killed while copying"] += self.wires.dead
-        self.event = draw.choice(["worker", *["machine"] * 4, "two machines", "rollback", "another job"])
-        for machine in draw.sample(range(self.count), {"machine": 1, "two machines": 2}.get(self.event, 0)):
+        event = draw.choice(["worker", *["machine"] * 4, "two machines", "rollback", "another job"])
+        for machine in draw.sample(range(self.count), {"machine": 1, "two machines": 2}.get(event, 0)):
             self.lose(machine)
-        if self.event in ("rollback", "another job"):
-            self.step, self.lineage = 1, str(self.values + draw.random()) if self.event == "rollback" else self.lineage
+        if event in ("rollback", "another job"):
+            self.step, self.lineage = 1, str(self.values + draw.random()) if event == "rollback" else self.lineage
             self.store(f"other {self.jobs}")
 
     def close(self):
@@ -219,7 +215,7 @@ class Machines:
 
 @pytest.mark.parametrize("case", sample([(3, 1, 40), (2, 2, 20), (4, 2, 100), (3, 1, 500), (2, 1, 500)], 2), ids=str)
 def test_no_sequence_of_kills_and_lost_machines_uses_a_wrong_copy_or_misses_a_complete_one(case, monkeypatch):
-    (count, workers, jobs), counts = case, Counter()
+    count, workers, jobs = case
     monkeypatch.setattr(places, "_PIECE_BYTES", 4000)
     monkeypatch.setattr(slots, "_ROOM", 1000)
     monkeypatch.setattr(slots, "available_bytes", lambda: 10**9)
@@ -227,6 +223,11 @@ def test_no_sequence_of_kills_and_lost_machines_uses_a_wrong_copy_or_misses_a_co
         ThreadPoolExecutor(count * workers) as pool,
         contextlib.closing(Machines(random.Random(jobs), count, workers, monkeypatch, pool)) as machines,
     ):
+        assert machines.start() == 0
+        for lost in range(count):
+            machines.copy()
+            machines.lose(lost)
+            assert machines.start() == lost + 1
+        machines.end_step()
         for _ in range(jobs):
-            machines.play(counts)
-    assert (+counts).keys() >= {"machine: copy", "two machines: durable", "killed while copying"}, counts
+            machines.play()
