@@ -500,6 +500,7 @@ class Node:
                 unary=self._unary,
                 status=parts.admin.status,
                 unready=lambda: self._state,
+                connected=lambda: self._transport.connected,
                 metrics=metrics,
                 disk=disk,
                 names=config.host_names,

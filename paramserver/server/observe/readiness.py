@@ -3,7 +3,10 @@
 A node is ready if it is a member of the cluster, each of its groups has an active leader, and it has caught up. It has
 caught up once it has applied everything that the leaders had committed when the check queried them.
 
-A check changes nothing. It finishes within about two seconds, even if other nodes do not respond.
+Before a node is ready for the first time, every running peer must be connected to it (C8 ready-when-reachable). A peer
+may still have the node's old address in a DNS cache.
+
+A check finishes within about two seconds, even if other nodes do not respond.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ class Readiness:
     """The readiness check.
 
     `status` returns this node's own status. `unready` returns why the node is not serving, or an empty string if it is.
+    `connected` returns the peers that have connections to and from this node.
     """
 
     def __init__(
@@ -36,11 +40,14 @@ class Readiness:
         unary: UnaryClient,
         status: Callable[[pb.StatusRequest], Awaitable[pb.NodeStatus]],
         unready: Callable[[], str],
+        connected: Callable[[], frozenset[int]],
     ) -> None:
         self._groups = groups
         self._unary = unary
         self._status = status
         self._unready = unready
+        self._connected = connected
+        self._was_ready = False
 
     async def problems(self) -> list[str]:
         """Return the reasons why this node is not ready, or an empty list if it is ready."""
@@ -55,9 +62,18 @@ class Readiness:
         ]
         if problems:
             return problems
-        committed = await self._committed(me)
+        committed, cut_off = await asyncio.gather(self._committed(me), self._cut_off(me))
         problems = [f"group {one.group} has no active leader" for one in me.groups if one.group not in committed]
-        return problems or await self._behind(committed)
+        problems = problems or cut_off or await self._behind(committed)
+        self._was_ready |= not problems
+        return problems
+
+    async def _cut_off(self, me: pb.NodeStatus) -> list[str]:
+        """Name the peers that respond but are not connected. A faulty peer must not make a ready node unready."""
+        missing = () if self._was_ready else self._groups.addresses.keys() - self._connected() - {me.node}
+        answers = await asyncio.gather(*map(self._ask, missing))
+        running = [one.node for one in answers if one is not None and one.state == "serving"]
+        return [f"node {node} is running, but has not connected to this node" for node in running]
 
     async def _committed(self, me: pb.NodeStatus) -> dict[GroupId, int]:
         """Return the commit index of each group whose active leader responds."""

@@ -44,12 +44,13 @@ class Watchers:
         unary: UnaryClient,
         status: Callable[[pb.StatusRequest], Awaitable[pb.NodeStatus]],
         unready: Callable[[], str],
+        connected: Callable[[], frozenset[int]],
         metrics: Metrics,
         disk: DiskSpace,
         names: Container[str],
     ) -> None:
         self._metrics = metrics
-        self._readiness = Readiness(groups, unary, status, unready)
+        self._readiness = Readiness(groups, unary, status, unready, connected)
         self._disk = disk
         self._looking: asyncio.Task[None] | None = None
         self._picture = Picture(groups, unary, status, time.monotonic)
