@@ -201,16 +201,20 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
 def _locate(
     place: machines.MachineRole, coordinator: Coordinator | None, agent: AgentLink | None
-) -> tuple[str, int, str] | None:
-    """Return the host of node rank 0 and the port and token of its coordinator, or None if they are not known yet."""
+) -> tuple[tuple[str, ...], int, str] | None:
+    """Return the addresses of node rank 0 and the port and token of its coordinator, or None if they are not known yet.
+
+    Its name in --hosts may lead only to its server, as a Kubernetes Service does. Its published address then follows.
+    """
     from paramserver.cli.launcher.addresses import host_of
 
     if coordinator is not None and place.nodes == 1:
-        return "127.0.0.1", coordinator.port, coordinator.token
+        return ("127.0.0.1",), coordinator.port, coordinator.token
     if agent is None or agent.coordinator is None:
         return None
     host, port, token = agent.coordinator
-    return os.environ.get("MASTER_ADDR") or (host_of(place.hosts[0]) if place.hosts else host), port, token
+    chosen = os.environ.get("MASTER_ADDR")
+    return (chosen,) if chosen else tuple(dict.fromkeys((*map(host_of, place.hosts[:1]), host))), port, token
 
 
 def _own_servers(

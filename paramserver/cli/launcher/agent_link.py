@@ -154,5 +154,5 @@ class AgentLink:
             if kind == "say":
                 self._say(*fields)
             elif kind == "coordinator":
-                self.coordinator = fields[0], int(fields[1]), fields[2]
+                self.coordinator = (fields[0], int(fields[1]), fields[2]) if fields else None
         return events

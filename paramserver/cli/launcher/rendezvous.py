@@ -55,7 +55,7 @@ POLL_S, STAY_POLL_S = 0.2, 1.0
 REPORT_AFTER_S = 5.0
 """A missing machine is reported only after this long, because machines never start at exactly the same time."""
 DEPARTURE_S = 3.0
-"""How long a server stays up after the final barrier, so that the other launchers can release their locks."""
+"""How long a server stays up after the final barrier or a stop signal, so that other launchers can release locks."""
 RANK_LEASE_S = 15.0
 """How long a replacement machine waits for the previous machine's workers to lose their ranks in the model.
 
@@ -103,10 +103,11 @@ class Rendezvous:
     def __init__(
         self, settings: JobSettings, say: Callable[[str], None], located: Callable[..., None] = lambda *_: None
     ) -> None:
-        """`located` receives the host, port and token of each new coordinator."""
+        """`located` receives the host, port and token of each new coordinator, or nothing when it has left."""
         self._settings, self._say, self._located = settings, say, located
         self._address_lock: Lock | None = None
-        self._coordinator, self._stopping = "", False
+        self._coordinator = ""
+        self._stopping_since_s = 0.0
         self._started_s = time.monotonic()
         self._client: Client
         self._lock: Lock
@@ -156,7 +157,7 @@ class Rendezvous:
                 searching = self._settings.together and not self._coordinator
                 if order := orders.get(timeout=POLL_S if searching else STAY_POLL_S):
                     return order
-                self._stopping, lock, self._launch_lock = True, self._launch_lock, None
+                self._stopping_since_s, lock, self._launch_lock = time.monotonic(), self._launch_lock, None
                 if lock is not None:
                     with contextlib.suppress(LockLost):
                         lock.release()
@@ -174,7 +175,7 @@ class Rendezvous:
                 self._client.barrier(self._left, parties=1, step=self.launch)
         if finished and serves:
             self._await_the_others()
-        departure_s = time.monotonic() + DEPARTURE_S
+        departure_s = (self._stopping_since_s or time.monotonic()) + DEPARTURE_S
         end_s = departure_s if finished else time.monotonic() + grace_s
         for lock in filter(None, (self._address_lock, self._launch_lock, self._lock)):
             with contextlib.suppress(LockLost):
@@ -197,7 +198,7 @@ class Rendezvous:
 
     def _join_launch(self) -> None:
         """Adopt the number of a running launch or start a new launch, and advertise the number in a lock name."""
-        if self._stopping or (self._launch_lock is not None and self._launch_lock.held):
+        if self._stopping_since_s or (self._launch_lock is not None and self._launch_lock.held):
             return
         own, prefix = self._settings, f"{self._settings.job_id}.launch-"
         with self._client.lock(f"{own.job_id}.launch", lease=LEASE_S) as turn:
@@ -242,12 +243,15 @@ class Rendezvous:
             self._address_lock = self._client.lock(prefix + address, lease=LEASE_S, timeout=2 * LEASE_S)
             self._address_lock.acquire()
         held = {one.name: one.queue[0].client for one in self._locks().locks if one.queue}
+        found = ""
         for name, client in held.items():
             current = name.startswith(prefix) and client == held.get(f"{own.job_id}.node-0")
             # A container that returns with the same host name and process ID must ignore its own earlier address.
-            if current and name.endswith(own.coordinator) and name != prefix + self._coordinator:
-                self._coordinator = name.removeprefix(prefix)
-                self._located(*self._coordinator.split(" "))
+            if current and name.endswith(own.coordinator):
+                found = name.removeprefix(prefix)
+        if found != self._coordinator:
+            self._coordinator = found
+            self._located(*found.split())
 
     def _holders(self) -> dict[int, Holder]:
         found = self._locks()

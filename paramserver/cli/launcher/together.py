@@ -31,7 +31,7 @@ class JobTogether(Job):
 
     Args:
         coordinator: The coordinator, if this machine has node rank 0.
-        locate: Returns the host, port and token of the coordinator, or None if they are not known yet.
+        locate: Returns the addresses, port and token of the coordinator, or None if they are not known yet.
         timeout_s: How long to wait for a connection to the coordinator.
     """
 
@@ -42,13 +42,14 @@ class JobTogether(Job):
         say: Callable[[str], None],
         services: Sequence[ChildService],
         coordinator: Coordinator | None,
-        locate: Callable[[], tuple[str, int, str] | None],
+        locate: Callable[[], tuple[tuple[str, ...], int, str] | None],
         timeout_s: float,
     ) -> None:
         super().__init__(plan, outputs, say, services)
         self._coordinator, self._locate, self._timeout_s = coordinator, locate, timeout_s
         self._connection: Connection | None = None
-        self._located: tuple[str, int, str] | None = None
+        self._located: tuple[tuple[str, ...], int, str] | None = None
+        self._master_address = ""
         self._connected_s = time.monotonic()
         self._incarnation = -1
         self._running = self._ended = False
@@ -150,9 +151,8 @@ class JobTogether(Job):
             self._report("ready", self._incarnation, self._restarts)
 
     def _start_incarnation(self, incarnation: int, restarts: int, port: int) -> None:
-        assert self._located is not None
         self._incarnation, self._restarts = incarnation, restarts
-        variables = {"MASTER_ADDR": self._located[0], "MASTER_PORT": str(port), **self._interface()}
+        variables = {"MASTER_ADDR": self._master_address, "MASTER_PORT": str(port), **self._interface()}
         for local, starter in enumerate(self._starters):
             if self._plan.watchdog_s is not None:
                 self._pulses[local] = pulses.Pulse(self._directory / f"pulse-{local}")
@@ -194,25 +194,27 @@ class JobTogether(Job):
 
     def _connect(self) -> None:
         located = self._locate()
-        if self._connection is not None and self._coordinator is None and located != self._located:
+        if self._connection is not None and self._coordinator is None and located not in (None, self._located):
             self._disconnect()  # another launcher has taken node rank 0
         if self._connection is not None or self._workers:
             self._connected_s = time.monotonic()
             return
-        if located is not None:
+        hosts, port, token = located or ((), 0, "")
+        problems = []
+        for host in hosts:
             try:
                 if self._coordinator is not None:
                     self._connection = self._coordinator.attach(self._selector)
                 else:
-                    self._connection = Connection(socket.create_connection(located[:2], CONNECT_S), self._selector)
-                self._connection.send("hello", located[2], self._plan.node_rank)
-                self._located, self._reported = located, False
+                    self._connection = Connection(socket.create_connection((host, port), CONNECT_S), self._selector)
+                self._connection.send("hello", token, self._plan.node_rank)
+                self._located, self._master_address, self._reported = located, host, False
                 return
             except OSError as error:
-                problem = f" at {located[0]}:{located[1]} ({error.strerror or error})"
-                if problem != self._problem:
-                    self._problem = problem
-                    self._say(f"waiting for the launcher of node rank 0{problem}")
+                problems.append(f" at {host}:{port} ({error.strerror or error})")
+        if problems and (problem := " or".join(problems)) != self._problem:
+            self._problem = problem
+            self._say(f"waiting for the launcher of node rank 0{problem}")
         if time.monotonic() - self._connected_s > self._timeout_s:
             self._give_up(
                 codes.UNREACHABLE,
