@@ -4,15 +4,39 @@
 #   kubectl apply -f deploy/job.yaml
 # A pod that is lost is replaced under the same name, and its server is rebuilt from the others. The job survives the
 # loss of one pod at a time. The data is deleted with the pods, so the script must save its result elsewhere.
+# Each of --hosts has a Service, which keeps its IP address when the pod is replaced. Recovery therefore does not wait for
+# DNS caches to expire. Further pods need no Service: leave --hosts as it is, and pass --nnodes.
 apiVersion: v1
-kind: Service
-metadata:
-  name: train
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true
-  selector:
-    app.kubernetes.io/name: train
+kind: List
+items:
+  - apiVersion: v1
+    kind: Service
+    metadata: {name: train-0}
+    spec:
+      selector: {app.kubernetes.io/name: train, batch.kubernetes.io/job-completion-index: "0"}
+      publishNotReadyAddresses: true
+      ports: &ports [{name: clients, port: 7101}, {name: nodes, port: 7102}, {name: lanes, port: 7103}]
+  - apiVersion: v1
+    kind: Service
+    metadata: {name: train-1}
+    spec:
+      selector: {app.kubernetes.io/name: train, batch.kubernetes.io/job-completion-index: "1"}
+      publishNotReadyAddresses: true
+      ports: *ports
+  - apiVersion: v1
+    kind: Service
+    metadata: {name: train-2}
+    spec:
+      selector: {app.kubernetes.io/name: train, batch.kubernetes.io/job-completion-index: "2"}
+      publishNotReadyAddresses: true
+      ports: *ports
+  - apiVersion: v1
+    kind: Service
+    metadata: {name: train-3}
+    spec:
+      selector: {app.kubernetes.io/name: train, batch.kubernetes.io/job-completion-index: "3"}
+      publishNotReadyAddresses: true
+      ports: *ports
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -39,7 +63,6 @@ spec:
       labels:
         app.kubernetes.io/name: train
     spec:
-      subdomain: train
       restartPolicy: OnFailure
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
@@ -61,13 +84,16 @@ spec:
             - paramserver
             - launch
             - --workers=1
-            - --hosts=train-0.train,train-1.train,train-2.train,train-3.train
+            - --hosts=train-0,train-1,train-2,train-3
             - --local-servers=/state/run
             - --secret-file=/secret/secret
             - --
             - paramserver # Replace the rest with your command, such as: python train.py
             - worker
             - --steps=500
+          env:
+            - {name: PARAMSERVER_PEER_LISTEN, value: "0.0.0.0:7102"}
+            - {name: PARAMSERVER_LANE_LISTEN, value: "0.0.0.0:7103"}
           volumeMounts:
             - {name: state, mountPath: /state}
             - {name: shm, mountPath: /dev/shm} # Data loaders and NCCL need more than the default 64 MB.

@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 728fd227dccbf3ed85bd7414b21c643cc870084ae95e0d6eabe1325dfdda1efb
+# chart: 42532d4828dd65370e540025301355c025602cde0c9ae229993106a3f52c96c4
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
@@ -35,7 +35,7 @@ spec:
   resources: {requests: {storage: "20Gi"}}
 ---
 # Source: paramserver/templates/service.yaml
-# Gives each server a DNS name. Servers must find each other before they are ready.
+# Gives each server pod a DNS name. Servers must find each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -169,7 +169,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: paramserver-workers-99f0d9b9
+  name: paramserver-workers-285fbff2
   labels:
     app.kubernetes.io/name: paramserver-workers
     app.kubernetes.io/instance: paramserver
@@ -186,6 +186,8 @@ spec:
         app.kubernetes.io/instance: paramserver
     spec:
       restartPolicy: OnFailure
+      # As process 1, a worker would ignore SIGTERM, and keep its rank from its replacement until it is killed.
+      shareProcessNamespace: true
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true

@@ -13,15 +13,39 @@ spec:
     requests:
       storage: 100Gi # Allow for six versions of the model and its optimizer state.
 ---
+# Each of --hosts has a Service, which keeps its IP address when the pod is replaced. Recovery therefore does not wait for
+# DNS caches to expire. Further pods need no Service: leave --hosts as it is, and pass --nnodes.
 apiVersion: v1
-kind: Service
-metadata:
-  name: train
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true
-  selector:
-    app.kubernetes.io/name: train
+kind: List
+items:
+  - apiVersion: v1
+    kind: Service
+    metadata: {name: train-0}
+    spec:
+      selector: {app.kubernetes.io/name: train, batch.kubernetes.io/job-completion-index: "0"}
+      publishNotReadyAddresses: true
+      ports: &ports [{name: clients, port: 7101}, {name: nodes, port: 7102}, {name: lanes, port: 7103}]
+  - apiVersion: v1
+    kind: Service
+    metadata: {name: train-1}
+    spec:
+      selector: {app.kubernetes.io/name: train, batch.kubernetes.io/job-completion-index: "1"}
+      publishNotReadyAddresses: true
+      ports: *ports
+  - apiVersion: v1
+    kind: Service
+    metadata: {name: train-2}
+    spec:
+      selector: {app.kubernetes.io/name: train, batch.kubernetes.io/job-completion-index: "2"}
+      publishNotReadyAddresses: true
+      ports: *ports
+  - apiVersion: v1
+    kind: Service
+    metadata: {name: train-3}
+    spec:
+      selector: {app.kubernetes.io/name: train, batch.kubernetes.io/job-completion-index: "3"}
+      publishNotReadyAddresses: true
+      ports: *ports
 ---
 apiVersion: batch/v1
 kind: Job
@@ -38,7 +62,6 @@ spec:
       labels:
         app.kubernetes.io/name: train
     spec:
-      subdomain: train
       restartPolicy: OnFailure
       enableServiceLinks: false
       terminationGracePeriodSeconds: 330 # The launcher's --grace, and time for the server to stop.
@@ -63,7 +86,7 @@ spec:
             - --workers=auto
             - --max-restarts=20
             - --grace=300 # The time that the workers have to store their step.
-            - --hosts=train-0.train,train-1.train,train-2.train,train-3.train
+            - --hosts=train-0,train-1,train-2,train-3
             - --local-servers=/state/servers
             - --secret-file=/secret/secret
             - --
@@ -71,6 +94,8 @@ spec:
             - train.py
           env:
             - {name: PARAMSERVER_STORAGE, value: /state/runs}
+            - {name: PARAMSERVER_PEER_LISTEN, value: "0.0.0.0:7102"}
+            - {name: PARAMSERVER_LANE_LISTEN, value: "0.0.0.0:7103"}
           resources:
             limits: {nvidia.com/gpu: 8}
           volumeMounts:

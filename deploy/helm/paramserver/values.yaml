@@ -13,6 +13,13 @@ growTo: 12
 # The consensus protocol, raft or paxos. It cannot change after the installation.
 protocol: raft
 
+# true: each server has its own Service, RELEASE-N.NAMESPACE.svc, so recovery does not wait for DNS caches.
+# false: servers advertise the names of their pods, in the form that `qualifiedNames` selects.
+# Unset: `helm upgrade` keeps the names in use. A new installation uses the Services if its certificates cover them and
+# `qualifiedNames` is unset too.
+stableAddresses:
+
+# Applies only without stable addresses.
 # true: servers advertise RELEASE-N.RELEASE.NAMESPACE.svc, which clients in every namespace can resolve.
 # false: they advertise RELEASE-N.RELEASE, which resolves only in their own namespace.
 # Unset: true for a new installation; `helm upgrade` keeps the names in use. The certificates must cover the names.
@@ -53,6 +60,8 @@ backup:
   enabled: false
   schedule: "30 2 * * *"
   keepDays: 7
+  # The backup pod cannot read the files of a Run with `storage=`, and then fails. true accepts a backup without them.
+  allowPartial: false
   # An existing PersistentVolumeClaim to use. If this is empty, the chart creates one with `size` and `className`.
   existingClaim: ""
   size: 20Gi

@@ -1,17 +1,15 @@
-"""The chart with the real helm and a real Kubernetes API server. There is no kubelet, so no pod runs."""
+"""The chart with the real helm and a real Kubernetes API server. No pod runs here; see test_kubernetes.py."""
 
 from __future__ import annotations
 
 import json
 import re
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
-from cryptography import x509
 
 from paramserver.lab.cluster import wait_for
 from tests.adapters.deploy.daemons import DEPLOY, Daemons, daemons
@@ -118,7 +116,7 @@ def test_numbers_in_a_values_file_stay_as_written(api: Daemons) -> None:
         image={"tag": 20260101},
         environment={"PARAMSERVER_WINDOW_BYTES": 268435456, "SHARE": 0.5, "PARAMSERVER_PREFER_AFTER_MS": 0, "ON": True},
         job={"enabled": True, "steps": 2_000_000, "command": ["train", "--tokens", 3_000_000_000, "--lr", 0.001]},
-        backup={"enabled": True, "keepDays": 1_000_000},
+        backup={"enabled": True, "keepDays": 1_000_000, "allowPartial": True},
     )
     server, worker, backup = map(release.container, ("statefulset", "job", "cronjob"))
     assert {container["image"] for container in (server, worker, backup)} == {"paramserver:20260101"}
@@ -128,6 +126,7 @@ def test_numbers_in_a_values_file_stay_as_written(api: Daemons) -> None:
         ["train", "--tokens", "3000000000", "--lr", "0.001"],
         "2000000",
     )
+    assert "--allow-partial &&" in backup["command"][-1]
     assert "-mtime +1000000 " in backup["command"][-1]
 
 
@@ -143,22 +142,28 @@ def test_an_upgrade_replaces_the_job_only_if_it_changed(api: Daemons) -> None:
     assert (worker["image"], worker["env"]["STEPS"], worker["env"]["LOCAL_RANK"]) == ("paramserver:next", "900", "0")
 
 
-def test_member_names_are_qualified_and_covered_by_the_documented_certificates(api: Daemons, tmp_path: Path) -> None:
-    """Member addresses include the namespace, and the manual's `certs create` command covers each address."""
-    release = Release(api, "training")
-    release.upgrade()
-    environment = release.container("statefulset")["env"]
-    hosts = [f"paramserver-{node}.paramserver.training.svc" for node in (1, 2, 3)]
-    assert environment["PARAMSERVER_MEMBERS"] == ",".join(f"{at + 1}={host}:7101" for at, host in enumerate(hosts))
+@pytest.mark.parametrize("domain", ["{}.svc", "paramserver.{}.svc"])
+def test_a_new_installation_uses_names_that_its_certificates_cover(api: Daemons, tmp_path: Path, domain: str) -> None:
+    """Certificates from the manual of 0.6.0 cover only the pods' names. A later upgrade keeps the names in use."""
+    namespace = f"covered-{len(domain)}"
+    release = Release(api, namespace)
+    hosts = ",".join(f"paramserver-{node}.paramserver" for node in (1, 2, 3))
+    names = [f"paramserver-{node}.{domain.format(namespace)}" for node in (1, 2, 3)]
+    api.run("paramserver", "certs", "create", str(tmp_path), "--hosts", hosts, "--also", ",".join(names))
+    release.run("kubectl", "create", "secret", "generic", "paramserver-nodes", f"--from-file={tmp_path}")
+    for values in ({}, {"tls": {"nodes": ""}}):
+        release.upgrade(**values)
+        servers = release.container("statefulset")["env"]["PARAMSERVER_SERVERS"]
+        assert servers == ",".join(f"{name}:7101" for name in names)
 
-    page = (DEPLOY.parent / "docs" / "operate" / "deploy.md").read_text().replace("\\\n", "")
-    create = re.findall(r"^paramserver certs create certs (.*)", page, re.MULTILINE)[0]
-    api.run("paramserver", "certs", "create", str(tmp_path), *shlex.split(create.replace(".default.", ".training.")))
-    for node, host in enumerate(hosts, start=1):
-        name = Path(environment["PARAMSERVER_TLS_CERT"].replace("$(POD_NAME)", f"paramserver-{node}")).name
-        certificate = x509.load_pem_x509_certificate((tmp_path / name).read_bytes())
-        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        assert host in names.get_values_for_type(x509.DNSName)
+
+def test_without_tls_only_a_real_installation_uses_stable_addresses(api: Daemons) -> None:
+    """`helm template` cannot know whether it renders an upgrade, so it keeps the names of 0.6.0."""
+    release = Release(api, "open")
+    rendered = release.run("helm", "template", "paramserver", str(chart.CHART), "--set", "tls.nodes=,tls.clients=")
+    assert "1=paramserver-1.paramserver.open.svc:7101," in rendered
+    release.upgrade(tls={"nodes": "", "clients": ""})
+    assert release.container("statefulset")["env"]["PARAMSERVER_MEMBERS"].startswith("1=paramserver-1.open.svc:7101,")
 
 
 def test_an_upgrade_keeps_short_names_until_asked(api: Daemons) -> None:

@@ -54,18 +54,21 @@ def test_manifest_matches_the_kubernetes_schema(one: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("name", ["job.yaml", "run.yaml"])
 def test_the_job_is_valid_and_its_launcher_lists_its_pods(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The file matches the Kubernetes schema. Its launcher has one host per pod, and stops within the grace period."""
+    """The file matches the Kubernetes schema. Each host has a Service, and the launcher stops in time."""
     manifests = {one["kind"]: one for one in yaml.safe_load_all((DEPLOY / name).read_text())}
-    for manifest in manifests.values():
+    services = manifests.pop("List")["items"]
+    for manifest in (*manifests.values(), *services):
         kubernetes_validate.validate(manifest, KUBERNETES, strict=True)
     job = manifests["Job"]
     pod, count = job["spec"]["template"]["spec"], job["spec"]["completions"]
-    assert pod["subdomain"] == manifests["Service"]["metadata"]["name"]
+    indexes = [service["spec"]["selector"]["batch.kubernetes.io/job-completion-index"] for service in services]
+    assert indexes == [str(index) for index in range(count)]
     captured = []
     monkeypatch.setattr(launch, "run", lambda *arguments: captured.extend(arguments) or 0)
     run(pod["containers"][0]["command"][1:])
     values, problems = captured
-    hosts = tuple(f"{job['metadata']['name']}-{index}.{pod['subdomain']}:7101" for index in range(count))
+    hosts = tuple(f"{job['metadata']['name']}-{index}:7101" for index in range(count))
+    assert hosts == tuple(f"{service['metadata']['name']}:7101" for service in services)
     assert (values["hosts"], problems, bool(values["restart_together"])) == (hosts, [], name == "run.yaml")
     assert values["grace"] + TERMINATE_TIMEOUT_S < pod["terminationGracePeriodSeconds"]
     if name == "job.yaml":

@@ -12,14 +12,35 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ printf "%s:%s" .Values.image.repository (include "paramserver.text" .Values.image.tag) | quote }}
 {{- end }}
 
+{{- /* "true" if the servers advertise their own Services. An upgrade keeps the names in use. A new installation uses the
+Services if its certificates cover their names. `helm template` can look nothing up, so it keeps the names of the pods. */}}
+{{- define "paramserver.stable" -}}
+{{- $name := printf "%s-1.%s.svc" .Release.Name .Release.Namespace }}
+{{- if not (kindIs "invalid" .Values.stableAddresses) }}
+{{- if .Values.stableAddresses }}true{{ end }}
+{{- else if lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name | toJson | contains (printf "1=%s:7101" $name) }}true{{ end }}
+{{- else if not (kindIs "invalid" .Values.qualifiedNames) }}
+{{- else if not .Values.tls.nodes }}
+{{- if lookup "v1" "Service" .Release.Namespace "" }}true{{ end }}
+{{- else }}
+{{- $secret := lookup "v1" "Secret" .Release.Namespace .Values.tls.nodes }}
+{{- $pem := dig "data" (printf "%s-1.%s.crt" .Release.Name .Release.Name) "" $secret | b64dec }}
+{{- if regexFind "\n[^-]+" $pem | nospace | b64dec | contains $name }}true{{ end }}
+{{- end }}
+{{- end }}
+
 {{- /* What follows a pod's name in its address. An upgrade keeps the names that the installed certificates cover. */}}
 {{- define "paramserver.domain" -}}
+{{- if include "paramserver.stable" . }}{{ .Release.Namespace }}.svc
+{{- else }}
 {{- $qualified := .Values.qualifiedNames }}
 {{- if kindIs "invalid" $qualified }}
 {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name | toJson }}
 {{- $qualified = not (contains (printf "1=%s-1.%s:7101" .Release.Name .Release.Name) $installed) }}
 {{- end }}
 {{- .Release.Name }}{{ if $qualified }}.{{ .Release.Namespace }}.svc{{ end }}
+{{- end }}
 {{- end }}
 
 {{- define "paramserver.servers" -}}

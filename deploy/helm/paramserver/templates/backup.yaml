@@ -45,7 +45,7 @@ spec:
                 - sh
                 - -c
                 - >-
-                  paramserver backup create /backups/$(date +%F) &&
+                  paramserver backup create /backups/$(date +%F){{ if .Values.backup.allowPartial }} --allow-partial{{ end }} &&
                   find /backups -maxdepth 1 -name '20*' -mtime +{{ int .Values.backup.keepDays }} -exec rm -r {} +
               env:
                 - {name: PARAMSERVER_SERVERS, value: "{{ include "paramserver.servers" . }}"}

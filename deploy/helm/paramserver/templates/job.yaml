@@ -25,6 +25,8 @@ spec: {{- $spec }}
         app.kubernetes.io/instance: {{ .Release.Name }}
     spec:
       restartPolicy: OnFailure
+      # As process 1, a worker would ignore SIGTERM, and keep its rank from its replacement until it is killed.
+      shareProcessNamespace: true
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
