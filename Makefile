@@ -121,6 +121,9 @@ test-versions: kernels ## Test the oldest and newest frameworks, installed with 
 test-deploy: install $(call env,torch) ## Test the Helm chart, alerts, Slurm script and image with the real tools
 	@tools/test_deploy.sh $(ARGS)
 
+kubernetes: install $(call env,torch) ## Open a shell, or run the command in ARGS, on a temporary Kubernetes node with our image
+	@tools/test_deploy.sh --kubernetes $(ARGS)
+
 test-sanitizers: install ## Fuzz the C extension under AddressSanitizer and UndefinedBehaviorSanitizer; needs GCC
 	@$(BIN)/python -m tools.sanitizers $(ARGS)
 

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Builds deploy/Containerfile with podman, in a private image store under the given directory.
-# The base images are a stand-in: Debian with its own Python, from debootstrap. The build therefore needs no registry.
+# Builds deploy/Containerfile with podman, in a private image store under the given directory. Also extracts the previous
+# release into that directory, and builds its image.
+# The base images are Debian with its own Python, from debootstrap. The build therefore needs no registry.
 set -eu
 cd "$(dirname "$0")/.."
-STORE=$1
+STORE=$1 PREVIOUS=0.6.0 PREVIOUS_COMMIT=bf8fb775
 mkdir -p "$STORE"
 export CONTAINERS_STORAGE_CONF=$STORE/storage.conf CONTAINERS_CONF=$STORE/containers.conf
 cat > "$CONTAINERS_STORAGE_CONF" <<END
@@ -23,13 +24,31 @@ cgroup_manager = "cgroupfs"
 events_logger = "none"
 END
 BASE=docker.io/library/python:3.12
-if ! podman image exists $BASE-slim; then
-    root=$(mktemp -d)
-    debootstrap --variant=minbase --include=python-is-python3,python3-venv,libpython3-dev,gcc,libc6-dev bookworm "$root" > /dev/null
+import() { tar -C "$root" --exclude=./var/cache/apt --exclude=./var/lib/apt/lists -c . | podman import -q --change 'ENV PATH=/usr/sbin:/usr/bin' - "$1"; }
+build() { podman build -q --pull-never --network host --ulimit nofile=4096:4096 --ulimit nproc=4096:4096 "$@"; }
+release() { (cd "$1" && build --ignorefile deploy/Containerfile.dockerignore -t "$2" -f deploy/Containerfile .); }
+derive() { mkdir -p "$STORE/empty" && printf '%s\n' "${@:2}" | build -t "$1" -f - "$STORE/empty"; }
+
+if ! podman image exists $BASE; then
+    root=$(mktemp -d) && chmod 755 "$root"
+    debootstrap --variant=minbase --include=python-is-python3,python3-venv bookworm "$root" > /dev/null
+    import $BASE-slim
+    DEBIAN_FRONTEND=noninteractive chroot "$root" apt-get install -y -qq --no-install-recommends libpython3-dev gcc libc6-dev > /dev/null
     cp /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/" # so that pip trusts the same package index as this machine
-    tar -C "$root" --exclude=./var/cache/apt -c . | podman import -q --change 'ENV PATH=/usr/sbin:/usr/bin' - $BASE
-    podman tag $BASE $BASE-slim
+    import $BASE
     rm -rf --one-file-system "$root"
 fi
-podman build -q --pull-never --network host --ulimit nofile=4096:4096 --ulimit nproc=4096:4096 \
-    --ignorefile deploy/Containerfile.dockerignore -t paramserver -f deploy/Containerfile .
+# Kubernetes looks for an image without a registry under docker.io/library.
+LIBRARY=docker.io/library
+if ! podman image exists $LIBRARY/paramserver:$PREVIOUS; then
+    mkdir -p "$STORE/previous"
+    git archive -o "$STORE/previous.tar" $PREVIOUS_COMMIT
+    tar -C "$STORE/previous" -xf "$STORE/previous.tar"
+    release "$STORE/previous" $LIBRARY/paramserver:$PREVIOUS
+fi
+release . paramserver
+podman tag localhost/paramserver $LIBRARY/paramserver:latest
+derive $LIBRARY/pause "FROM $BASE-slim" 'ENTRYPOINT ["sleep", "infinity"]'
+# PyTorch would add gigabytes, so tools/kubernetes.sh mounts it. The image's own packages take precedence.
+derive $LIBRARY/train "FROM localhost/paramserver" "USER 0" \
+    'RUN cd /opt/paramserver/lib/*/site-packages && echo /opt/torch > torch.pth' "USER 10001"
