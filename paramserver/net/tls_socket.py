@@ -1,6 +1,6 @@
 """A TLS connection that can replace a plain socket, and the functions that perform its handshake.
 
-OpenSSL encrypts and decrypts in memory, up to WHOLE_BYTES at a time, and a plain socket carries the ciphertext.
+OpenSSL encrypts and decrypts in memory, about WHOLE_BYTES at a time, and a plain socket carries the ciphertext.
 Blocking and timeouts therefore work as they do without TLS. A large payload needs only a few system calls, instead of
 one per 16 KiB record.
 
@@ -20,27 +20,23 @@ import threading
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeAlias, cast
 
+from paramserver.net import tls_direct
+
 RECORD_BYTES = 16 << 10
-"""The maximum size of a TLS record. Smaller buffers are joined before they are encrypted."""
+"""The maximum size of a TLS record. Buffers that fit in one record are joined before they are encrypted."""
 WHOLE_BYTES = 512 << 10
-"""The most bytes that are encrypted before each send, or received before they are decrypted."""
+"""The most bytes that one call encrypts, or that are received before they are decrypted."""
+_DELEGATED = "getsockopt setblocking settimeout gettimeout fileno getsockname getpeername shutdown close"
+"""The methods of the plain socket that a `TlsSocket` has too. None of them transfers data."""
 
 Buffer: TypeAlias = "bytes | bytearray | memoryview"
 
 
 _turn = threading.Lock()
-"""A process-wide lock that lets only one thread at a time decrypt a large buffer. Python releases the GIL for each TLS
-record. Without this lock, threads that decrypt concurrently would wake each other at every record, which doubles the
-cost.
+"""A process-wide lock that lets only one thread at a time decrypt a large buffer without `tls_direct`. Python releases
+the GIL for each TLS record, so concurrent threads would wake each other at every record, which doubles the cost.
 """
-
-
-def _forked() -> None:
-    global _turn
-    _turn = threading.Lock()
-
-
-os.register_at_fork(after_in_child=_forked)
+os.register_at_fork(before=_turn.acquire, after_in_parent=_turn.release, after_in_child=_turn.release)
 
 
 class TlsSocket:
@@ -49,8 +45,11 @@ class TlsSocket:
     def __init__(self, connection: socket.socket, context: ssl.SSLContext, host: str | None) -> None:
         """Wrap a connection before its handshake. A client passes the `host` that it dialed, and a server None."""
         self._connection = connection
+        for name in _DELEGATED.split():
+            setattr(self, name, getattr(connection, name))
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
+        self._direct = tls_direct.attach(self.tls)
         self._entered = threading.Lock()
         self._starved = False
         """Whether OpenSSL needs more ciphertext before it can return any plaintext."""
@@ -87,21 +86,29 @@ class TlsSocket:
         elif len(self._received) < WHOLE_BYTES:
             self._received = memoryview(bytearray(WHOLE_BYTES))
         count = self._connection.recv_into(self._received[:surely], 0, flags)
-        with self._entered:
-            self._incoming.write(self._received[:count])
+        if count:
+            # A connection that has never received a large buffer copies its input, which takes fewer calls.
+            feed = self._direct.feed if self._direct and len(self._received) == WHOLE_BYTES else self._incoming.write
+            with self._entered:
+                feed(self._received[:count])
+            self._starved = False
         return count
 
     def _decrypt(self, into: memoryview) -> int:
         """Decrypt as much buffered data as fits in `into`, and return the number of bytes."""
+        if self._starved or not into:
+            return 0
         at = 0
-        # Small reads skip `_turn`, so that an event loop never waits while another thread decrypts a large buffer.
-        with _turn if len(into) > RECORD_BYTES else contextlib.nullcontext(), self._entered:
-            try:
+        if self._direct:
+            with self._entered:
+                at = self._direct.read(into)
+        else:
+            # Small reads skip `_turn`, so that an event loop never waits while another thread decrypts a large buffer.
+            turn = _turn if len(into) > RECORD_BYTES else contextlib.nullcontext()
+            with turn, self._entered, contextlib.suppress(ssl.SSLWantReadError):
                 while at < len(into) and (count := cast(int, self.tls.read(len(into) - at, into[at:]))):
                     at += count
-                self._starved = False
-            except ssl.SSLWantReadError:
-                self._starved = True
+        self._starved = at < len(into)
         return at
 
     def recv(self, length: int, flags: int = 0) -> bytes:
@@ -109,8 +116,8 @@ class TlsSocket:
         return bytes(data[: self.recv_into(data, 0, flags)])
 
     def pending(self) -> int:
-        """Return the number of bytes that are buffered here and can be read without waiting for the socket."""
-        return 0 if self._starved else self.tls.pending() + self._incoming.pending
+        """Return a positive number if bytes are buffered here and can be read without waiting for the socket."""
+        return 0 if self._starved else (self._direct or self.tls).pending() or self._incoming.pending
 
     # --- Sending
 
@@ -131,13 +138,13 @@ class TlsSocket:
         sent = 0
         try:
             sent = self._flush(flags)
-            for piece in _pieces(buffers, sent):
+            for pieces in _batches(buffers, sent):
                 with self._entered:
-                    self.tls.write(piece)
-                self._unsent_stands_for += len(piece)
-                if len(piece) >= RECORD_BYTES:  # A short header is sent together with the data after it.
-                    sent += self._flush(flags)
-            sent += self._flush(flags)
+                    for piece in pieces:
+                        (self._direct or self.tls).write(piece)
+                        self._unsent_stands_for += len(piece)
+                    self._unsent = memoryview(self._outgoing.read())
+                sent += self._flush(flags)
         except BlockingIOError:
             if not sent:
                 raise
@@ -145,47 +152,16 @@ class TlsSocket:
 
     def _flush(self, flags: int) -> int:
         """Send all pending ciphertext, and return the number of plaintext bytes that can now be reported as sent."""
-        if not self._unsent:
-            with self._entered:
-                self._unsent = memoryview(self._outgoing.read())
         while self._unsent:
             self._unsent = self._unsent[self._connection.send(self._unsent, flags) :]
+        self._unsent = memoryview(b"")  # Even an empty slice would keep the ciphertext in memory.
         sent, self._unsent_stands_for = self._unsent_stands_for, 0
         return sent
-
-    # --- Methods that are delegated to the plain socket
 
     def setsockopt(self, level: int, option: int, value: int | bytes) -> None:
         # Ignore SO_RCVLOWAT, because the kernel would apply this low-water mark to the ciphertext, not the plaintext.
         if (level, option) != (socket.SOL_SOCKET, socket.SO_RCVLOWAT):
             self._connection.setsockopt(level, option, value)
-
-    def getsockopt(self, level: int, option: int, length: int) -> bytes:
-        return self._connection.getsockopt(level, option, length)
-
-    def setblocking(self, blocking: bool) -> None:
-        self._connection.setblocking(blocking)
-
-    def settimeout(self, timeout_s: float | None) -> None:
-        self._connection.settimeout(timeout_s)
-
-    def gettimeout(self) -> float | None:
-        return self._connection.gettimeout()
-
-    def fileno(self) -> int:
-        return self._connection.fileno()
-
-    def getsockname(self) -> Any:
-        return self._connection.getsockname()
-
-    def getpeername(self) -> Any:
-        return self._connection.getpeername()
-
-    def shutdown(self, how: int) -> None:
-        self._connection.shutdown(how)
-
-    def close(self) -> None:
-        self._connection.close()
 
     # --- Handshake steps
 
@@ -218,24 +194,21 @@ class TlsSocket:
         self._connection.close()
 
 
-def _pieces(buffers: Iterable[Buffer], skipped: int) -> Iterator[memoryview]:
-    """Skip the first `skipped` bytes of the buffers, and yield the rest in pieces of a good size to encrypt."""
-    small: list[memoryview] = []
+def _batches(buffers: Iterable[Buffer], skipped: int) -> Iterator[Sequence[bytes | memoryview]]:
+    """Skip the first `skipped` bytes of the buffers, and yield the rest as the pieces to encrypt for each send."""
+    pieces: list[memoryview] = []
     size = 0
     for buffer in buffers:
         view = memoryview(buffer).cast("B")
-        view, skipped = view[skipped:], max(0, skipped - len(view))
-        if small and size + len(view) > RECORD_BYTES:
-            yield memoryview(b"".join(small))
-            small, size = [], 0
-        if len(view) >= RECORD_BYTES:
-            for at in range(0, len(view), WHOLE_BYTES):
-                yield view[at : at + WHOLE_BYTES]
-        elif view:
-            small.append(view)
-            size += len(view)
-    if small:
-        yield memoryview(b"".join(small))
+        for at in range(skipped, len(view), WHOLE_BYTES):
+            pieces.append(view[at : at + WHOLE_BYTES])
+            size += len(pieces[-1])
+            if size >= WHOLE_BYTES:
+                yield pieces
+                pieces, size = [], 0
+        skipped = max(0, skipped - len(view))
+    if pieces:
+        yield pieces if size > RECORD_BYTES else [b"".join(pieces)]
 
 
 # --- Complete handshakes

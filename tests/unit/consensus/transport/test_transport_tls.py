@@ -1,10 +1,15 @@
 """TLS sockets, certificate loading and reloading, and access tokens."""
 
 import asyncio
+import contextlib
 import errno
 import os
+import random
+import select
 import socket
+import ssl
 import threading
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -19,6 +24,7 @@ from cryptography import x509
 from paramserver.admin import certificates
 from paramserver.consensus.transport.interface import Channel
 from paramserver.errors import InvalidArgument
+from paramserver.net import tls_direct
 from paramserver.net.tls import ACCESS_TOKEN, BadCertificates, Certificates, Tls, certificates_of
 from paramserver.net.tls_socket import RECORD_BYTES, TlsSocket, secure, secure_blocking
 from paramserver.server.security import expiry
@@ -37,6 +43,14 @@ def tls_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return created
 
 
+@pytest.fixture(params=["direct", "hidden"])
+def openssl(request, monkeypatch):
+    """Run a test with direct calls of OpenSSL, and as on a build of Python that hides the library."""
+    if request.param == "hidden":
+        monkeypatch.setattr(tls_direct, "_with_gil", None)
+
+
+@pytest.mark.usefixtures("openssl")
 def test_frames_of_every_size_arrive_over_tls(tls_directory: Path) -> None:
     """All frames arrive, and heartbeats stay in order. This includes frames that share a TLS record and so get no
     separate socket event.
@@ -77,6 +91,7 @@ def connected_sockets(tls_directory: Path) -> tuple[socket.socket, socket.socket
     return client, server
 
 
+@pytest.mark.usefixtures("openssl")
 def test_tls_socket_is_full_duplex(tls_directory: Path) -> None:
     """Four threads send and receive 8 MiB in both directions at once. Both sides receive the data intact."""
     socket_pair = connected_sockets(tls_directory)
@@ -109,6 +124,7 @@ def test_tls_socket_is_full_duplex(tls_directory: Path) -> None:
         end.close()
 
 
+@pytest.mark.usefixtures("openssl")
 def test_send_resumes_correctly_after_blocking_io_error(tls_directory: Path) -> None:
     """Part of the unsent data is already encrypted when the buffer fills. It must be neither skipped nor sent twice."""
     client, server = connected_sockets(tls_directory)
@@ -152,6 +168,7 @@ def test_header_and_payload_share_one_send(tls_directory: Path, monkeypatch: pyt
     server.close()
 
 
+@pytest.mark.usefixtures("openssl")
 def test_data_received_with_handshake_is_reported_as_pending(tls_directory: Path) -> None:
     """The data has already left the kernel's buffer, so the event loop will not signal it. `pending` reports it."""
     loaded = certificates_of(files(tls_directory)).current()
@@ -181,6 +198,7 @@ def test_data_received_with_handshake_is_reported_as_pending(tls_directory: Path
     secured.close()
 
 
+@pytest.mark.usefixtures("openssl")
 def test_shutdown_wakes_blocked_reader_with_eof(tls_directory: Path) -> None:
     """One thread reads from a TLS socket while another shuts it down. The read returns empty bytes."""
     client, server = connected_sockets(tls_directory)
@@ -192,6 +210,113 @@ def test_shutdown_wakes_blocked_reader_with_eof(tls_directory: Path) -> None:
     assert got == [b""]
     client.close()
     server.close()
+
+
+def test_records_need_no_python_call_each(tls_directory, monkeypatch):
+    """128 records and a small message cost a few calls that release the GIL.
+
+    If this fails on a new Python, check the layout of its `PySSLSocket` against `tls_direct.attach`.
+    """
+    client, server = connected_sockets(tls_directory)
+    data, calls = os.urandom(128 * RECORD_BYTES), []
+
+    def count(owner, name):
+        real = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *arguments: calls.append(name) or real(*arguments))
+
+    count(ssl.SSLObject, "read")
+    count(ssl.SSLObject, "write")
+    count(tls_direct._without_gil, "BIO_read")
+    client.sendall(b"small")
+    assert (server.recv(100), calls) == (b"small", [])
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(client.sendall, data)
+        assert server.recv(len(data), socket.MSG_WAITALL) == data
+    assert "read" not in calls
+    assert len(calls) <= 10
+    client.close()
+    server.close()
+
+
+class Wire:
+    """A `TlsSocket` and a plain `ssl` peer, whose ciphertext the test delivers."""
+
+    def __init__(self, tls_directory, version=ssl.TLSVersion.TLSv1_3):
+        loaded = Certificates(files(tls_directory)).current()
+        loaded.server.maximum_version, loaded.server.num_tickets = version, 2
+        self.near, self.far = socket.socketpair()
+        self.near.setblocking(False)
+        self.socket = TlsSocket(self.near, loaded.client, HOST)
+        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.peer = loaded.server.wrap_bio(self.incoming, self.outgoing, server_side=True)
+        while not self.socket.handshake():
+            self.incoming.write(self.socket.take_handshake_bytes())
+            with contextlib.suppress(ssl.SSLWantReadError):
+                self.peer.do_handshake()
+            self.socket.feed_handshake_bytes(self.outgoing.read())
+        self.incoming.write(self.socket.take_handshake_bytes())
+        self.peer.do_handshake()
+
+    def close(self):
+        self.near.close()
+        self.far.close()
+
+
+@pytest.mark.usefixtures("openssl")
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+def test_poller_receives_records_that_are_split_anywhere(tls_directory, version):
+    """Records, deliveries and reads have unrelated sizes. A reader that relies on `pending` misses no byte."""
+    chance, sizes = random.Random(version), [1, 5, 100, 4096, 4097, RECORD_BYTES, 40_000, 100_000]
+    with contextlib.closing(Wire(tls_directory, version)) as wire:
+        sent, got = [chance.randbytes(chance.choice(sizes)) for _ in range(100)], bytearray()
+        for data in sent:
+            wire.peer.write(data)
+        while delivered := wire.outgoing.read(chance.choice(sizes)):
+            wire.far.sendall(delivered)
+            while wire.socket.pending() or select.select([wire.near], [], [], 0)[0]:
+                with contextlib.suppress(BlockingIOError):
+                    got += wire.socket.recv(chance.choice(sizes), chance.choice([0, socket.MSG_WAITALL]))
+        assert got == b"".join(sent)
+
+
+@pytest.mark.usefixtures("openssl")
+@pytest.mark.parametrize("size", [100, 3 * RECORD_BYTES])
+def test_corrupt_record_ends_only_its_connection(tls_directory, size):
+    """The read raises OpenSSL's error, later calls fail too, and the thread's other connections continue."""
+    with contextlib.closing(Wire(tls_directory)) as other:
+        with contextlib.closing(Wire(tls_directory)) as wire:
+            wire.peer.write(bytes(size))
+            ciphertext = bytearray(wire.outgoing.read())
+            ciphertext[-20] ^= 1
+            wire.far.sendall(ciphertext)
+            with pytest.raises(ssl.SSLError, match=r"BAD_RECORD_MAC|RECORD_LAYER_FAILURE"):
+                wire.socket.recv(size, socket.MSG_WAITALL)
+            with pytest.raises(ssl.SSLError):
+                wire.socket.recv(size)
+            with pytest.raises(ssl.SSLError):
+                wire.socket.send(b"more")
+        del wire
+        other.peer.write(b"intact")
+        other.far.sendall(other.outgoing.read())
+        assert other.socket.recv(100) == b"intact"
+
+
+@pytest.mark.usefixtures("openssl")
+def test_data_before_a_close_notification_arrives(tls_directory):
+    with contextlib.closing(Wire(tls_directory)) as wire:
+        wire.peer.write(b"last")
+        with contextlib.suppress(ssl.SSLWantReadError):
+            wire.peer.unwrap()
+        wire.far.sendall(wire.outgoing.read())
+        wire.far.shutdown(socket.SHUT_WR)
+        assert [wire.socket.recv(100), wire.socket.recv(100)] == [b"last", b""]
+
+
+def test_closed_socket_is_freed_without_the_garbage_collector(tls_directory):
+    with contextlib.closing(Wire(tls_directory)) as wire:
+        state = weakref.ref(wire.socket.tls)
+        del wire.socket
+        assert state() is None
 
 
 @pytest.mark.parametrize(
