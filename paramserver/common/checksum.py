@@ -29,20 +29,17 @@ def joined_crc32c(first: int, second: int, second_bytes: int) -> int:
     return _product(_shift(second_bytes), first) ^ second
 
 
-_POLYNOMIAL = 0x82F63B78
-"""The CRC32C polynomial. All polynomials in this module store their highest power in the lowest bit."""
 _ONE = 1 << 31
+"""All polynomials in this module store their highest power in the lowest bit."""
+_LOW_BITS, _DIGITS = int.from_bytes(b"\1" * 63), int.from_bytes(b"0" * 63)
 
 
 def _product(one: int, other: int) -> int:
     """Multiply two polynomials over GF(2), modulo the CRC32C polynomial."""
-    product = 0
-    while one:
-        if one & _ONE:
-            product ^= other
-        one = (one << 1) & 0xFFFFFFFF
-        other = (other >> 1) ^ (_POLYNOMIAL if other & 1 else 0)
-    return product
+    # With one byte per bit, an integer multiplication has no carries. The CRC of the upper powers is their remainder.
+    spread = (int.from_bytes(f"{one:b}".encode()) & _LOW_BITS) * (int.from_bytes(f"{other:b}".encode()) & _LOW_BITS)
+    lower, upper = divmod(int((spread & _LOW_BITS | _DIGITS).to_bytes(63), 2) << 1, 1 << 32)
+    return lower ^ crc32c(upper.to_bytes(4, "little"), 0xFFFFFFFF) ^ 0xFFFFFFFF
 
 
 @lru_cache(maxsize=64)
