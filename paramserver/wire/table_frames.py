@@ -85,7 +85,7 @@ def unpack_pieces(
         count, size = rows_in(table, span.stop - span.start), 4 * table.dim
         first = span.start + _WORD * count
         last = first + size * count
-        hashes, counts = np.frombuffer(read(span.start, first), HASH).copy(), np.frombuffer(read(last, span.stop), "u1")
+        hashes, counts = np.frombuffer(read(span.start, first), HASH), np.frombuffer(read(last, span.stop), "u1")
         check_hashes(table, hashes, owned)
         inner = {(end - first + up) // size for end in ends if first < end < last for up in (0, size - 1)}
         return [
@@ -150,10 +150,9 @@ def cut(buffers: Iterable[Bytes], size: int, *, head: int = 0, tail: int = 0) ->
 
 def joined(pieces: Sequence[Bytes]) -> memoryview:
     """Return the pieces as one aligned buffer. A single aligned piece is not copied."""
-    arrays = [np.frombuffer(piece, np.uint8) for piece in pieces]
-    if len(arrays) == 1 and not arrays[0].ctypes.data % _WORD:
+    if len(pieces) == 1 and np.frombuffer(pieces[0], HASH, len(pieces[0]) // _WORD).flags.aligned:
         return memoryview(pieces[0])
-    return np.concatenate(arrays).data
+    return np.concatenate([np.frombuffer(piece, np.uint8) for piece in pieces]).data
 
 
 def pack_keys(hashes: Sequence[Hashes]) -> bytes:

@@ -1,4 +1,4 @@
-"""How the C extension is built and loaded: never stale, optional, and without fused multiply-add."""
+"""How the C extension is built and loaded: never stale, optional, and without contracted arithmetic."""
 
 from __future__ import annotations
 
@@ -71,13 +71,30 @@ def test_a_wheel_is_pure_python_without_a_compiler(compiler: str, tmp_path: Path
     assert b"kernels/_native-" not in wheel.read_bytes()
 
 
+def instructions(binary: Path) -> set[str]:
+    command = ["objdump", "-d", "--no-show-raw-insn", str(binary)]
+    return set(re.findall(r":\t(\w+)", subprocess.run(command, capture_output=True, text=True, check=True).stdout))
+
+
 @pytest.mark.skipif(not shutil.which("objdump"), reason="needs objdump")
-def test_the_binary_has_no_fused_or_approximate_arithmetic() -> None:
-    """The disassembly has square root instructions, but no fused multiply-add or reciprocal approximation."""
-    command = ["objdump", "-d", "--no-show-raw-insn", str(build.DIRECTORY / build.binary_name())]
-    listing = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    used = set(re.findall(r":\t(\w+)", listing))
+def test_the_binary_has_no_approximate_arithmetic() -> None:
+    """The disassembly has square root instructions, but no reciprocal approximation."""
+    used = instructions(build.DIRECTORY / build.binary_name())
     assert used & {"vsqrtps", "fsqrt"}, "the loops are not vectorized"
-    assert [
-        instruction for instruction in used if re.match(r"v?(fn?m(add|sub|la|ls)|f?rcp|f?rsqrt|frecp)", instruction)
-    ] == []
+    assert [instruction for instruction in used if re.match(r"v?(f?rcp|f?rsqrt|frecp)", instruction)] == []
+
+
+@pytest.mark.skipif(not shutil.which("objdump"), reason="needs objdump")
+def test_the_compiler_fuses_no_multiply_add(sources: Path) -> None:
+    """Only `subnormal.h` asks for a fused multiply-add, and the build creates none in any instruction set."""
+    files = Path(build.__file__).parent.glob("*.[ch]")
+    assert [path.name for path in files if re.search(r"fmaf?\(|fn?m(add|sub)", path.read_text())] == ["subnormal.h"]
+    (sources / "probe.c").write_text(
+        '#include "kernels.h"\n'
+        "VECTORIZED(float, probe, (float a, float b, float c), (a, b, c)) { return a * b + c; }\n"
+        "float (*volatile kept)(float, float, float) = probe;\n"
+        "PyMethodDef probe_methods[] = {{NULL}};\n"
+    )
+    used = instructions(build.build(sources))
+    assert used & {"vmulss", "fmul"}
+    assert [instruction for instruction in used if re.match(r"v?fn?m(add|sub|la|ls)", instruction)] == []

@@ -65,24 +65,27 @@ void *borrow(Buffers *buffers, PyObject *object, int access, Py_ssize_t item_byt
 
 /* `VECTORIZED(type, name, (parameters), (arguments)) { body }` defines a function whose body is compiled once per
  * instruction set. A call runs the version for the selected instruction set. Any function that the body calls must
- * be INLINE. */
+ * be INLINE. In the body, `wary` is true if the processor is slow with subnormal numbers (see subnormal.h). */
 enum { BASELINE, AVX2, AVX512 };
 extern int instruction_set;
+extern bool avoids_subnormals;
 
 #ifdef __x86_64__
-#define TARGET_AVX2 __attribute__((target("avx2")))
-#define TARGET_AVX512 __attribute__((target("avx512f,avx512bw,avx512dq,avx512vl")))
+#define TARGET_AVX2 __attribute__((target("avx2,fma")))
+#define TARGET_AVX512 __attribute__((target("avx512f,avx512bw,avx512dq,avx512vl,fma")))
+#define LIST(...) __VA_ARGS__
 #define VECTORIZED(type, name, parameters, arguments)                                                                  \
-    INLINE type name##_body parameters;                                                                                \
-    TARGET_AVX2 static type name##_avx2 parameters { return name##_body arguments; }                                   \
-    TARGET_AVX512 static type name##_avx512 parameters { return name##_body arguments; }                               \
+    INLINE type name##_body(bool wary, LIST parameters);                                                               \
+    TARGET_AVX2 static type name##_avx2 parameters { return name##_body(avoids_subnormals, LIST arguments); }          \
+    TARGET_AVX512 static type name##_avx512 parameters { return name##_body(avoids_subnormals, LIST arguments); }      \
     static type name parameters {                                                                                      \
         if (instruction_set == AVX512) return name##_avx512 arguments;                                                 \
         if (instruction_set == AVX2) return name##_avx2 arguments;                                                     \
-        return name##_body arguments;                                                                                  \
+        return name##_body(false, LIST arguments);                                                                     \
     }                                                                                                                  \
-    INLINE type name##_body parameters
+    INLINE type name##_body(bool wary, LIST parameters)
 #else
+enum { wary = false };
 #define VECTORIZED(type, name, parameters, arguments) static type name parameters
 #endif
 
@@ -90,11 +93,11 @@ extern int instruction_set;
  * be the same as an input array, but the two must not overlap partially. */
 #define INDEPENDENT _Pragma("omp simd")
 
-/* Run a statement that processes `bytes` bytes, and release the GIL if that is at least 32 KiB. For a shorter loop,
+/* Run a statement that processes `bytes` bytes, and release the GIL if that is at least 256 KiB. For a shorter loop,
  * reacquiring the GIL can cost more than the loop itself. */
 #define WITHOUT_GIL(bytes, ...)                                                                                        \
     do {                                                                                                               \
-        PyThreadState *thread = (bytes) >= 32768 ? PyEval_SaveThread() : NULL;                                         \
+        PyThreadState *thread = (bytes) >= 262144 ? PyEval_SaveThread() : NULL;                                        \
         __VA_ARGS__;                                                                                                   \
         if (thread) PyEval_RestoreThread(thread);                                                                      \
     } while (0)

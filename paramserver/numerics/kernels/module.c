@@ -23,11 +23,12 @@ void release(Buffers *buffers) {
 }
 
 int instruction_set = BASELINE;
+bool avoids_subnormals;
 static const char *const NAMES[] = {"baseline", "avx2", "avx512"};
 
 static int best_supported(void) {
 #ifdef __x86_64__
-    if (!__builtin_cpu_supports("avx2")) return BASELINE;
+    if (!__builtin_cpu_supports("avx2") || !__builtin_cpu_supports("fma")) return BASELINE;
     bool wide = __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw") &&
                 __builtin_cpu_supports("avx512dq") && __builtin_cpu_supports("avx512vl");
     return wide ? AVX512 : AVX2;
@@ -38,17 +39,23 @@ static int best_supported(void) {
 
 static PyObject *select_set(PyObject *module, PyObject *args) {
     const char *limit;
-    if (!PyArg_ParseTuple(args, "s", &limit)) return NULL;
+    int careful = false;
+    if (!PyArg_ParseTuple(args, "s|p", &limit, &careful)) return NULL;
     int best = best_supported(), set = BASELINE;
     while (set < best && strcmp(limit, NAMES[set])) set++;
     instruction_set = set;
+#ifdef __x86_64__
+    careful |= !!__builtin_cpu_is("intel");
+#endif
+    avoids_subnormals = careful;
     return Py_NewRef(Py_None);
 }
 
 static PyObject *selected(PyObject *module, PyObject *unused) { return PyUnicode_FromString(NAMES[instruction_set]); }
 
 PyMethodDef module_methods[] = {
-    {"select", select_set, METH_VARARGS, "select(limit): use the CPU's best instruction set up to the named one."},
+    {"select", select_set, METH_VARARGS,
+     "select(limit, careful=False): use the best instruction set up to `limit`; `careful` acts as on an Intel CPU."},
     {"selected", selected, METH_NOARGS, "selected(): the name of the instruction set in use."},
     {NULL},
 };

@@ -1,7 +1,7 @@
 /* Implements the optimizers of numerics/optimizers/, each in a single pass over memory. The operations and their
  * order match the NumPy code, so the results are bit-identical. */
 #include "checksum.h"
-#include "values.h"
+#include "subnormal.h"
 
 /* Indexes into `Update.numbers`. Every optimizer receives COUNT, DECAY and RATE. Its own numbers start at OWN. */
 enum { COUNT, DECAY, RATE, OWN, NUMBERS_MAX = OWN + 6, SLOTS_MAX = 2 };
@@ -15,41 +15,51 @@ typedef struct {
     Crc *crc;
 } Update;
 
-/* Return gradient / count + decay * weights for one tile (a cache-sized piece), like `mean` in interface.py. */
-INLINE const f32 *mean(const Update *u, Py_ssize_t start, Py_ssize_t n, f32 *scratch) {
-    const f32 *g = tile_of(u->gradient, start, n, scratch), *weights = u->weights + start;
+/* Return g / count + decay * weights for one tile (a cache-sized piece), like `mean` in interface.py. */
+INLINE const f32 *mean(const Update *u, const f32 *g, Py_ssize_t at, Py_ssize_t n, f32 *scratch, bool careful) {
+    const f32 *weights = u->weights + at;
     float count = u->numbers[COUNT], decay = u->numbers[DECAY];
     if (count != 1) {
-        EACH(i, n) scratch[i] = g[i] / count;
+        EACH(i, n) scratch[i] = over(careful, g[i], count);
         g = scratch;
     }
     if (decay != 0) {
-        EACH(i, n) scratch[i] = g[i] + weights[i] * decay;
+        EACH(i, n) scratch[i] = g[i] + scaled_by(careful, weights[i], decay);
         g = scratch;
     }
     return g;
 }
 
+INLINE bool has_tiny_state(const f32 *s, Py_ssize_t at, Py_ssize_t n) { return s && has_tiny(s + at, n, TINY_STATE); }
+
 /* `OPTIMIZER(name) { body }` defines the function `name`, which runs the body for each tile. The body must update
- * the `n` elements that start at index `at`, using their gradient `g`. */
+ * the `n` elements that start at index `at`, using their gradient `g`. `inputs` is true if a gradient or a weight is
+ * tiny, and `state` if any value is (see subnormal.h). Dead units usually have only tiny state. */
 #define OPTIMIZER(name)                                                                                                \
-    INLINE void name##_tile(Update u, const f32 *g, Py_ssize_t at, Py_ssize_t n);                                      \
+    INLINE void name##_tile(Update u, const f32 *g, Py_ssize_t at, Py_ssize_t n, bool inputs, bool state);             \
     VECTORIZED(void, name, (Update u), (u)) {                                                                          \
         float scratch[TILE];                                                                                           \
         TILES(at, n, u.elements) {                                                                                     \
-            name##_tile(u, mean(&u, at, n, scratch), at, n);                                                           \
+            const f32 *g = tile_of(u.gradient, at, n, scratch);                                                        \
+            bool inputs = wary && (has_tiny(g, n, TINY_GRADIENT) || has_tiny(u.weights + at, n, TINY_GRADIENT));       \
+            bool state = wary && (has_tiny_state(u.slots[0], at, n) || has_tiny_state(u.slots[1], at, n));             \
+            g = inputs ? mean(&u, g, at, n, scratch, true) : mean(&u, g, at, n, scratch, false);                       \
+            if (inputs) name##_tile(u, g, at, n, true, true);                                                          \
+            else if (state) name##_tile(u, g, at, n, false, true);                                                     \
+            else name##_tile(u, g, at, n, false, false);                                                               \
             if (u.crc) crc_fold(u.crc, u.out + at, 4 * n);                                                             \
         }                                                                                                              \
     }                                                                                                                  \
-    INLINE void name##_tile(Update u, const f32 *g, Py_ssize_t at, Py_ssize_t n)
+    INLINE void name##_tile(Update u, const f32 *g, Py_ssize_t at, Py_ssize_t n, bool inputs, bool state)
 
-OPTIMIZER(sgd) { EACH(i, n) u.out[at + i] = canonical(u.weights[at + i] - g[i] * u.numbers[RATE]); }
+OPTIMIZER(sgd) { EACH(i, n) u.out[at + i] = canonical(u.weights[at + i] - scaled_by(inputs, g[i], u.numbers[RATE])); }
 
 OPTIMIZER(momentum) {
     float rate = u.numbers[RATE], momentum = u.numbers[OWN], nesterov = u.numbers[OWN + 1];
     EACH(i, n) {
-        float velocity = u.slots[0][at + i] * momentum + g[i], ahead = g[i] + velocity * momentum;
-        u.out[at + i] = canonical(u.weights[at + i] - (nesterov != 0 ? ahead : velocity) * rate);
+        float velocity = scaled_by(state, u.slots[0][at + i], momentum) + g[i];
+        float ahead = g[i] + scaled_by(state, velocity, momentum);
+        u.out[at + i] = canonical(u.weights[at + i] - scaled_by(state, nesterov != 0 ? ahead : velocity, rate));
         u.slots_out[0][at + i] = canonical(velocity);
     }
 }
@@ -57,11 +67,15 @@ OPTIMIZER(momentum) {
 OPTIMIZER(adam) {
     float stride = u.numbers[RATE], keep1 = u.numbers[OWN], beta2 = u.numbers[OWN + 1], keep2 = u.numbers[OWN + 2];
     float correction = u.numbers[OWN + 3], epsilon = u.numbers[OWN + 4], kept = u.numbers[OWN + 5];
+    /* A first moment below this limit gives a step below 2^-72, which cannot change a weight that is not tiny. */
+    float negligible = kept >= 0.5f ? Py_MIN(0x1p-100f, fabsf(epsilon / stride) * 0x1p-74f) : 0;
     EACH(i, n) {
-        float first = u.slots[0][at + i] + (g[i] - u.slots[0][at + i]) * keep1;
-        float second = u.slots[1][at + i] * beta2 + g[i] * g[i] * keep2;
-        float step = first / (sqrtf(second) / correction + epsilon) * stride;
-        u.out[at + i] = canonical(u.weights[at + i] * kept - step);
+        float first = u.slots[0][at + i] + scaled_by(state, g[i] - u.slots[0][at + i], keep1);
+        float second = scaled_by(state, u.slots[1][at + i], beta2) + scaled_by(inputs, square(inputs, g[i]), keep2);
+        int32_t idle = state && !inputs ? below(first, negligible) & ~below(u.weights[at + i], TINY_GRADIENT) : 0;
+        float pull = float_of(bits_of(first) & ~idle);
+        float step = scaled_by(inputs, over(inputs, pull, root(state, second) / correction + epsilon), stride);
+        u.out[at + i] = canonical(scaled_by(inputs, u.weights[at + i], kept) - step);
         u.slots_out[0][at + i] = canonical(first);
         u.slots_out[1][at + i] = canonical(second);
     }
@@ -70,8 +84,9 @@ OPTIMIZER(adam) {
 OPTIMIZER(adagrad) {
     float stride = u.numbers[RATE], initial = u.numbers[OWN], epsilon = u.numbers[OWN + 1];
     EACH(i, n) {
-        float squares = u.slots[0][at + i] + g[i] * g[i];
-        u.out[at + i] = canonical(u.weights[at + i] - g[i] / (sqrtf(squares + initial) + epsilon) * stride);
+        float squares = u.slots[0][at + i] + square(inputs, g[i]);
+        float step = scaled_by(inputs, over(inputs, g[i], root(state, squares + initial) + epsilon), stride);
+        u.out[at + i] = canonical(u.weights[at + i] - step);
         u.slots_out[0][at + i] = canonical(squares);
     }
 }
@@ -80,16 +95,17 @@ OPTIMIZER(rmsprop) {
     float rate = u.numbers[RATE], alpha = u.numbers[OWN], share = u.numbers[OWN + 1];
     float epsilon = u.numbers[OWN + 2], momentum = u.numbers[OWN + 3], step[TILE];
     EACH(i, n) {
-        float average = u.slots[0][at + i] * alpha + g[i] * g[i] * share;
-        step[i] = g[i] / (sqrtf(average) + epsilon);
+        float average = scaled_by(state, u.slots[0][at + i], alpha) + scaled_by(inputs, square(inputs, g[i]), share);
+        step[i] = over(inputs, g[i], root(state, average) + epsilon);
         u.slots_out[0][at + i] = canonical(average);
     }
     if (momentum != 0) {
-        EACH(i, n) u.slots_out[1][at + i] = step[i] = canonical(u.slots[1][at + i] * momentum + step[i]);
+        const f32 *velocity = u.slots[1] + at;
+        EACH(i, n) u.slots_out[1][at + i] = step[i] = canonical(scaled_by(state, velocity[i], momentum) + step[i]);
     } else if (u.slots_out[1] != u.slots[1]) {
         memmove(u.slots_out[1] + at, u.slots[1] + at, n * sizeof(f32));
     }
-    EACH(i, n) u.out[at + i] = canonical(u.weights[at + i] - step[i] * rate);
+    EACH(i, n) u.out[at + i] = canonical(u.weights[at + i] - scaled_by(state, step[i], rate));
 }
 
 static const struct {

@@ -3,14 +3,19 @@
  *
  * A key is represented by its 64-bit hash. A stored row has `width` floats, which are `dim` weights followed by the
  * optimizer state. The row number -1 means that a key has no stored row. */
-#include "kernels.h"
+#include "subnormal.h"
 
 typedef int32_t i32 __attribute__((aligned(1), may_alias));
+typedef float f32x8 __attribute__((vector_size(32), aligned(1), may_alias));
+typedef int32_t i32x8 __attribute__((vector_size(32)));
+typedef uint64_t u64x4 __attribute__((vector_size(32)));
 
 #define GOLDEN 0x9E3779B97F4A7C15ull
 #define WIDTH_MAX 49152
 /* Rows are scattered in memory, so each loop prefetches the row that it will need this many iterations later. */
 #define AHEAD 12
+/* The step of a row that has no values yet: `FREE` in server/shard/tables/store/arrays.py. */
+#define FREE (-1)
 
 INLINE uint64_t mixed(uint64_t x) {
     x = (x ^ (x >> 30)) * 0xBF58476D1CE4E5B9ull;
@@ -48,39 +53,35 @@ VECTORIZED(bool, all_between, (const i32 *rows, Py_ssize_t n, int32_t least, Py_
  * or 0 if it is empty. */
 typedef struct {
     u32 *cells;
-    const u64 *hashes;
+    u64 *hashes;
     Py_ssize_t size, capacity;
 } Index;
 
 INLINE Py_ssize_t home(const Index *index, uint64_t hash) { return ((hash * GOLDEN) >> 32) * index->size >> 32; }
 
-/* Return the cell that holds the hash, or the first empty cell in its probe sequence. Return -1 if the index is
- * corrupt or full. */
-INLINE Py_ssize_t cell_of(const Index *index, uint64_t hash) {
-    Py_ssize_t cell = home(index, hash);
-    for (Py_ssize_t left = index->size; left; left--) {
-        uint32_t entry = index->cells[cell];
-        if (entry > index->capacity) break;
-        if (!entry || index->hashes[entry - 1] == hash) return cell;
-        if (++cell == index->size) cell = 0;
+/* Look up at most TILE hashes. Each pass advances all unfinished searches by one cell. In the loops that miss the
+ * cache, no branch and no address of a store depends on a load, so the CPU waits for many misses at once. */
+static bool find_tile(Index index, const u64 *hashes, int n, i32 *rows) {
+    uint32_t cells[TILE], keys[TILE], entries[TILE];
+    bool other[TILE];
+    for (int i = 0; i < n; i++) cells[i] = home(&index, hashes[keys[i] = i]);
+    for (Py_ssize_t passes = index.size; n && passes; passes--) {
+        for (int i = 0; i < n; i++) entries[i] = index.cells[cells[i]];
+        for (int i = 0; i < n; i++) {
+            if (entries[i] > index.capacity) return false;
+            other[i] = (entries[i] != 0) & (index.hashes[entries[i] - (entries[i] != 0)] != hashes[keys[i]]);
+        }
+        int left = n;
+        for (int i = n = 0; i < left; n += other[i++]) {
+            rows[keys[i]] = (int32_t)entries[i] - 1;
+            keys[n] = keys[i], cells[n] = cells[i] + 1 == index.size ? 0 : cells[i] + 1;
+        }
     }
-    return -1;
+    return !n;
 }
 
 static bool find(Index index, const u64 *hashes, Py_ssize_t n, i32 *rows) {
-    for (Py_ssize_t i = 0; i < n; i++) {
-        if (i + 3 * AHEAD < n) {
-            __builtin_prefetch(index.cells + home(&index, hashes[i + 3 * AHEAD]));
-            Py_ssize_t cell = home(&index, hashes[i + AHEAD]);
-            for (Py_ssize_t end = cell + 3; cell < end && cell < index.size; cell++) {
-                uint32_t entry = index.cells[cell];
-                __builtin_prefetch(index.hashes + (entry - 1 < index.capacity ? entry - 1 : 0));
-            }
-        }
-        Py_ssize_t cell = cell_of(&index, hashes[i]);
-        if (cell < 0) return false;
-        rows[i] = (int32_t)index.cells[cell] - 1;
-    }
+    TILES(at, count, n) if (!find_tile(index, hashes + at, count, rows + at)) return false;
     return true;
 }
 
@@ -98,8 +99,8 @@ static bool add(Index index, const i32 *rows, Py_ssize_t n) {
 static Index borrow_index(Buffers *held, PyObject *cells, PyObject *hashes) {
     Index index = {.size = ANY, .capacity = ANY};
     index.cells = borrow(held, cells, WRITE, 4, &index.size);
-    index.hashes = borrow(held, hashes, READ, 8, &index.capacity);
-    if (!held->failed && (index.size < 1 || index.size > INT32_MAX || index.capacity > INT32_MAX - 1))
+    index.hashes = borrow(held, hashes, WRITE, 8, &index.capacity);
+    if (!held->failed && (Py_MIN(index.size, index.capacity) < 1 || Py_MAX(index.size, index.capacity + 1) > INT32_MAX))
         held->failed = !invalid("the index has an invalid size");
     return index;
 }
@@ -114,7 +115,7 @@ static PyObject *rows_find(PyObject *module, PyObject *args) {
     i32 *rows = borrow(&held, d, WRITE, 4, &n);
     if (held.failed) return NULL;
     bool done;
-    WITHOUT_GIL(8 * n, done = find(index, hashes, n, rows));
+    WITHOUT_GIL(64 * n, done = find(index, hashes, n, rows));
     if (!done) return invalid("the index is corrupt");
     return Py_NewRef(Py_None);
 }
@@ -129,9 +130,63 @@ static PyObject *rows_add(PyObject *module, PyObject *args) {
     if (held.failed) return NULL;
     if (!all_between(rows, n, 0, index.capacity)) return invalid("a row number is out of range");
     bool done;
-    WITHOUT_GIL(n, done = add(index, rows, n));
+    WITHOUT_GIL(64 * n, done = add(index, rows, n));
     if (!done) return invalid("the index is full");
     return Py_NewRef(Py_None);
+}
+
+/* The state that `RowArrays.place` in server/shard/tables/store/arrays.py changes. */
+typedef struct {
+    i64 *steps, *bucket_rows, *member_rows;
+    const i32 *free;
+    Py_ssize_t buckets, members, limit, used, free_count, rejected;
+} Room;
+
+static bool place(Index index, Room *room, const u64 *hashes, const uint8_t *mask, Py_ssize_t n, i32 *rows) {
+    TILES(at, count, n) {
+        int32_t fresh[TILE], missing = 0, admitted = 0;
+        if (!find_tile(index, hashes + at, count, rows + at)) return false;
+        for (int i = 0; i < count; i++) fresh[missing] = i, missing += (rows[at + i] < 0) & (!mask || mask[at + i]);
+        for (int i = 0; i < missing; i++) {
+            uint64_t hash = hashes[at + fresh[i]];
+            i64 *in_bucket = room->bucket_rows + ((hash >> 56) * room->buckets >> 8);
+            if (*in_bucket >= room->limit) continue;
+            Py_ssize_t row = room->free_count ? room->free[--room->free_count] : room->used++;
+            if (row < 0 || row >= index.capacity) return false;
+            ++*in_bucket;
+            Py_ssize_t member = Py_MAX((int64_t)unmixed(hash) >> 32, 0);
+            if (room->members > 1) room->member_rows[Py_MIN(member, room->members - 1)]++;
+            index.hashes[row] = hash, room->steps[row] = FREE;
+            rows[at + fresh[i]] = row;
+            fresh[admitted++] = row;
+        }
+        room->rejected += missing - admitted;
+        if (!add(index, fresh, admitted)) return false;
+    }
+    return true;
+}
+
+/* Find the row of each hash, or assign one. Return `used`, `free_count` and `rejected` of the `Room`. */
+static PyObject *rows_place(PyObject *module, PyObject *args) {
+    PyObject *o[9];
+    Room r = {.buckets = ANY, .members = ANY};
+    if (!PyArg_ParseTuple(args, "OOOOOOnnnOOO", o, o + 1, o + 2, o + 3, o + 4, o + 5, &r.limit, &r.used, &r.free_count,
+                          o + 6, o + 7, o + 8))
+        return NULL;
+    BUFFERS(held);
+    Py_ssize_t n = ANY, spare = ANY;
+    Index index = borrow_index(&held, o[0], o[1]);
+    r.steps = borrow(&held, o[2], WRITE, 8, &index.capacity);
+    r.free = borrow(&held, o[3], READ, 4, &spare);
+    r.bucket_rows = borrow(&held, o[4], WRITE, 8, &r.buckets);
+    r.member_rows = borrow(&held, o[5], WRITE, 8, &r.members);
+    const u64 *hashes = borrow(&held, o[6], READ, 8, &n);
+    const uint8_t *allowed = o[7] == Py_None ? NULL : borrow(&held, o[7], READ, 1, &n);
+    i32 *rows = borrow(&held, o[8], WRITE, 4, &n);
+    if (held.failed) return NULL;
+    bool done = r.buckets && 0 <= r.free_count && r.free_count <= spare;
+    if (done) WITHOUT_GIL(64 * n, done = place(index, &r, hashes, allowed, n, rows));
+    return done ? Py_BuildValue("nnn", r.used, r.free_count, r.rejected) : invalid("the index is corrupt or full");
 }
 
 /* --- stored rows --- */
@@ -177,13 +232,13 @@ INLINE void initial(const Table *table, uint64_t hash, f32 *row) {
         memset(row, 0, 4 * dim);
         return;
     }
-    for (Py_ssize_t at = 0; at < dim; at += 16) {
-        uint64_t words[8];
-        int32_t halves[16];
-        INDEPENDENT for (int j = 0; j < 8; j++) words[j] = mixed(start + (uint64_t)(at / 2 + j + 1) * GOLDEN);
-        memcpy(halves, words, sizeof halves);
-        int count = dim - at < 16 ? dim - at : 16;
-        INDEPENDENT for (int j = 0; j < count; j++) row[at + j] = (float)(halves[j] >> 8) * unit;
+    u64x4 counters = start + (u64x4){1, 2, 3, 4} * GOLDEN;
+    for (Py_ssize_t at = 0; at < dim; at += 8, counters += 4 * GOLDEN) {
+        u64x4 x = (counters ^ (counters >> 30)) * 0xBF58476D1CE4E5B9ull; /* `mixed`, for four values */
+        x = (x ^ (x >> 27)) * 0x94D049BB133111EBull;
+        f32x8 values = __builtin_convertvector((i32x8)(x ^ (x >> 31)) >> 8, f32x8) * unit;
+        if (at + 8 <= dim) *(f32x8 *)(row + at) = values;
+        else for (int j = 0; at + j < dim; j++) row[at + j] = values[j];
     }
 }
 
@@ -197,7 +252,7 @@ INLINE uint64_t fingerprint(const u32 *multipliers, Py_ssize_t width, uint64_t h
 
 INLINE void copy(f32 *out, const f32 *row, Py_ssize_t floats) {
     Py_ssize_t j = 0;
-    for (; j + 16 <= floats; j += 16) memcpy(out + j, row + j, 64);
+    for (; j + 8 <= floats; j += 8) *(f32x8 *)(out + j) = *(const f32x8 *)(row + j);
     if (j < floats) memcpy(out + j, row + j, 4 * (floats - j));
 }
 
@@ -223,7 +278,7 @@ static PyObject *rows_gather(PyObject *module, PyObject *args) {
     f32 *out = borrow(&held, c, WRITE, 4 * table.dim, &n);
     if (held.failed) return NULL;
     if (!all_between(rows, n, -1, table.capacity)) return invalid("a row number is out of range");
-    WITHOUT_GIL(n * table.dim, gather(table, rows, hashes, n, out));
+    WITHOUT_GIL(4 * n * table.dim, gather(table, rows, hashes, n, out));
     return Py_NewRef(Py_None);
 }
 
@@ -235,8 +290,7 @@ VECTORIZED(uint64_t, insert,
     for (Py_ssize_t i = 0; i < n; i++) {
         if (i + AHEAD < n) prefetch(table.values + rows[i + AHEAD] * table.width, table.width);
         f32 *row = table.values + rows[i] * table.width;
-        if (values) copy(row, values + i * columns, columns);
-        else initial(&table, hashes[i], row);
+        copy(row, values + i * columns, columns);
         memset(row + columns, 0, 4 * (table.width - columns));
         table.hashes[rows[i]] = hashes[i];
         table.steps[rows[i]] = steps[i];
@@ -253,15 +307,15 @@ static PyObject *rows_insert(PyObject *module, PyObject *args) {
     BUFFERS(held);
     Table table = borrow_table(&held, arrays);
     if (held.failed) return NULL;
-    if (columns != table.dim && (columns != table.width || d == Py_None)) return invalid("the rows have another width");
+    if (columns != table.dim && columns != table.width) return invalid("the rows have another width");
     const i32 *rows = borrow(&held, a, READ, 4, &n);
     const u64 *hashes = borrow(&held, b, READ, 8, &n);
     const i64 *steps = borrow(&held, c, READ, 8, &n);
-    const f32 *values = d == Py_None ? NULL : borrow(&held, d, READ, 4 * columns, &n);
+    const f32 *values = borrow(&held, d, READ, 4 * columns, &n);
     if (held.failed) return NULL;
     if (!all_between(rows, n, 0, table.capacity)) return invalid("a row number is out of range");
     uint64_t change;
-    WITHOUT_GIL(n * table.width, change = insert(table, rows, hashes, steps, values, columns, n));
+    WITHOUT_GIL(4 * n * table.width, change = insert(table, rows, hashes, steps, values, columns, n));
     return PyLong_FromUnsignedLongLong(change);
 }
 
@@ -274,45 +328,54 @@ typedef struct {
     float divisor, rate, decay, epsilon, initial, first, second;
 } Rule;
 
-INLINE void update_row(const Rule r, Py_ssize_t dim, f32 *restrict w, const f32 *restrict g) {
+/* `c` is the argument `careful` of subnormal.h. */
+INLINE void update_row(bool c, const Rule r, Py_ssize_t dim, f32 *restrict w, const f32 *g, f32 *scratch) {
     f32 *restrict s = w + dim;
+    if (r.divisor != 1) {
+        EACH(j, dim) scratch[j] = over(c, g[j], r.divisor);
+        g = scratch;
+    }
+    if (r.decay != 0) {
+        EACH(j, dim) scratch[j] = g[j] + times(c, w[j], r.decay);
+        g = scratch;
+    }
     if (r.formula == SGD) {
-        INDEPENDENT for (Py_ssize_t j = 0; j < dim; j++) w[j] = canonical(w[j] - g[j] * r.rate);
+        EACH(j, dim) w[j] = canonical(w[j] - times(c, g[j], r.rate));
     } else if (r.formula == ADAGRAD) {
-        INDEPENDENT for (Py_ssize_t j = 0; j < dim; j++) {
-            float squares = s[j] + g[j] * g[j];
-            w[j] = canonical(w[j] - g[j] / (sqrtf(squares + r.initial) + r.epsilon) * r.rate);
+        EACH(j, dim) {
+            float squares = s[j] + square(c, g[j]);
+            w[j] = canonical(w[j] - times(c, over(c, g[j], root(c, squares + r.initial) + r.epsilon), r.rate));
             s[j] = canonical(squares);
         }
     } else if (r.formula == ROWWISE_ADAGRAD) {
         float lanes[8] = {0};
         Py_ssize_t at = 0;
-        for (; at + 8 <= dim; at += 8) INDEPENDENT for (int j = 0; j < 8; j++) lanes[j] += g[at + j] * g[at + j];
-        for (int j = 0; at + j < dim; j++) lanes[j] += g[at + j] * g[at + j];
+        for (; at + 8 <= dim; at += 8) EACH(j, 8) lanes[j] += square(c, g[at + j]);
+        for (int j = 0; at + j < dim; j++) lanes[j] += square(c, g[at + j]);
         float sum = ((lanes[0] + lanes[4]) + (lanes[2] + lanes[6])) + ((lanes[1] + lanes[5]) + (lanes[3] + lanes[7]));
-        float squares = s[0] + sum / (float)dim, stride = r.rate / (sqrtf(squares + r.initial) + r.epsilon);
-        INDEPENDENT for (Py_ssize_t j = 0; j < dim; j++) w[j] = canonical(w[j] - g[j] * stride);
+        float squares = s[0] + over(c, sum, dim), stride = r.rate / (root(c, squares + r.initial) + r.epsilon);
+        EACH(j, dim) w[j] = canonical(w[j] - times(c, g[j], stride));
         s[0] = canonical(squares);
     } else if (r.formula == ADAM) {
-        INDEPENDENT for (Py_ssize_t j = 0; j < dim; j++) {
-            float mean = s[j] + (g[j] - s[j]) * r.first;
-            float squares = s[dim + j] + (g[j] * g[j] - s[dim + j]) * r.second;
-            w[j] = canonical(w[j] - mean / (sqrtf(squares) + r.epsilon) * r.rate);
+        EACH(j, dim) {
+            float mean = s[j] + times(c, g[j] - s[j], r.first);
+            float squares = s[dim + j] + times(c, square(c, g[j]) - s[dim + j], r.second);
+            w[j] = canonical(w[j] - times(c, over(c, mean, root(c, squares) + r.epsilon), r.rate));
             s[j] = canonical(mean);
             s[dim + j] = canonical(squares);
         }
     } else {
         if (r.formula == FTRL_ANY_RATE) {
-            INDEPENDENT for (Py_ssize_t j = 0; j < dim; j++) {
-                float linear = s[dim + j], scale = (r.epsilon + sqrtf(s[j] + r.initial)) / r.rate + r.second;
-                int moved = (w[j] != 0) & (linear != 0) & ((copysignf(r.first, linear) - linear) / scale != w[j]);
-                s[dim + j] = moved ? -(w[j] * scale + copysignf(r.first, w[j])) : linear;
+            EACH(j, dim) {
+                float linear = s[dim + j], scale = (r.epsilon + root(c, s[j] + r.initial)) / r.rate + r.second;
+                int moved = (w[j] != 0) & (linear != 0) & (over(c, copysignf(r.first, linear) - linear, scale) != w[j]);
+                s[dim + j] = moved ? -(times(c, w[j], scale) + copysignf(r.first, w[j])) : linear;
             }
         }
-        INDEPENDENT for (Py_ssize_t j = 0; j < dim; j++) {
-            float squares = s[j] + g[j] * g[j], root = sqrtf(squares + r.initial);
-            float linear = s[dim + j] + (g[j] - (root - sqrtf(s[j] + r.initial)) / r.rate * w[j]);
-            float weight = (copysignf(r.first, linear) - linear) / ((r.epsilon + root) / r.rate + r.second);
+        EACH(j, dim) {
+            float squares = s[j] + square(c, g[j]), size = root(c, squares + r.initial);
+            float linear = s[dim + j] + (g[j] - times(c, w[j], (size - root(c, s[j] + r.initial)) / r.rate));
+            float weight = over(c, copysignf(r.first, linear) - linear, (r.epsilon + size) / r.rate + r.second);
             w[j] = fabsf(linear) <= r.first ? 0.0f : canonical(weight);
             s[j] = canonical(squares);
             s[dim + j] = canonical(linear);
@@ -322,45 +385,53 @@ INLINE void update_row(const Rule r, Py_ssize_t dim, f32 *restrict w, const f32 
 
 VECTORIZED(uint64_t, update,
            (Table table, Rule rule, int64_t step, const i32 *rows, const u64 *hashes, const f32 *gradients,
-            Py_ssize_t n, f32 *before, f32 *scratch),
-           (table, rule, step, rows, hashes, gradients, n, before, scratch)) {
+            Py_ssize_t n, f32 *before, i64 *old_steps, f32 *scratch),
+           (table, rule, step, rows, hashes, gradients, n, before, old_steps, scratch)) {
     const Py_ssize_t dim = table.dim, width = table.width;
+    /* Each stage handles a few rows that fit in the L1 cache, so that the CPU overlaps the work of several rows. */
+    const Py_ssize_t most = 1 + Py_MIN(31, 1024 / width);
+    const float limit = rule.decay != 0 ? TINY_GRADIENT : TINY_STATE;
     uint64_t change = 0;
-    for (Py_ssize_t i = 0; i < n; i++, before += width) {
-        if (i + AHEAD < n && rows[i + AHEAD] >= 0) {
-            prefetch(table.values + rows[i + AHEAD] * width, width);
-            __builtin_prefetch(table.steps + rows[i + AHEAD]);
+    for (Py_ssize_t at = 0, end; at < n; at = end) {
+        end = Py_MIN(at + most, n);
+        for (Py_ssize_t i = at; i < end; i++) {
+            f32 *old = before + i * width;
+            if ((old_steps[i] = rows[i] < 0 ? FREE : table.steps[rows[i]]) == FREE) {
+                initial(&table, hashes[i], old);
+                memset(old + dim, 0, 4 * (width - dim));
+                if (rows[i] >= 0) copy(table.values + rows[i] * width, old, width);
+            } else {
+                copy(old, table.values + rows[i] * width, width);
+                change -= fingerprint(table.multipliers, width, hashes[i], old_steps[i], old);
+            }
         }
-        if (rows[i] < 0) {
-            initial(&table, hashes[i], before);
-            continue;
+        bool careful = wary && (has_tiny(gradients + at * dim, (end - at) * dim, TINY_GRADIENT) ||
+                                has_tiny(before + at * width, (end - at) * width, limit));
+        for (Py_ssize_t i = at; i < end; i++) {
+            if (i + most < n && rows[i + most] >= 0) {
+                prefetch(table.values + rows[i + most] * width, width);
+                __builtin_prefetch(table.steps + rows[i + most]);
+            }
+            if (rows[i] < 0) continue;
+            if (careful) update_row(true, rule, dim, table.values + rows[i] * width, gradients + i * dim, scratch);
+            else update_row(false, rule, dim, table.values + rows[i] * width, gradients + i * dim, scratch);
         }
-        f32 *row = table.values + rows[i] * width;
-        const f32 *g = gradients + i * dim;
-        copy(before, row, width);
-        change -= fingerprint(table.multipliers, width, hashes[i], table.steps[rows[i]], row);
-        if (rule.divisor != 1) {
-            INDEPENDENT for (Py_ssize_t j = 0; j < dim; j++) scratch[j] = g[j] / rule.divisor;
-            g = scratch;
+        for (Py_ssize_t i = at; i < end; i++) {
+            if (rows[i] < 0) continue;
+            table.steps[rows[i]] = step;
+            change += fingerprint(table.multipliers, width, hashes[i], step, table.values + rows[i] * width);
         }
-        if (rule.decay != 0) {
-            INDEPENDENT for (Py_ssize_t j = 0; j < dim; j++) scratch[j] = g[j] + row[j] * rule.decay;
-            g = scratch;
-        }
-        update_row(rule, dim, row, g);
-        table.steps[rows[i]] = step;
-        change += fingerprint(table.multipliers, width, hashes[i], step, row);
     }
     return change;
 }
 
 /* Apply one optimizer step to stored rows, and return the amount to add to the table's fingerprint. */
 static PyObject *rows_update(PyObject *module, PyObject *args) {
-    PyObject *arrays, *a, *b, *c, *d;
+    PyObject *arrays, *a, *b, *c, *d, *e;
     Rule r;
     long long step;
-    if (!PyArg_ParseTuple(args, "O!(ifffffff)LOOOO", &PyTuple_Type, &arrays, &r.formula, &r.divisor, &r.rate, &r.decay,
-                          &r.epsilon, &r.initial, &r.first, &r.second, &step, &a, &b, &c, &d))
+    if (!PyArg_ParseTuple(args, "O!(ifffffff)LOOOOO", &PyTuple_Type, &arrays, &r.formula, &r.divisor, &r.rate, &r.decay,
+                          &r.epsilon, &r.initial, &r.first, &r.second, &step, &a, &b, &c, &d, &e))
         return NULL;
     BUFFERS(held);
     Py_ssize_t n = ANY;
@@ -370,6 +441,7 @@ static PyObject *rows_update(PyObject *module, PyObject *args) {
     const u64 *hashes = borrow(&held, b, READ, 8, &n);
     const f32 *gradients = borrow(&held, c, READ, 4 * table.dim, &n);
     f32 *before = borrow(&held, d, WRITE, 4 * table.width, &n);
+    i64 *steps = borrow(&held, e, WRITE, 8, &n);
     if (held.failed) return NULL;
     const Py_ssize_t slots[] = {0, table.dim, 1, 2 * table.dim, 2 * table.dim, 2 * table.dim};
     if (r.formula < SGD || r.formula > FTRL_ANY_RATE || table.dim + slots[r.formula] > table.width)
@@ -377,10 +449,10 @@ static PyObject *rows_update(PyObject *module, PyObject *args) {
     if (!all_between(rows, n, -1, table.capacity)) return invalid("a row number is out of range");
     f32 *scratch = PyMem_Malloc(4 * table.dim);
     if (!scratch) return PyErr_NoMemory();
-    uint64_t change;
-    WITHOUT_GIL(n * table.width, change = update(table, r, step, rows, hashes, gradients, n, before, scratch));
+    uint64_t sum;
+    WITHOUT_GIL(4 * n * table.width, sum = update(table, r, step, rows, hashes, gradients, n, before, steps, scratch));
     PyMem_Free(scratch);
-    return PyLong_FromUnsignedLongLong(change);
+    return PyLong_FromUnsignedLongLong(sum);
 }
 
 VECTORIZED(uint64_t, fingerprints,
@@ -404,11 +476,22 @@ static PyObject *rows_fingerprint(PyObject *module, PyObject *args) {
     const f32 *values = borrow(&held, d, READ, 4 * width, &n);
     if (held.failed) return NULL;
     uint64_t sum;
-    WITHOUT_GIL(n * width, sum = fingerprints(multipliers, width, hashes, steps, values, n));
+    WITHOUT_GIL(4 * n * width, sum = fingerprints(multipliers, width, hashes, steps, values, n));
     return PyLong_FromUnsignedLongLong(sum);
 }
 
 /* --- batches --- */
+
+static PyObject *rows_ascending(PyObject *module, PyObject *args) {
+    PyObject *a;
+    if (!PyArg_ParseTuple(args, "O", &a)) return NULL;
+    BUFFERS(held);
+    Py_ssize_t n = ANY, i = 1;
+    const u64 *hashes = borrow(&held, a, READ, 8, &n);
+    if (held.failed) return NULL;
+    WITHOUT_GIL(4 * n, while (i < n && hashes[i - 1] < hashes[i]) i++);
+    return PyBool_FromLong(i >= n);
+}
 
 /* Write the distinct keys to `found` in the order of their first occurrence, and return their number. `inverse[i]`
  * receives the index of `keys[i]` in `found`. */
@@ -416,8 +499,9 @@ static Py_ssize_t distinct(Index index, const u64 *keys, Py_ssize_t n, u64 *foun
     Py_ssize_t count = 0;
     for (Py_ssize_t i = 0; i < n; i++) {
         if (i + AHEAD < n) __builtin_prefetch(index.cells + home(&index, keys[i + AHEAD]));
-        Py_ssize_t cell = cell_of(&index, keys[i]);
-        uint32_t entry = index.cells[cell];
+        Py_ssize_t cell = home(&index, keys[i]);
+        uint32_t entry;
+        while ((entry = index.cells[cell]) && found[entry - 1] != keys[i]) cell = cell + 1 == index.size ? 0 : cell + 1;
         found[count] = keys[i];
         count += !entry;
         index.cells[cell] = entry = entry ? entry : (uint32_t)count;
@@ -438,7 +522,7 @@ static PyObject *rows_distinct(PyObject *module, PyObject *args) {
     if (n > INT32_MAX / 2 - 1) return invalid("the batch has too many keys");
     Index index = {PyMem_Calloc(2 * n + 1, 4), found, 2 * n + 1, n};
     if (!index.cells) return PyErr_NoMemory();
-    WITHOUT_GIL(8 * n, count = distinct(index, hashes, n, found, inverse));
+    WITHOUT_GIL(64 * n, count = distinct(index, hashes, n, found, inverse));
     PyMem_Free(index.cells);
     return PyLong_FromSsize_t(count);
 }
@@ -464,7 +548,7 @@ static PyObject *moved(PyObject *args, bool adding) {
     f32 *dense = borrow(&held, c, adding ? READ : WRITE, 4 * dim, &n);
     if (held.failed) return NULL;
     if (!all_between(rows, n, 0, capacity)) return invalid("a row number is out of range");
-    WITHOUT_GIL(n * dim, move(adding, dim, rows, n, scattered, dense));
+    WITHOUT_GIL(4 * n * dim, move(adding, dim, rows, n, scattered, dense));
     return Py_NewRef(Py_None);
 }
 
@@ -524,7 +608,7 @@ static PyObject *rows_merge(PyObject *module, PyObject *args) {
         batch->counts = o[8] == Py_None ? NULL : borrow(&held, o[3 * i + 2], access, 1, &batch->n);
     }
     if (held.failed) return NULL;
-    WITHOUT_GIL(batches[2].n * dim, count = merge(dim, batches[0], batches[1], batches[2]));
+    WITHOUT_GIL(4 * batches[2].n * dim, count = merge(dim, batches[0], batches[1], batches[2]));
     return PyLong_FromSsize_t(count);
 }
 
@@ -532,5 +616,5 @@ static PyObject *rows_merge(PyObject *module, PyObject *args) {
 PyMethodDef rows_methods[] = {
     METHOD(rows_find),        METHOD(rows_add),      METHOD(rows_gather), METHOD(rows_insert), METHOD(rows_update),
     METHOD(rows_fingerprint), METHOD(rows_distinct), METHOD(rows_take),   METHOD(rows_add_at), METHOD(rows_merge),
-    {NULL},
+    METHOD(rows_ascending),   METHOD(rows_place),    {NULL},
 };

@@ -1,6 +1,6 @@
 /* Adds and scans arrays of floats. A single pass computes the values, their largest magnitude and their checksum. */
 #include "checksum.h"
-#include "values.h"
+#include "subnormal.h"
 
 VECTORIZED(uint32_t, scan_all, (Values values, Py_ssize_t elements, Crc *crc), (values, elements, crc)) {
     float scratch[TILE];
@@ -32,19 +32,24 @@ enum { LANES = 1024, ROWS = 64, COLUMNS = 64 };
 VECTORIZED(int, add_squares, (const f32 *values, Py_ssize_t elements, f64 *lanes), (values, elements, lanes)) {
     float scratch[ROWS][COLUMNS];
     for (; elements > 0; elements -= ROWS * LANES, values += ROWS * LANES) {
+        bool careful = wary && has_tiny(values, Py_MIN(elements, ROWS * LANES), TINY_GRADIENT);
         int rows = 1;
         while (rows < ROWS && rows * LANES < elements) rows *= 2;
         for (int column = 0; column < LANES; column += COLUMNS) {
             for (int row = 0; row < rows; row++) {
                 Py_ssize_t at = row * LANES + column;
-                if (at + COLUMNS <= elements) EACH(i, COLUMNS) scratch[row][i] = values[at + i] * values[at + i];
-                else
-                    for (int i = 0; i < COLUMNS; i++)
-                        scratch[row][i] = at + i < elements ? values[at + i] * values[at + i] : 0;
+                if (at + COLUMNS > elements)
+                    for (int i = 0; i < COLUMNS; i++) scratch[row][i] = at + i < elements ? values[at + i] : 0;
+                const f32 *x = at + COLUMNS > elements ? scratch[row] : values + at;
+                if (careful) EACH(i, COLUMNS) scratch[row][i] = square(true, x[i]);
+                else EACH(i, COLUMNS) scratch[row][i] = x[i] * x[i];
             }
             for (int half = rows / 2; half; half /= 2)
                 for (int row = 0; row < half; row++) EACH(i, COLUMNS) scratch[row][i] += scratch[half + row][i];
-            EACH(i, COLUMNS) lanes[column + i] += scratch[0][i];
+            EACH(i, COLUMNS) {
+                int32_t scaled = below(scratch[0][i], FLT_MIN); /* A conversion may need an assist too. */
+                lanes[column + i] += (double)to_units(scratch[0][i], scaled) * (scaled ? 0x1p-149 : 1.0);
+            }
         }
     }
     return 0;

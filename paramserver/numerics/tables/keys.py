@@ -76,7 +76,8 @@ def cut(spec: TableSpec, hashes: Hashes, buckets: range) -> slice:
 
 def check_hashes(spec: TableSpec, hashes: Hashes, buckets: range | None = None) -> None:
     """Raise ValueError unless the hashes are strictly ascending and belong to these buckets."""
-    if len(hashes) > 1 and not (hashes[1:] > hashes[:-1]).all():
+    native = kernels.native if hashes.flags.c_contiguous else None
+    if not (native.rows_ascending(hashes) if native else (hashes[1:] > hashes[:-1]).all()):
         raise ValueError(f"table {spec.name!r}: the keys are repeated or not in the order of their hashes")
     if buckets is not None and len(hashes):
         if int(hashes[0]) < spec.first_hash(buckets.start) or int(hashes[-1]) >= spec.first_hash(buckets.stop):

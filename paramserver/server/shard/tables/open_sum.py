@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import fields, replace
+from dataclasses import fields
 from functools import reduce
 
 import numpy as np
@@ -28,6 +28,8 @@ from paramserver.server.shard.tables.shard import buckets_of
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, PushFrame, PushKind
 from paramserver.wire.table_frames import Batches, cut, first_non_finite, joined, pack, unpack
 
+_SHARED_FIELDS = tuple(field.name for field in fields(UpdateBlock))
+
 
 @dataclass(frozen=True, slots=True)
 class SummedRows(HeaderlessSum):
@@ -43,16 +45,17 @@ class SummedRows(HeaderlessSum):
         sizes = [len(buffer) - HEADER_BYTES - len(plan) for buffer, _ in self.pieces]
         crcs = [crc for _, crc in self.pieces]
         checksum = reduce(lambda crc, piece: joined_crc32c(crc, *piece), zip(crcs[1:], sizes[1:], strict=True), crcs[0])
-        shared = {field.name: getattr(self.command, field.name) for field in fields(UpdateBlock)}
-        command = UpdateRows(**shared, piece=0, pieces=len(sizes), checksum=checksum, plan=plan, norm=norm)
+        shared = {name: getattr(self.command, name) for name in _SHARED_FIELDS}
         entries = []
         for number, ((buffer, crc), size) in enumerate(zip(self.pieces, sizes, strict=True)):
-            head = header(replace(command, piece=number))
+            head = header(
+                UpdateRows(**shared, piece=number, pieces=len(sizes), checksum=checksum, plan=plan, norm=norm)
+            )
             buffer.data[:HEADER_BYTES], buffer.data[HEADER_BYTES + size :] = head, plan
             buffer.flags.writeable = False
             crc = joined_crc32c(crc32c(head), crc, size)
-            entries.append(SumCommand(buffer.data, joined_crc32c(crc, crc32c(plan), len(plan)) if plan else crc))
-        return replace(entries[0], more=tuple(entries[1:]))
+            entries.append(SumCommand(buffer.data, crc32c(plan, crc)))
+        return SumCommand(entries[0].payload, entries[0].crc, tuple(entries[1:]))
 
 
 class RowSum:

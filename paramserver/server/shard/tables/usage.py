@@ -38,7 +38,7 @@ def _states(shard: TableShard) -> Iterator[pb.TableState]:
             other_parts=create.parts - 1,
             members=[
                 pb.MemberState(table=one.name, max_rows=one.max_rows, rows=rows)
-                for one, rows in zip(table.members, store.member_rows.tolist(), strict=True)
+                for one, rows in zip(table.members, store.arrays.member_rows.tolist(), strict=True)
                 if table.shared
             ],
         )

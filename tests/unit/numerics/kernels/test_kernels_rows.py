@@ -1,5 +1,7 @@
 """The C kernels for embedding tables are bit-identical to NumPy and reject out-of-bounds arguments."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -8,8 +10,9 @@ from paramserver.numerics import kernels
 from paramserver.numerics.tables.batches import RowGradients, merged, summed
 from paramserver.numerics.tables.keys import distinct, hashed
 from paramserver.numerics.tables.optimizers import Formula, RowUpdateRule
+from paramserver.numerics.tables.spec import Member
 from paramserver.server.shard.tables.store.arrays import RowArrays
-from tests.unit.server.shard.rows.rows_helpers import OPTIMIZERS, pages_of, spec_of, unsharded_store
+from tests.unit.server.shard.rows.rows_helpers import OPTIMIZERS, batch_of, pages_of, spec_of, unsharded_store
 
 SPECIAL = np.array([0.0, -0.0, np.inf, -np.inf, np.nan, -np.nan, 1e-42, 3e38, -1e-20], np.float32)
 
@@ -49,6 +52,25 @@ def test_training_is_bit_identical_to_numpy(native, monkeypatch, optimizer):
     assert results == [trained(optimizer, dim) for dim in dims]
 
 
+def test_full_buckets_and_members_are_counted_as_with_numpy(native, monkeypatch):
+    """Steps of several tiles fill the buckets of a shared table, whose rows expire and are reused."""
+    members = tuple(Member(name, 400, 0.1, 1, behind=at) for at, name in enumerate("abc"))
+    spec = replace(spec_of(3, OPTIMIZERS[3], max_rows=600, buckets=4, expire_after_steps=2), members=members)
+
+    def run():
+        store, draw, seen = unsharded_store(spec), np.random.default_rng(0), []
+        for _ in range(8):
+            store.apply(batch_of(spec, draw.integers(0, 900, 700) + (draw.integers(-1, 5, 700) << 32)).pieces(5000))
+            seen += [store.digest(), store.arrays.member_rows.tolist(), store.arrays.bucket_rows.tolist()]
+        assert store.counters.rejected > 0 < store.counters.evicted
+        assert sum(seen[-1]) == sum(seen[-2]) == store.counters.rows
+        return seen
+
+    compiled = run()
+    monkeypatch.setattr(kernels, "native", None)
+    assert compiled == run()
+
+
 def test_out_of_bounds_arguments_are_rejected(native):
     """Short buffers, invalid indexes and invalid row numbers raise ValueError and leave the table unchanged."""
     arrays = RowArrays(spec_of(4, paramserver.sgd(0.1)), 10)
@@ -59,7 +81,17 @@ def test_out_of_bounds_arguments_are_rejected(native):
         RowUpdateRule(Formula.SGD, 1, 1),
         (hashes, np.zeros(12, np.float32), None),
     )
+    index, counts = (cells, stored, arrays.steps, arrays._free), (arrays.bucket_rows, arrays.member_rows)
     calls = [
+        (native.rows_place, *index, *counts, 9, 0, 0, hashes, None, rows[:2]),
+        (native.rows_place, *index, *counts, 9, 0, 0, hashes, np.ones(2, bool), rows.copy()),
+        (native.rows_place, *index, *counts, 9, 10, 0, hashes, None, rows.copy()),
+        (native.rows_place, *index, *counts, 9, -1, 0, hashes, None, rows.copy()),
+        (native.rows_place, *index, *counts, 9, 0, 11, hashes, None, rows.copy()),
+        (native.rows_place, *index, counts[0][:0], counts[1], 9, 0, 0, hashes, None, rows.copy()),
+        (native.rows_find, cells, stored[:0], hashes, rows.copy()),
+        (native.rows_ascending, b"odd"),
+        (native.rows_update, table, sgd, 0, rows, hashes, values, values.copy(), steps[:2]),
         (native.rows_find, cells, stored, hashes, rows[:2]),
         (native.rows_find, cells[:0], stored, hashes, rows.copy()),
         (native.rows_find, np.full(4, 11, np.int32), stored, hashes, rows.copy()),
@@ -68,9 +100,9 @@ def test_out_of_bounds_arguments_are_rejected(native):
         (native.rows_gather, table, rows, hashes, values[:2]),
         (native.rows_gather, (*table[:4], 5, table[5]), rows, hashes, np.zeros((3, 5), np.float32)),
         (native.rows_gather, (arrays.values[:9], *table[1:]), rows, hashes, values),
-        (native.rows_insert, table, rows, hashes, steps, None, 8),
-        (native.rows_update, table, RowUpdateRule(Formula.ADAM, 1, 1), 0, rows, hashes, values, values.copy()),
-        (native.rows_update, table, (5, *sgd[1:]), 0, rows, hashes, values, values.copy()),
+        (native.rows_insert, table, rows, hashes, steps, values, 8),
+        (native.rows_update, table, RowUpdateRule(Formula.ADAM, 1, 1), 0, rows, hashes, values, values.copy(), steps),
+        (native.rows_update, table, (5, *sgd[1:]), 0, rows, hashes, values, values.copy(), steps),
         (native.rows_fingerprint, table[3], hashes, steps, values[:2]),
         (native.rows_distinct, hashes, hashes[:2].copy(), rows.copy()),
         (native.rows_take, 0, values, rows, values.copy()),
@@ -81,8 +113,8 @@ def test_out_of_bounds_arguments_are_rejected(native):
         calls += [
             (native.rows_add, cells, stored, bad),
             (native.rows_gather, table, bad, hashes, values),
-            (native.rows_insert, table, bad, hashes, steps, None, 4),
-            (native.rows_update, table, sgd, 0, bad, hashes, values, values.copy()),
+            (native.rows_insert, table, bad, hashes, steps, values, 4),
+            (native.rows_update, table, sgd, 0, bad, hashes, values, values.copy(), steps),
             (native.rows_take, 4, arrays.values, bad, values),
             (native.rows_add_at, 4, arrays.values, bad, values),
         ]

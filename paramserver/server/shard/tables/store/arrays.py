@@ -21,8 +21,10 @@ from paramserver.numerics.tables.keys import (
     Hashes,
     Positions,
     as_items,
+    buckets_of,
     initial_parameters,
     initial_rows,
+    member_numbers,
     mixed,
     taken,
 )
@@ -32,9 +34,10 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.tables.store.index import Index
 from paramserver.server.shard.tables.store.memory import reserved
+from paramserver.server.shard.tables.store.state import OldRows
 
 FREE = -1
-"""The value in `steps` that marks an unused row, after an eviction."""
+"""The value in `steps` that marks a row without values: after an eviction, or between `place` and `update`."""
 READY_BYTES = 256 << 20
 """Up to this size, the rows that a collection's tables share get their pages at once, and not during the steps."""
 
@@ -61,6 +64,8 @@ class RowArrays:
         self.used = 0
         """The lowest row number that has never been used."""
         self.fingerprint = 0
+        self.bucket_rows = np.zeros(spec.buckets, np.int64)
+        self.member_rows = np.zeros(len(spec.members), np.int64)
         self._free_count = 0
         self.reserve(capacity)
 
@@ -102,15 +107,35 @@ class RowArrays:
         self.used += len(fresh)
         return np.concatenate([self._free[self._free_count : self._free_count + reused], fresh])
 
-    def insert(self, rows: Positions, hashes: Hashes, steps: npt.NDArray[np.int64], values: Flat | None) -> None:
-        """Store new rows. Without `values` they get their initial weights. Missing optimizer state is zero."""
+    def place(self, hashes: Hashes, allowed: npt.NDArray[np.bool_] | None, limit: int) -> tuple[Positions, int]:
+        """Find the rows of ascending hashes, and assign rows to the `allowed` new keys, which `update` must then fill.
+
+        If a bucket would exceed `limit` rows, the keys with the lowest hashes get the remaining rows. Return each key's
+        row number or -1, and the number of keys that found no room.
+        """
         if kernels.native is not None:
-            columns = self.spec.dim if values is None else values.shape[1]
-            self._account(kernels.native.rows_insert(self._native, rows, hashes, steps, values, columns))
+            rows = np.empty(len(hashes), np.int32)
+            arrays = self.index.cells, self.hashes, self.steps, self._free, self.bucket_rows, self.member_rows
+            found = kernels.native.rows_place(*arrays, limit, self.used, self._free_count, hashes, allowed, rows)
+            self.used, self._free_count, rejected = found
+            return rows, rejected
+        rows = self.index.find(hashes)
+        new = np.flatnonzero(rows < 0 if allowed is None else (rows < 0) & allowed)
+        buckets = buckets_of(self.spec, hashes[new])
+        fitting = new[self.bucket_rows[buckets] + np.arange(len(new)) - buckets.searchsorted(buckets) < limit]
+        rows[fitting] = fresh = self.allocate(len(fitting))
+        self.hashes[fresh], self.steps[fresh] = hashes[fitting], FREE
+        self.index.add(fresh)
+        self._tally(hashes[fitting], 1)
+        return rows, len(new) - len(fitting)
+
+    def insert(self, rows: Positions, hashes: Hashes, steps: npt.NDArray[np.int64], values: Flat) -> None:
+        """Store new rows. Missing optimizer state is zero."""
+        self._tally(hashes, 1)
+        if kernels.native is not None:
+            self._account(kernels.native.rows_insert(self._native, rows, hashes, steps, values, values.shape[1]))
             self.index.add(rows)
             return
-        if values is None:
-            values = initial_rows(self.spec, hashes)
         if values.shape[1] < self.spec.width:
             values = np.concatenate([values, np.zeros((len(rows), self.spec.width - self.spec.dim), FLOAT)], axis=1)
         self.hashes[rows], self.steps[rows] = hashes, steps
@@ -120,6 +145,7 @@ class RowArrays:
 
     def remove(self, rows: Positions) -> None:
         self._account(-fingerprint_of(self.hashes.take(rows), self.steps.take(rows), self.values.take(rows, axis=0)))
+        self._tally(self.hashes.take(rows), -1)
         self.index.remove(rows)
         self.steps[rows] = FREE
         self._free[self._free_count : self._free_count + len(rows)] = rows
@@ -134,30 +160,36 @@ class RowArrays:
         as_items(out)[:] = as_items(self.values[:, : self.spec.dim])[np.maximum(rows, 0)]
         as_items(out)[missing] = as_items(initial_rows(self.spec, hashes[missing]))
 
-    def update(
-        self, rule: RowUpdateRule, step: int, rows: Positions, hashes: Hashes, gradients: Flat, before: Flat
-    ) -> None:
-        """Update distinct rows, and write their old values to `before`.
+    def update(self, rule: RowUpdateRule, step: int, gradients: Flat, old: OldRows) -> None:
+        """Update the distinct rows `old.rows`, and write their old steps and values to `old`.
 
-        A key with row number -1 is not updated, and `before` gets only its initial weights.
+        A `FREE` row starts from its initial weights. A key with row number -1 is not updated. For both, `old` gets the
+        step `FREE` and the initial row.
         """
+        rows, hashes, steps, before = old
         if kernels.native is not None:
-            self._account(kernels.native.rows_update(self._native, rule, step, rows, hashes, gradients, before))
+            self._account(kernels.native.rows_update(self._native, rule, step, rows, hashes, gradients, before, steps))
             return
+        steps[:] = np.where(rows < 0, FREE, self.steps.take(rows))
         taken(self.values, rows, before)
-        if len(rows) and rows.min() < 0:
-            stored = rows >= 0
-            before[~stored, : self.spec.dim] = initial_rows(self.spec, hashes[~stored])
-            rows, hashes, gradients = rows[stored], hashes[stored], gradients[stored]
-        size = max(1, CHUNK_VALUES // self.spec.width)
-        for start in range(0, len(rows), size):
-            part = slice(start, start + size)
-            old = self.values.take(rows[part], axis=0)
-            new = updated(rule, old, gradients[part])
-            self._account(-fingerprint_of(hashes[part], self.steps.take(rows[part]), old))
-            self._account(fingerprint_of(hashes[part], np.full(len(new), step, STEP), new))
-            as_items(self.values)[rows[part]] = as_items(new)
-        self.steps[rows] = step
+        new = np.flatnonzero(steps == FREE)
+        before[new, : self.spec.dim], before[new, self.spec.dim :] = initial_rows(self.spec, hashes[new]), 0
+        stored, size = np.flatnonzero(rows >= 0), max(1, CHUNK_VALUES // self.spec.width)
+        for start in range(0, len(stored), size):
+            part = stored[start : start + size]
+            values, known = updated(rule, before.take(part, 0), gradients.take(part, 0)), part[steps[part] != FREE]
+            self._account(-fingerprint_of(hashes[known], steps[known], before.take(known, 0)))
+            self._account(fingerprint_of(hashes[part], np.full(len(part), step, STEP), values))
+            as_items(self.values)[rows[part]], self.steps[rows[part]] = as_items(values), step
+
+    def by_bucket(self, hashes: Hashes) -> npt.NDArray[np.intp]:
+        """Return the number of these keys in each bucket."""
+        return np.bincount(buckets_of(self.spec, hashes), minlength=self.spec.buckets)
+
+    def _tally(self, hashes: Hashes, sign: int) -> None:
+        self.bucket_rows += sign * self.by_bucket(hashes)
+        if (count := len(self.member_rows)) > 1:
+            self.member_rows += sign * np.bincount(member_numbers(hashes).clip(0, count - 1), minlength=count)
 
     def _account(self, change: int) -> None:
         self.fingerprint = (self.fingerprint + change) % HASHES_END

@@ -296,8 +296,6 @@ class RowStore:
         self._previous_view: PartView | None = None
         self._expiry = Expiry(self.arrays)
         self._cohorts = sorted({one.behind for one in spec.members} or {0})
-        self.member_rows = np.zeros(len(spec.members), np.int64)
-        self._bucket_rows = np.zeros(spec.buckets, np.int64)
 
     @property
     def fingerprint(self) -> int:
@@ -307,7 +305,7 @@ class RowStore:
     @property
     def full(self) -> bool:
         """Whether any bucket is full."""
-        return bool(self._bucket_rows.max() >= self.spec.bucket_rows)
+        return bool(self.arrays.bucket_rows.max() >= self.spec.bucket_rows)
 
     @property
     def turns_keys_away(self) -> bool:
@@ -372,7 +370,7 @@ class RowStore:
             return
         hashes = np.concatenate([piece.hashes for piece in pieces])
         check_hashes(self.spec, hashes, self.buckets)
-        before = np.empty((len(hashes), self.spec.width), FLOAT)
+        steps, before = np.empty(len(hashes), STEP), np.empty((len(hashes), self.spec.width), FLOAT)
         with self.lock:
             undo = self._begin_step()
             rules = {
@@ -380,37 +378,30 @@ class RowStore:
                 for behind in self._cohorts
                 for updates in [max(0, self.counters.updates - behind)]
             }
-            now, rejected = self.counters.updates if self.counts_updates else self.step, self.counters.rejected
-            rows = self.arrays.index.find(hashes)
-            if len(admitted := (rows < 0).nonzero()[0]):
-                admitted = self._admitted(admitted, hashes, pieces, undo)
-                rows[admitted] = self.arrays.allocate(len(admitted))
+            now, count = self.counters.updates if self.counts_updates else self.step, len(self.arrays)
+            rows, rejected = self.arrays.place(hashes, self._allowed(hashes, pieces, undo), self.spec.bucket_rows)
             self._keep(rows)
-            if len(admitted):
-                self._insert(rows[admitted], hashes[admitted], np.full(len(admitted), now, STEP), None)
-            steps = self.arrays.steps.take(rows)
-            steps[admitted] = FREE
             undo.rows.append(OldRows(rows, hashes, steps, before))
             start = 0
             for piece in pieces:
                 part = slice(start, start := start + len(piece))
-                self._update(rules, now, rows[part], hashes[part], piece.gradients, before[part])
-            self._count(updates=1)
-            self.rejecting = self.counters.rejected > rejected
+                self._update(rules, now, piece.gradients, OldRows(rows[part], hashes[part], steps[part], before[part]))
+            admitted = len(self.arrays) - count
+            self._count(updates=1, rows=admitted, admitted=admitted, rejected=rejected)
+            self.rejecting = rejected > 0
             self._end_step(undo, now)
 
-    def _update(
-        self, rules: dict[int, RowUpdateRule], now: int, rows: Positions, hashes: Hashes, gradients: Flat, before: Flat
-    ) -> None:
+    def _update(self, rules: dict[int, RowUpdateRule], now: int, gradients: Flat, old: OldRows) -> None:
         """Update rows like `RowArrays.update`. `rules` has the rule for each value of `Member.behind`."""
         if len(rules) == 1:
-            self.arrays.update(rules[self._cohorts[0]], now, rows, hashes, gradients, before)
+            self.arrays.update(rules[self._cohorts[0]], now, gradients, old)
             return
-        cohorts = np.take([one.behind for one in self.spec.members], member_numbers(hashes), mode="clip")
+        cohorts = np.take([one.behind for one in self.spec.members], member_numbers(old.hashes), mode="clip")
         for behind, rule in rules.items():
             own = np.flatnonzero(cohorts == behind)
-            self.arrays.update(rule, now, rows[own], hashes[own], gradients[own], old := before[own])
-            before[own] = old
+            part = OldRows(old.rows[own], old.hashes[own], old.steps[own], old.values[own])
+            self.arrays.update(rule, now, gradients[own], part)
+            old.steps[own], old.values[own] = part.steps, part.values
 
     def skip(self) -> None:
         """Advance by one step without an update."""
@@ -471,14 +462,15 @@ class RowStore:
             if len(page.steps) and not 0 <= page.steps.min() <= page.steps.max() <= self.step:
                 raise ValueError(f"{name}: a row's last update is not between step 0 and step {self.step}")
             rows = self.arrays.index.find(page.hashes)
-            if (self._bucket_rows + self._by_bucket(page.hashes[rows < 0])).max() > spec.bucket_rows:
+            if (self.arrays.bucket_rows + self.arrays.by_bucket(page.hashes[rows < 0])).max() > spec.bucket_rows:
                 raise ValueError(f"{name}: the rows do not fit into max_rows={spec.max_rows}; use a larger max_rows")
             if len(old := rows[rows >= 0]):
                 self._remove(old)
                 self._count(admitted=-len(old))
             rows = self.arrays.allocate(len(rows))
             self._keep(rows)
-            self._insert(rows, page.hashes, page.steps, np.ascontiguousarray(page.values))
+            self.arrays.insert(rows, page.hashes, page.steps, np.ascontiguousarray(page.values))
+            self._count(rows=len(rows), admitted=len(rows))
             self.filter.blocks[first : first + len(page.blocks)] = page.blocks
             self.counters = replace(self.counters, updates=page.updates)
             self._expiry.forget()
@@ -505,25 +497,15 @@ class RowStore:
             if self._undo is not None:
                 self._undo.rows = without(self._undo.rows, edited)
 
-    def _admitted(
-        self, new: npt.NDArray[np.intp], hashes: Hashes, pieces: Sequence[RowGradients], undo: Undo
-    ) -> npt.NDArray[np.intp]:
-        """Return those positions in `new` whose keys get a row in this step."""
-        if self.spec.counted and len(new):
+    def _allowed(self, hashes: Hashes, pieces: Sequence[RowGradients], undo: Undo) -> npt.NDArray[np.bool_] | None:
+        """Count the new keys in the admission filter, and return whether each key may have a row. None means all."""
+        if not self.spec.counted:
+            return None
+        if len(new := np.flatnonzero(~(allowed := self.contains(hashes)))):
             counts = np.concatenate([piece.counts for piece in pieces if piece.counts is not None])
-            passes, undo.blocks = self.filter.passes(hashes[new], counts[new], self.step, revised=self.revised)
-            passed = new[passes]
-            self._count(filtered=len(new) - len(passed))
-            new = passed
-        if len(new) + self._bucket_rows.max() > self.spec.bucket_rows:
-            # If a bucket has too little room for all its new keys, the keys with the lowest hashes get the remaining
-            # rows.
-            buckets = buckets_of(self.spec, hashes[new])
-            earlier = np.arange(len(new)) - buckets.searchsorted(buckets)
-            fitting = new[self._bucket_rows[buckets] + earlier < self.spec.bucket_rows]
-            self._count(rejected=len(new) - len(fitting))
-            new = fitting
-        return new
+            allowed[new], undo.blocks = self.filter.passes(hashes[new], counts[new], self.step, revised=self.revised)
+            self._count(filtered=len(allowed) - int(np.count_nonzero(allowed)))
+        return allowed
 
     def _begin_step(self) -> Undo:
         if self._previous_view is not None:
@@ -550,30 +532,14 @@ class RowStore:
         )
         self.step += 1
 
-    def _insert(self, rows: Positions, hashes: Hashes, steps: npt.NDArray[np.int64], values: Flat | None) -> None:
-        self.arrays.insert(rows, hashes, steps, values)
-        self._bucket_rows += self._by_bucket(hashes)
-        self._count_members(hashes, 1)
-        self._count(rows=len(rows), admitted=len(rows))
-
     def _remove(self, rows: Positions) -> None:
         self._keep(rows, removed=True)
-        self._bucket_rows -= self._by_bucket(self.arrays.hashes[rows])
-        self._count_members(self.arrays.hashes[rows], -1)
         self.arrays.remove(rows)
         self._count(rows=-len(rows))
 
     def _keep(self, rows: Positions, *, removed: bool = False) -> None:
         for view in self.views:
             view.keep(rows, removed=removed)
-
-    def _count_members(self, hashes: Hashes, sign: int) -> None:
-        if self.spec.shared:
-            count = len(self.member_rows)
-            self.member_rows += sign * np.bincount(member_numbers(hashes).clip(0, count - 1), minlength=count)
-
-    def _by_bucket(self, hashes: Hashes) -> npt.NDArray[np.intp]:
-        return np.bincount(buckets_of(self.spec, hashes), minlength=self.spec.buckets)
 
     def _count(self, **changes: int) -> None:
         self.counters = counted(self.counters, changes)
