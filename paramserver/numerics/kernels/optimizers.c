@@ -34,15 +34,19 @@ INLINE bool has_tiny_state(const f32 *s, Py_ssize_t at, Py_ssize_t n) { return s
 
 /* `OPTIMIZER(name) { body }` defines the function `name`, which runs the body for each tile. The body must update
  * the `n` elements that start at index `at`, using their gradient `g`. `inputs` is true if a gradient or a weight is
- * tiny, and `state` if any value is (see subnormal.h). Dead units usually have only tiny state. */
+ * tiny, and `state` if any value is (see subnormal.h). Dead units usually have only tiny state. A scan costs a fifth
+ * of an update, so after the first tile it starts only once the processor has met a subnormal number. */
 #define OPTIMIZER(name)                                                                                                \
     INLINE void name##_tile(Update u, const f32 *g, Py_ssize_t at, Py_ssize_t n, bool inputs, bool state);             \
     VECTORIZED(void, name, (Update u), (u)) {                                                                          \
         float scratch[TILE];                                                                                           \
+        bool found = false;                                                                                            \
         TILES(at, n, u.elements) {                                                                                     \
             const f32 *g = tile_of(u.gradient, at, n, scratch);                                                        \
-            bool inputs = wary && (has_tiny(g, n, TINY_GRADIENT) || has_tiny(u.weights + at, n, TINY_GRADIENT));       \
-            bool state = wary && (has_tiny_state(u.slots[0], at, n) || has_tiny_state(u.slots[1], at, n));             \
+            bool scan = wary && (found || (at % (4 * TILE) == 0 && (met_subnormal() || !at)));                         \
+            bool inputs = scan && (has_tiny(g, n, TINY_GRADIENT) || has_tiny(u.weights + at, n, TINY_GRADIENT));       \
+            bool state = scan && (has_tiny_state(u.slots[0], at, n) || has_tiny_state(u.slots[1], at, n));             \
+            found = inputs || state || (scan && at);                                                                   \
             g = inputs ? mean(&u, g, at, n, scratch, true) : mean(&u, g, at, n, scratch, false);                       \
             if (inputs) name##_tile(u, g, at, n, true, true);                                                          \
             else if (state) name##_tile(u, g, at, n, false, true);                                                     \

@@ -20,6 +20,15 @@ INLINE bool has_tiny(const f32 *values, Py_ssize_t n, float limit) {
     return least < bits_of(limit) - 1;
 }
 
+/* Return whether an instruction has met a subnormal number since the last call. Bits 1 and 4 of MXCSR record that. */
+INLINE bool met_subnormal(void) {
+#ifdef __x86_64__
+    unsigned status = __builtin_ia32_stmxcsr();
+    if (status & 0x12) return __builtin_ia32_ldmxcsr(status & ~0x12), true;
+#endif
+    return false;
+}
+
 /* These masks replace `?:`, which would allow the compiler to compute both alternatives. */
 INLINE int32_t below(float value, float limit) { return -((int32_t)magnitude(value) < (int32_t)bits_of(limit)); }
 INLINE uint32_t pick(int32_t mask, uint32_t one, uint32_t other) { return (one & mask) | (other & ~mask); }

@@ -83,6 +83,19 @@ def test_dense_optimizers_need_no_assist(native, counter, dead):
 
 
 @careful
+def test_only_the_first_dead_units_of_a_block_need_assists(native, counter):
+    """The block starts with live units. At most 1,024 dead values run before the kernel notices them."""
+    counts = []
+    for size in 4096, 16_384:
+        update = dense(EXAMPLES[0], np.random.default_rng(0), size, dead=True)
+        first, second = update.slots
+        first[:], second[:] = 5e-45, 1e-6
+        first.reshape(-1, 1024)[::2] = 1e-3
+        counts.append(assists(counter, partial(EXAMPLES[0].update, update)))
+    assert counts[0] == counts[1] > 0
+
+
+@careful
 def test_row_optimizers_need_no_assist(native, counter):
     for optimizer in ROW_EXAMPLES:
         assert assists(counter, sparse(optimizer, np.random.default_rng(0), 20, 19)[1]) == 0, optimizer
