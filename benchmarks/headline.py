@@ -2,24 +2,108 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+from statistics import median
+from typing import Any
+
+from benchmarks.common import machine
 from benchmarks.common.markdown import grid
 from benchmarks.common.results import stored
+from benchmarks.deployed import report as deployed
+from benchmarks.faults import report as faults
+from benchmarks.faults.peers import report as peers
+from benchmarks.faults.peers.system import KILL_SERVER
+from benchmarks.push_pull import report as push_pull
 from benchmarks.run import report as run
 from benchmarks.tables import dlrm
 
+EXCHANGING = {
+    "paramserver, 3 replicas": "paramserver, 3 replicas",
+    "paramserver, 1 replica": "1 replica",
+    "torch-rpc": "torch RPC",
+    "redis": "Redis",
+    "gloo": "gloo all-reduce",
+    "ray": "Ray, shared memory",
+}
+FAILING = {
+    "paramserver": "paramserver",
+    "etcd": "etcd",
+    "redis": "Redis with Sentinel",
+    "ray-restarts-checkpoint": "Ray with checkpoints",
+    "torch-rpc-checkpoint": "torch RPC with checkpoints",
+}
+"""The systems that the README shows, and their labels. The manual has the others."""
+UNMEASURED = " **This has not been measured yet.**"
+
+
+def _release(result: dict[str, Any]) -> str:
+    """Return a sentence that names the measured release, unless it is the current one."""
+    release = result["versions"]["paramserver"]
+    return "" if release == machine.versions()["paramserver"] else f" **This was measured on release {release}.**"
+
+
+def _table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
+    return "\n".join(grid(head, rows))
+
+
+def _throughput() -> str:
+    result = stored("push_pull-figures")
+    first = result["rows"][0]
+    rates = {push_pull.label(row): row["mb_per_s"] for row in result["rows"] if row["workers"] == first["workers"]}
+    shown = {label: round(rates[name]) for name, label in EXCHANGING.items() if name in rates}
+    return f"""\
+**[Throughput](docs/benchmarks/push-pull.md).** {first["workers"]} workers push and pull {first["model_mb"]} MB without
+computing (median of {result["rounds"]} runs). Only paramserver syncs each step to disk.{_release(result)}
+
+{_table(("System", *shown), [("MB/s", *shown.values())])}"""
+
+
+def _failover() -> str:
+    ours, frozen = stored("faults_ours"), faults.stalls_ms("pause_leader")
+    runs = dict(peers.grouped(KILL_SERVER, peers.episodes(stored("faults_peers"), ours)))
+    shown = {label: runs[name] for name, label in FAILING.items() if name in runs}
+    rows = ((label, peers.stall(own), peers.lost(own), len(own)) for label, own in shown.items())
+    return f"""\
+**[Failover](docs/benchmarks/faults.md).** The leader, or the only server, is killed while a small model
+trains.{_release(ours)}
+
+{_table(("System", "Median (worst) stall, ms", "Lost updates", "Kills"), rows)}
+
+If paramserver's leader falls silent instead, as a lost machine does, the median stall is {median(frozen):,.0f} ms
+(worst of {len(frozen)}: {max(frozen):,.0f} ms)."""
+
+
+def _deployed() -> str:
+    result = stored("deployed")
+    dense, rows = (deployed.ratios(result).get(name) for name in ("both-dense", "both-rows"))
+    if not dense or not rows:
+        return f"**[As deployed](docs/benchmarks/deployed.md).**{UNMEASURED}"
+    return f"""\
+**[As deployed](docs/benchmarks/deployed.md).** The figures above use three data groups without TLS. With the Helm
+chart's twelve groups and TLS, a step takes {median(dense):.2f} times as long for a dense model, and {median(rows):.2f}
+times as long for an embedding table (median of {len(dense)} runs).{_release(result)}"""
+
+
+def _recommender() -> str:
+    result = stored("dlrm-prefetch")
+    speed, runs = dlrm.speed(result["26"], "prefetch", "torchrec"), len(result["26"]["torchrec"])
+    return f"""\
+**[A recommender](docs/benchmarks/tables.md)** with 26 tables and `prefetch_rows` has {speed:.2f} times the speed of
+TorchRec, which neither replicates nor writes to disk (median of {runs} runs).{_release(result)}"""
+
+
+def _run() -> str:
+    result = stored("run")
+    note = _release(result) if result["rows"] else UNMEASURED
+    return f"""\
+**[`Run`](docs/benchmarks/run.md#a-large-job).** A DDP job with 1.5 GB of state trains on three emulated hosts with
+emulated accelerators. A job that stores nothing has a speed of 1. `async_save` is PyTorch's distributed checkpoint with
+a persistent stager. Both may spend 2% of the time on storing. `Run` resumes from memory, and `async_save` from
+disk.{note}
+
+{_table(run.LARGE_HEAD, run.large_rows(result))}"""
+
 
 def headline() -> str:
-    """Return what failures cost a large job, and the speed of smaller jobs compared with other systems."""
-    large = [row[:3] for row in run.large_rows(stored("run"))]
-    calm, killed = (run.ratio(stored("run_small")["rows"]["gpt"], "run", phase) for phase in run.PHASES)
-    torchrec = dlrm.speed(stored("dlrm-prefetch")["26"], "prefetch", "torchrec")
-    head = ("[1.5 GB of state](docs/benchmarks/run.md#a-large-job)", "Speed without faults", "Cost of a kill (worst)")
-    lines = [
-        *grid(head, large),
-        "",
-        f"- A [two-layer GPT-2](docs/benchmarks/run.md#a-small-job) with `Run` has {calm:.2f} times the speed of DDP",
-        f"  without faults, and {killed:.2f} times with a kill every 30 s.",
-        "- A [recommender with 26 tables](docs/benchmarks/tables.md) that trains through the servers has",
-        f"  {torchrec:.2f} times the speed of TorchRec.",
-    ]
-    return "\n".join(lines)
+    """Return the servers' figures, followed by those of `Run`."""
+    return "\n\n".join(part() for part in (_throughput, _failover, _deployed, _recommender, _run))
