@@ -165,6 +165,7 @@ nav:
       - internals/paxos.md
       - internals/tables.md
       - internals/publishing.md
+      - internals/run.md
       - invariants.md
       - formats.md
       - testing.md
