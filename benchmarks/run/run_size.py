@@ -32,9 +32,7 @@ from paramserver.lab.hosts import Hosts
 from paramserver.processes.child import Child
 
 TENSORS, ROUNDS, VICTIM = 48, 3, 1
-SETTLING_STEPS = 5
-"""No failure comes sooner after a restart, because the launchers are still preparing their standby workers."""
-CALIBRATION_STEPS = 10
+WARM_UP_STEPS, CALIBRATION_STEPS = 5, 10
 TIMEOUT_S = 1800
 Record = dict[str, Any]
 
@@ -63,9 +61,10 @@ class _Job:
         script = [sys.executable, "-m", __spec__.name, "--worker", str(directory)]
         script += [f"--{name.replace('_', '-')}={value}" for name, value in asdict(settings).items()]
         environment, self.launchers = ENVIRONMENT | {"PARAMSERVER_STORAGE": str(directory / "runs")}, []
+        self.workers = 1 if hosts else 2
         for host in range(settings.hosts):
             line = [*PARAMSERVER, "launch", "--restart-together", "--max-restarts", "99"]
-            line += ["--local-servers", str(directory / f"disk-{host}"), "-n", "1" if hosts else "2"]
+            line += ["--local-servers", str(directory / f"disk-{host}"), "-n", str(self.workers)]
             if hosts:
                 line += ["--hosts", ",".join(map(hosts.address, range(hosts.count))), "--node-rank", str(host)]
                 line = hosts.command(host, [*line, "--secret-file", str(directory / "secret")])
@@ -93,6 +92,12 @@ class _Job:
     def next_version(self, now: Record) -> Record:
         return self.first(lambda one: one["durable"] > now["durable"])
 
+    def settled(self) -> Record:
+        """Wait until every rank has a standby for a warm restart, as in a long job. Return the current step."""
+        for launcher in self.launchers:
+            wait_for(lambda one=launcher: one.output().count("has a standby") >= self.workers, "standbys", TIMEOUT_S)
+        return self.records()[-1]
+
     def lose_host(self) -> None:
         """Kill the launcher with its worker and its server, erase its disk, and run its command again."""
         launcher = self.launchers[VICTIM]
@@ -116,29 +121,31 @@ def measure(number: int, settings: Settings) -> dict[str, Any]:
 
     with contextlib.ExitStack() as stack:
         shared_before, job = psutil.virtual_memory().shared, _Job(settings, stack)
-        now = begin = job.first(lambda one: one["durable"] and one["step"] >= SETTLING_STEPS)
+        now = begin = job.first(lambda one: one["durable"] and one["step"] >= WARM_UP_STEPS)
         for _ in range(settings.uploads):
             now = job.next_version(now)
         quiet = job.records()[begin["step"] : now["step"] + 1]
         times = [b["time"] - a["time"] for a, b in itertools.pairwise(quiet)]
         copies = sorted({one["copied"] for one in quiet})
-        period, copied = median_low(b - a for a, b in itertools.pairwise(copies)), copies[-1]
+        period = median_low(b - a for a, b in itertools.pairwise(copies))
         result = asdict(settings) | {
             "steps": len(times),
             "speed": rounded(settings.step_s / fmean(times)),
             "interval": period,
             "pause_s": rounded(median_low({one["copied"]: one["pause_s"] for one in quiet}.values())),
-            "copies_bytes": psutil.virtual_memory().shared - shared_before,
         }
+        if settings.system == "run":
+            result["copies_bytes"] = psutil.virtual_memory().shared - shared_before
         for kind, count in ("worker", settings.kills), ("host", settings.losses):
             for phase in _phases(number, count, kind):
-                earliest = max(now["step"] + 1, copied + SETTLING_STEPS)
-                killed = job.reach(earliest + (copied + int(phase * period) - earliest) % period)
+                now = job.settled()
+                wait = (now["copied"] + int(phase * period) - now["step"]) % period or period
+                killed = job.reach(now["step"] + wait, now["time"])
                 os.kill(killed["pid"], signal.SIGKILL) if kind == "worker" else job.lose_host()
                 resumed = job.first(lambda one, old=killed: one["time"] > old["time"] and one["pid"] != old["pid"])
-                now, copied = job.reach(killed["step"], resumed["time"] - 1e-6), resumed["step"]
+                now, repeated = job.reach(killed["step"], resumed["time"] - 1e-3), killed["step"] - resumed["step"]
                 failure = {"cost_s": now["time"] - killed["time"], "restart_s": resumed["time"] - killed["time"]}
-                failure = {key: rounded(one) for key, one in failure.items()} | {"repeated": killed["step"] - copied}
+                failure = {key: rounded(one) for key, one in failure.items()} | {"repeated": repeated}
                 result.setdefault(kind, []).append(failure)
         if settings.system == "run" and settings.hosts == 1:
             job.reach(now["step"] + 2)
