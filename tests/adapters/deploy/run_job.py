@@ -42,6 +42,8 @@ def train(directory=None):
 def end_step(run, hold):
     job.time.skipped_s += STEP_S
     run._job.wait()
+    while run._job._local.background_s is None:  # No version is due while a copy is sent to the next machine.
+        time.sleep(0.005)
     if hold.exists():
         print(f"{hold.name} with step {run.durable_step} stored")
     while hold.exists() and not run._job.notices.received:
