@@ -270,6 +270,7 @@ class Model:
     def step(self) -> int:
         """The next step to compute and push. After a restart, it is the model's current step. In asynchronous training
         each rank counts its own steps."""
+        self._steps.step_was_read = True
         return self._steps.step
 
     @property
@@ -297,6 +298,7 @@ class Model:
         Raises:
             Forked: The process was forked.
         """
+        self._steps.step_was_read = True
         return self._steps.until(until, "step")
 
     def buffer(self) -> Tensors:

@@ -113,6 +113,7 @@ class ModelSteps:
         """The future of the step or contribution that was pushed last."""
         self.pushed = 0
         """One more than the last step that was submitted."""
+        self.step_was_read = False
         self.between_steps: Callable[[], None] | None = None
         """Called by `until` before it yields each step, and before it returns."""
         self.when_finished: Callable[[], None] | None = None

@@ -36,6 +36,26 @@ def test_a_fold_or_trial_does_not_inherit_an_earlier_run(monkeypatch):
         assert trial(1, steps=3) == [-3] * 3, "a restart may have other initial weights"
 
 
+@pytest.mark.parametrize(
+    "first",
+    [None, lambda opt, state: state.step, lambda opt, state: opt.model.step, lambda opt, _: next(opt.model.steps(9))],
+    ids=["epochs from 0", "state.step", "model.step", "model.steps"],
+)
+def test_a_resumed_loop_that_ignores_its_step_is_told_so_once(monkeypatch, caplog, first):
+    params = {"w": np.zeros(3, np.float32)}
+    with Cluster(1) as cluster:
+        for resumed in (False, True):
+            new_process(monkeypatch, "0")
+            with paramserver.connect(cluster.endpoints, timeout=100) as client:
+                optimizer = paramserver.jax.optimizer(client, "epochs", paramserver.sgd(1.0))
+                state, weights = optimizer.init(params), optimizer.pull()
+                assert optimizer.model.rank == 0
+                assert first is None or first(optimizer, state) == 2 * resumed
+                for _ in range(2):
+                    weights, state = optimizer.step(weights, state)
+            assert caplog.text.count("resumes at step 2, but the loop has not read") == (resumed and first is None)
+
+
 def test_a_change_widens_one_leaf_and_keeps_the_other(monkeypatch):
     with Cluster(1) as cluster:
         for day, (width, change) in enumerate([(2, None), *[(3, paramserver.Change(fresh=["top"]))] * 2]):

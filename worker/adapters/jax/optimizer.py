@@ -17,6 +17,7 @@ transformations.
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -29,7 +30,7 @@ from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.adapters.jax.optax_chain import Recipe, check_callers
 from paramserver.worker.adapters.jax.pytrees import TreeStructure, difference, import_jax, traced
 from paramserver.worker.api.client import Client
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.run_identity import RunIdentity, identify_by_weights
 from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
@@ -37,6 +38,10 @@ from paramserver.worker.types.param_groups import Hyperparameters
 from paramserver.worker.types.spec import Asynchronous, Bsp
 
 __all__ = ["Optimizer", "State", "named", "optimizer", "rebuilt"]
+
+log = logging.getLogger("paramserver")
+_unread: set[int] = set()
+"""The IDs of the states of resumed models, until the script reads their step."""
 
 ROUNDING = 2.0**-20
 """The rounding error that is tolerated between a local weight and the servers' weight after `optax.apply_updates`.
@@ -50,6 +55,11 @@ class State(NamedTuple):
 
     step: int
     """The next step to compute. The optimizer's `step()` and `update()` reject a state that is for any other step."""
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "step":
+            _unread.discard(id(self))
+        return tuple.__getattribute__(self, name)
 
 
 def optimizer(
@@ -176,8 +186,10 @@ class Optimizer:
         model = self._client.model(self._name, form.shapes, initial=initial, **self._asked)
         self._run = identify_by_weights(self._client, model, values, self._asked.get("timeout"))
         self._model, self._form = model, form
-        self._resumed = model.step > 0
-        return State(model.step)
+        self._resumed, self._first = model.step > 0, State(model.step)
+        (_unread.add if self._resumed and not model.spec.mode.asynchronous else _unread.discard)(id(self._first))
+        steps_of(model).step_was_read = False
+        return self._first
 
     def pull(self, *, timeout: float | None = None) -> Any:
         """Read the weights for the next step.
@@ -232,6 +244,7 @@ class Optimizer:
             FailedPrecondition: `init` was not called, or the state belongs to another step.
             ParameterServerError: Any error of `Model.push_pull` or its future.
         """
+        self._check_position()
         weights = self._push_pull(grads, state, timeout, "step", hyperparameters)
         return self._form.tree(weights), State(self.model.step)
 
@@ -261,6 +274,7 @@ class Optimizer:
         """
         if params is None:
             raise InvalidArgument("update() without params", "expected the weights that the updates are to be added to")
+        self._check_position()
         expected, spec = self._form_of_model(), self.model.spec
         alone = spec.ranks == 1 or spec.mode.asynchronous
         check_callers(alone=alone, averages=spec.reduction is Reduction.MEAN, resumed=self._resumed)
@@ -320,12 +334,17 @@ class Optimizer:
         _ = self.model
         return self._form
 
+    def _check_position(self) -> None:
+        if not steps_of(self.model).step_was_read and id(self._first) in _unread:
+            message = "model %r resumes at step %d, but the loop has not read that step, so it repeats its earlier "
+            log.warning(message + "batches; loop over opt.model.steps(n)", self._name, self._first.step)
+
     def _keep(self, weights: Mapping[str, Any]) -> Mapping[str, Any]:
-        self._received = self.model.step, weights
+        self._received = steps_of(self.model).step, weights
         return weights
 
     def _current(self) -> Mapping[str, Any]:
-        if self._received is not None and self._received[0] == self.model.step:
+        if self._received is not None and self._received[0] == steps_of(self.model).step:
             return self._received[1]
         return self._keep(self.model.pull())
 
