@@ -24,7 +24,9 @@ def waits_for_a_copy(layers, monkeypatch):
     with contextlib.closing(Buffer()) as buffer:
         memory = buffer.memory(1 << 20, torch.device(DEVICE))
         assert buffer.locked
-        copier = Copier(TorchGroup(None), {"net": ModuleState(net)}, lambda size, _, gpu: buffer.memory(size, gpu))
+        copier = Copier(
+            TorchGroup(None), {"net": ModuleState("net", net, (), set())}, lambda size, _, gpu: buffer.memory(size, gpu)
+        )
         with Recorder().recording(monkeypatch) as recorder:
             recorder._pinned.add(memory.data_ptr())
             share = copier.capture(1)

@@ -12,7 +12,7 @@ import torch
 import paramserver
 from paramserver.lab.cluster import Cluster
 from paramserver.torch import Run
-from tests.adapters.frameworks.grammar import causes, data, loops
+from tests.adapters.frameworks.grammar import carried, causes, data, loops
 from tests.adapters.frameworks.grammar.cases import Case, generate, outcome
 from tests.adapters.frameworks.grammar.stored_by_release import with_track
 from tests.adapters.torch.runs import Crash
@@ -73,6 +73,8 @@ ORDINARY = [
     Case(loader="prefetcher", workers="persistent", augments=True),
     Case(loader="stateful Accelerate", augments=True),
     Case(loader="home-made"),
+    *(Case(carries=form, loop=loop) for form, loop in zip(carried.EXACT, ("epochs", "steps") * 2, strict=True)),
+    *(Case(loop=loop, failure="signal", failures=(2, 6), every=99) for loop in ("epochs", "steps", "marked")),
     *(Case(framework, "steps", failure="stop") for framework in ("Lightning", "Trainer")),
     *(Case(framework, "steps", change="more steps") for framework in ("Lightning", "Trainer")),
 ]
@@ -95,6 +97,23 @@ def test_an_ordinary_job_is_exact(client, case):
 def test_a_job_that_cannot_be_exact_gets_a_warning(client, case, cause):
     kind, _, named = outcome(case, client).partition(": ")
     assert (kind, cause in named.split(", ")) == ("warned", True)
+
+
+@pytest.mark.parametrize(
+    ("case", "expected"),
+    [
+        parameter(Case(carries="closure"), "warned: different step"),
+        parameter(Case(carries="closure", optimizer="by hand"), "warned: different step"),
+        parameter(Case(carries="closure", failure="signal", every=99, failures=(5,)), "warned: different step"),
+        parameter(Case(carries="forgotten target"), "warned: different step, forgotten tensors"),
+        parameter(Case(carries="forgotten tensor"), "warned: different step, forgotten tensors"),
+        parameter(Case(carries="module's generator"), "warned: different step, object in a module"),
+        parameter(Case(carries="shards"), "warned: different step, replaced file"),
+        parameter(Case(carries="later module"), "rejected: later module"),
+    ],
+)
+def test_state_that_is_not_stored_is_named(client, case, expected):
+    assert outcome(case, client) == expected
 
 
 @pytest.mark.parametrize(

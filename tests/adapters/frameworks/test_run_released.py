@@ -12,7 +12,7 @@ import pytest
 
 import paramserver.torch
 from paramserver.lab.cluster import Cluster
-from tests.adapters.frameworks.grammar import jobs, read_by_release, stored_by_release
+from tests.adapters.frameworks.grammar import cases, jobs, read_by_release, stored_by_release
 
 ROOT = Path(__file__).parents[3]
 
@@ -36,6 +36,34 @@ def test_runs_and_tracked_loaders_of_the_release_continue_within_their_epoch(tmp
             job = jobs.FRAMEWORKS[case.framework]
             assert job(case, stored_by_release.options(at, servers))[0] == job(case, None)[0], case
             assert f"'released-{at}' resumes at step {case.every}" in caplog.text
+
+
+HOME_MADE = """
+import sys
+from paramserver.worker.adapters.pytorch.run import api
+from tests.adapters.frameworks.grammar import cases, jobs
+
+assert api.__file__.startswith(sys.argv[1]), "this is not the released client"
+for form in sys.argv[3:]:
+    options = {"name": form.replace(" ", "-"), "servers": sys.argv[2], "every": 5}
+    with cases.patient():
+        jobs.with_pytorch(cases.Case(carries=form), options, crash=6)
+"""
+
+
+def test_home_made_objects_that_0_6_0_has_stored_continue_exactly(tmp_path, caplog):
+    with tarfile.open(ROOT / "tests/compat/release-bf8fb775.tar.xz") as stored:
+        stored.extractall(tmp_path, filter="data")
+    environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
+    forms = "one file", "later generators"
+    with Cluster(1) as cluster:
+        subprocess.run(
+            [sys.executable, "-c", HOME_MADE, tmp_path, cluster.endpoints, *forms], env=environment, check=True
+        )
+        for form in forms:
+            case, options = cases.Case(carries=form), {"name": form.replace(" ", "-"), "servers": cluster.endpoints}
+            assert jobs.with_pytorch(case, options) == (jobs.with_pytorch(case, None)[0], 5)
+    assert [one.getMessage().partition("' ")[2] for one in caplog.records] == ["resumes at step 5"] * 2
 
 
 def test_the_released_client_rejects_new_runs_and_shared_tables_and_leaves_them_intact(tmp_path):

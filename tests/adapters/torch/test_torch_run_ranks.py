@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import logging.handlers
+import os
 import signal
 import uuid
+from unittest import mock
 
 import pytest
 import torch
@@ -15,6 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import paramserver
 from paramserver.torch import Run
+from paramserver.worker.adapters.pytorch.run.state import witness
 from tests.adapters.torch.processes import Processes
 from tests.adapters.torch.runs import Training, digest, train
 
@@ -71,8 +75,8 @@ def test_job_resumes_with_a_different_world_size_and_sharding(three, servers, tm
 
 
 def disturb_rank_1(servers, how):
-    job = Training("ddp")
-    with job.run(f"run-{how}", servers, every=2 if how == "diverge" else 100) as run:
+    job, grace = Training("ddp"), mock.patch.dict(os.environ, PARAMSERVER_GRACE_S="1e6")
+    with grace, job.run(f"run-{how}", servers, every=2 if how == "diverge" else 100) as run:
 
         def after_step(steps):
             if steps == 4 and dist.get_rank() == 1:
@@ -95,7 +99,30 @@ def test_diverged_ranks_are_named_and_the_last_version_is_kept(three, servers):
 
 
 def test_sigterm_for_one_rank_makes_all_ranks_store_their_last_step_and_exit(three, servers):
-    assert three.run(disturb_rank_1, servers=servers, how="terminate") == [(143, 5, 5)] * 3
+    """The ranks take one more step, whose result is stored with the version."""
+    assert three.run(disturb_rank_1, servers=servers, how="terminate") == [(143, 6, 5)] * 3
+
+
+def forget_an_object(servers):
+    """Return this rank's warnings from two starts of a job whose loss depends on a counter that it has not passed."""
+    logging.getLogger("paramserver").addHandler(messages := logging.handlers.BufferingHandler(100))
+    for crash in (3, None):
+        job, count = Training("ddp"), 0
+        with mock.patch.object(witness, "WAIT_S", 60), job.run("run-forgetful", servers, every=2) as run:
+            batches = iter(job.loader)
+            for step in run.steps(4):
+                count += 1
+                job.step(next(batches) * count)
+                if step == crash:
+                    run.flush()
+                    break
+    logging.getLogger("paramserver").removeHandler(messages)
+    return [one.getMessage() for one in messages.buffer]
+
+
+def test_a_warning_that_all_ranks_have_appears_once_per_start(three, servers):
+    text = "\n".join(message for own in three.run(forget_an_object, servers=servers) for message in own)
+    assert (text.count("would reset count"), text.count("differs from the same step")) == (2, 1)
 
 
 def with_uneven_batches(servers, name=None, crash=None, loop="epochs"):

@@ -14,7 +14,6 @@ import pytest
 import torch
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
-from torch.nn.modules import module as torch_modules
 from torch.optim import lr_scheduler
 
 from paramserver import errors
@@ -279,7 +278,6 @@ def resume_with(start, caplog, inputs, rate=lambda step: 0.1):
             for own, step in enumerate(run.steps(4)):
                 job["optimizer"].param_groups[0]["lr"] = rate(own)
                 take_step(**job, inputs=inputs(own).to(devices.DEVICE))
-                assert not torch_modules._global_forward_pre_hooks
                 if step == crash:
                     run.flush()
                     raise KeyboardInterrupt
@@ -290,7 +288,10 @@ def resume_with(start, caplog, inputs, rate=lambda step: 0.1):
 @pytest.mark.parametrize(
     ("job", "difference"),
     [
-        ({"inputs": lambda own: torch.full((4,), own + 1.0)}, "the input of net;"),
+        (
+            {"inputs": lambda own: torch.full((4,), own + 1.0)},
+            "the gradients of net, the change of the weights of net;",
+        ),
         ({"inputs": lambda own: torch.rand(own + 4)[:4]}, "the random state of PyTorch;"),
         (
             {"inputs": lambda own: torch.ones(4), "rate": lambda own: 0.1 / (own + 1)},

@@ -39,7 +39,7 @@ class DataPlace:
             epoch, done = divmod(job.first_step + before["offset"], before["steps"])
             self._move(epoch, min(done * before["samples"] // batch, per_epoch - 1))
         elif job.resized and not before:  # 0.5.0 stored only the epoch.
-            self._move(job.position["epoch"], 0)
+            self._move(job.position["epoch"] or 0, 0)
         if offset := self.stored["offset"]:
             steps -= offset if args.max_steps < 0 else 0
             epochs = math.ceil((steps + offset) / per_epoch)

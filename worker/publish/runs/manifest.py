@@ -14,7 +14,7 @@ import json
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from paramserver.common.checksum import digest
 from paramserver.model.run_versions import RUN_LAYOUT
@@ -88,11 +88,29 @@ def check_stages(name: str, ranks: Sequence[Mapping[str, Any]]) -> None:
                 )
 
 
+class Position(TypedDict, total=False):
+    """The state of the training loop. This is a stable format, and each framework writes only some of the keys."""
+
+    epoch: int | None  # The current epoch, or None if the script counts only steps.
+    mid_epoch: bool  # Whether a restart continues within that epoch.
+    marks: bool  # Whether the script calls `Run.boundary`.
+    continues: bool | None  # Whether an epoch continues the previous epoch's pass, or None if that is unknown.
+    peeks: int  # The number of passes that the epoch began before its training pass.
+    sets_rates: bool  # Whether the script sets its learning rates between `Run()` and the loop.
+    directories: dict[str, str | None]  # The directory of each of Lightning's checkpoint callbacks.
+    stopped: bool  # Whether the Trainer stopped before its last step.
+    data: dict[str, int]  # The Trainer's "steps" per epoch, "samples" per step, and "offset" in steps.
+    job: str  # The random token of the start of the job that stored this version.
+    weights: list[str]  # A fingerprint of each rank's weights.
+    costs: list[float]  # The seconds by which each recent upload slowed training.
+    pauses: list[float]  # The seconds for which each recent copy interrupted training.
+    following: list[dict[str, Any]]  # What each rank saw and produced in the next step, by its name in a warning.
+
+
 @dataclass(frozen=True, slots=True)
 class Manifest:
     step: int
-    position: dict[str, Any]
-    """The state of the training loop, such as the epoch."""
+    position: Position
     weights: str | None
     """The name of the module that subscribers receive."""
     objects: list[dict[str, str]]

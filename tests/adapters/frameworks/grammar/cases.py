@@ -10,6 +10,7 @@ from __future__ import annotations
 import collections
 import gc
 import logging.handlers
+import os
 import random
 import sys
 import traceback
@@ -36,6 +37,8 @@ class Case(NamedTuple):
     failure: str = "exception"
     failures: tuple[int, ...] = (6,)
     every: int = 5
+    carries: str | None = None
+    """A key of `carried.FORMS`. No seed generates these, so that the recorded seeds keep their jobs."""
 
 
 def generate(seed):
@@ -90,7 +93,8 @@ def patient():
 
 def outcome(case, client):
     """Return "exact", "rejected: CAUSE" or "warned: CAUSES". Raise for a silent difference or a false alarm."""
-    with patient(), mock.patch("paramserver.worker.adapters.pytorch.run.state.witness.WAIT_S", 60):
+    grace = mock.patch.dict(os.environ, PARAMSERVER_GRACE_S="1e6")
+    with patient(), grace, mock.patch("paramserver.worker.adapters.pytorch.run.state.witness.WAIT_S", 60):
         return _outcome(case, client)
 
 

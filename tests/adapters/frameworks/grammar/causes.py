@@ -2,7 +2,7 @@
 
 import re
 
-NOTICES = re.compile("resumes at step|left its loop early")
+NOTICES = re.compile("resumes at step|left its loop early|received SIGTERM")
 """The messages of every restart. They report no difference."""
 CHANGES = {
     "rate": r"was created with lr=0\.05, but now has lr=0\.01",
@@ -16,6 +16,14 @@ CAUSES = {
     "finished run": (r"has already finished this loop", lambda case: case.failures == (99,)),
     "cycle": (r"itertools\.cycle repeats the first batches", lambda case: case.loop == "cycle"),
     "forgotten loader": (r"a restart would reset \w+", lambda case: case.forgets_loader),
+    "forgotten tensors": (r"a restart would reset job,", lambda case: "forgotten" in str(case.carries)),
+    "hidden state": (r"(?!)", lambda case: case.carries == "closure"),
+    "object in a module": (r"a restart would reset net\.2\.noise;", lambda case: case.carries == "module's generator"),
+    "replaced file": (r"'rows' of reader (is a new|was replaced)", lambda case: case.carries == "shards"),
+    "later module": (
+        r"'best' of record is a new Sequential|'best' does not exist yet",
+        lambda case: case.carries == "later module",
+    ),
     "miscounted epoch": (
         r"resumes in epoch \d, but the script has set epoch \d",
         lambda case: "Hugging Face" in case.sampler and "epochs" not in case.loop,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+import signal
 import tempfile
 
 import numpy as np
@@ -12,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from paramserver.torch import Run
-from tests.adapters.frameworks.grammar import data, loops
+from tests.adapters.frameworks.grammar import carried, data, loops
 from tests.adapters.torch.runs import Crash, digest
 
 OPTIMIZERS = ["SGD", "AdamW with a schedule", "within an object", "by hand", "accumulating", "two optimizers"]
@@ -59,9 +60,10 @@ class Job:
             )
         workers = {"num_workers": 1, "persistent_workers": True} if "workers" in case.extra else {}
         self.held_out = DataLoader(data.ROWS, 6, **workers)
+        self.carried = carried.FORMS[case.carries](self.net)
 
     def objects(self):
-        found = {"loader": None if self.case.forgets_loader else self.loader, "state": self.state}
+        found = {"loader": None if self.case.forgets_loader else self.loader, "state": self.state} | self.carried.passed
         if self.case.optimizer == "within an object":
             return found | {"both": Both(self.net, self.optimizers[0])}
         optimizers = {f"optimizer{at}": one for at, one in enumerate(self.optimizers)}
@@ -92,7 +94,7 @@ class Job:
 
     def step(self, batch):
         self.before_batch(self)
-        self.net(batch).square().mean().backward()
+        (self.net(batch) - self.carried.target(batch)).square().mean().backward()
         self.state["batches"] += 1
         for at, optimizer in enumerate(self.optimizers):
             if not self.state["batches"] % (3 if at or self.case.optimizer == "accumulating" else 1):
@@ -112,7 +114,9 @@ def with_pytorch(case, options, *, epochs=3, crash=None, change=None, changed_at
     """
 
     def before_batch(job):
-        if job.state["batches"] == crash:
+        if job.state["batches"] == crash and case.failure == "signal":
+            signal.raise_signal(signal.SIGTERM)
+        elif job.state["batches"] == crash:
             raise Crash
         if job.state["batches"] == changed_at:
             job.scale_rates(0.25 if change == "rate after Run" else 1)
@@ -124,7 +128,7 @@ def with_pytorch(case, options, *, epochs=3, crash=None, change=None, changed_at
     with Run(**options, **job.objects()) if options else contextlib.nullcontext(loops.WithoutRun()) as run:
         first = job.state["batches"]
         job.scale_rates(0.25 if options and change == "rate after Run" else 1)
-        with contextlib.suppress(Crash):
+        with contextlib.suppress(Crash, SystemExit):
             loops.LOOPS[case.loop](run, job, epochs)
     return digest(job.net.parameters()), first
 

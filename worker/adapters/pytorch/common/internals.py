@@ -141,12 +141,6 @@ def is_transformed(tensor: torch.Tensor) -> bool:
     return bool(torch._C._functorch.is_functorch_wrapped_tensor(tensor))
 
 
-def has_compiled() -> bool:
-    """Return whether `torch.compile` has compiled anything in this process."""
-    utils = sys.modules.get("torch._dynamo.utils")
-    return utils is not None and bool(utils.counters.get("stats", {}).get("unique_graphs"))
-
-
 def version(tensor: torch.Tensor) -> int:
     """Return the counter that every in-place operation increases, except one on `tensor.data`."""
     return tensor._version
@@ -169,6 +163,10 @@ def own_tensors(module: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor, bo
     for attribute, tensor in (*module._parameters.items(), *module._buffers.items()):
         if tensor is not None and attribute not in module._non_persistent_buffers_set:
             yield attribute, tensor, attribute in module._parameters
+
+
+def non_persistent_buffers(module: torch.nn.Module) -> dict[str, Any]:
+    return {name: one for name, one in module._buffers.items() if name in module._non_persistent_buffers_set}
 
 
 def children(module: torch.nn.Module) -> dict[str, Any]:

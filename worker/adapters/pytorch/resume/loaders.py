@@ -31,6 +31,7 @@ from paramserver.worker.adapters.pytorch.resume.random_state import (
     random_state_of,
     set_random_state,
 )
+from paramserver.worker.adapters.pytorch.resume.records import LoaderRecord, Origin, PassRecord
 from paramserver.worker.adapters.pytorch.resume.snapshot import digests_of
 from paramserver.worker.adapters.pytorch.resume.sources import Sources, is_askable, is_hugging_face
 from paramserver.worker.adapters.pytorch.resume.values import Encoder, restore
@@ -60,7 +61,7 @@ class Pass:
         self._owner = owner
         self.position = 0
         self.finished = self.is_peek = False
-        self.origin: dict[str, Any] = {}
+        self.origin: Origin = {}
         self.first_state = b""
         """The digest of the loader's own state after the first batch."""
         self.may_cycle = False
@@ -95,7 +96,7 @@ class LoaderState(Stateful):
         self.name, self.target, self._brief = name, loader, brief
         self.before_fetch: Callable[[LoaderState, Pass], None] = lambda *_: None
         self.after_fetch: Callable[[LoaderState, Any], None] = lambda *_: None
-        self.pending: dict[str, Any] | None = None
+        self.pending: PassRecord | None = None
         """The stored pass that the next fetch continues."""
         self.peeks = 0
         """The number of ordinary passes that begin before the pending one."""
@@ -172,7 +173,7 @@ class LoaderState(Stateful):
         if self._resumed:
             self.sources.forget_positions()
         self.passes += 1
-        origin = {"epoch": self.sources.epoch, "shuffling": self.sources.get(streams=True), "own": self._carried()}
+        origin: Any = {"epoch": self.sources.epoch, "shuffling": self.sources.get(streams=True), "own": self._carried()}
         batches.origin = (
             origin | (self.workers.between_passes() if self.workers else {}) | {"created": host_random_state()}
         )
@@ -304,7 +305,7 @@ class LoaderState(Stateful):
         """Begin a new pass instead of the pending one."""
         self.pending = None
 
-    def _end_stored_pass(self, facts: Mapping[str, Any]) -> None:
+    def _end_stored_pass(self, facts: LoaderRecord) -> None:
         self._stored = None
         if self.workers is not None and self.passes:
             self.workers.set(self._with_seed(facts, started=True), within_pass=False)
@@ -347,7 +348,7 @@ class LoaderState(Stateful):
             self.pending, batches.position = None, 0
             self._begin(batches)
             return None
-        self.pending, self._stored, batches.origin = None, None, dict(origin)
+        self.pending, self._stored, batches.origin = None, None, origin.copy()
         now = self.sources.get(tables=True)
         with random_state_kept():
             self.sources.forget_positions()
@@ -362,7 +363,7 @@ class LoaderState(Stateful):
 
     _EPOCH_HINT = "use `for epoch in run.epochs(n)`, or compute the first epoch from run.step"
 
-    def _seek(self, batches: Pass, stored: Mapping[str, Any], facts: Mapping[str, Any], now: Any) -> None:
+    def _seek(self, batches: Pass, stored: PassRecord, facts: LoaderRecord, now: Any) -> None:
         origin = stored["origin"]
         if "shuffling" in origin:
             self.sources.rewind({**origin["shuffling"], "states": {}}, now)
@@ -384,7 +385,7 @@ class LoaderState(Stateful):
         iterator = self._kind.__iter__(self.target)
         batches.iterator = iterator if self._torchdata or self.base is not self.target else _seeded(self, iterator)
 
-    def _replay(self, batches: Pass, stored: Mapping[str, Any], now: Mapping[str, Any]) -> None:
+    def _replay(self, batches: Pass, stored: PassRecord, now: Mapping[str, Any]) -> None:
         position, origin = stored["position"], stored["origin"]
         self.sources.rewind(origin["shuffling"], now)
         # Accelerate creates the first iterator of torchdata's loader in advance, also after a restart.

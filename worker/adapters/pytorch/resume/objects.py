@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Collection, Mapping
@@ -12,10 +13,11 @@ import numpy as np
 import torch
 
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
-from paramserver.worker.adapters.pytorch.resume.nested import leaves, tensors_in
+from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state, set_random_state
 from paramserver.worker.adapters.pytorch.resume.values import (
     NAMESPACES,
+    OBJECT,
     Encoder,
     accessors,
     has_state_dict,
@@ -24,6 +26,8 @@ from paramserver.worker.adapters.pytorch.resume.values import (
 )
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import InvalidArgument
+
+log = logging.getLogger("paramserver")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +50,8 @@ class Stateful(ABC):
     """
     is_counters = False
     """Whether the object is a container, such as a dict of counters, which may change before or after the step."""
+    strict = True
+    """Whether `get` raises an error if a restart would lack a value. Otherwise it warns once."""
     target: Any = None
 
     @abstractmethod
@@ -90,36 +96,44 @@ class ObjectState(Stateful):
             iterable = hasattr(target, "__iter__") and not isinstance(target, torch.nn.Module)
             self.is_source = "loader" in name or hasattr(target, "__next__") or iterable
         self.per_rank = not (self.is_counters or has_state_dict(target) or torch.is_tensor(target))
-        self._initial: dict[str, Any] = {} if self._own else self._items()
+        self._warned = False
+        self._look()
 
-    def _items(self) -> dict[str, Any]:
-        (encoder := Encoder(self.name, self._others)).encode(self._values)
-        return encoder.items
+    def _look(self, kept: Collection[str] | None = None) -> None:
+        """Note what the object contains at the start, or after a restore that has kept these paths."""
+        (encoder := Encoder(self.name, self._others)).encode(None if self._own else self._values)
+        self._initial = {path: one for path, one in encoder.items.items() if kept is None or path in kept}
+        self._fixed = encoder.fixed
 
     def get(self) -> State:
-        if self._own is not None:
-            return State(self._own[0]())
         if torch.is_tensor(self.target):
             return State(self.target.detach())
-        values = (encoder := Encoder(self.name, self._others, self._initial)).encode(self._values)
+        try:
+            if self._own is not None:
+                return State(self._own[0]())
+            values = (encoder := Encoder(self.name, self._others, self._fixed)).encode(self._values)
+        except OSError as error:
+            hint = "read a file with readline() instead of iterating over it, or count its lines in state_dict()"
+            raise InvalidArgument(f"{self.name} cannot report its position: {error}", hint) from error
+        if encoder.lost and self.strict:
+            raise encoder.lost[0]
+        if encoder.lost and not self._warned:  # An error would lose the steps since the last version.
+            self._warned = True
+            log.warning("%s; %s", encoder.lost[0].cause, encoder.lost[0].hint)
         return State(values, [path for path, one in encoder.items.items() if path and self._initial.get(path) is one])
 
     def set(self, state: State) -> None:
-        if self._own is not None:
+        # The script may have given a home-made object a state dict since the version was stored.
+        if self._own is not None and not (isinstance(state.values, dict) and state.values.get(OBJECT) == "attributes"):
             self._own[1](state.values)
         elif torch.is_tensor(self.target):
             local_part(self.target.detach()).copy_(local_part(state.values))
         else:
             restore(self._values, state.values, kept := set(state.facts or ()))
-            self._initial = {path: one for path, one in self._items().items() if path in kept}
+            self._look(kept)
 
     def templates(self, stored: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
         return tensors_in(self.get().values)
-
-    def numbers(self) -> dict[str, Any]:
-        """Return the numbers in the state by path, without the items of sequences."""
-        found = leaves(self.get().values).items()
-        return {path: one for path, one in found if type(one) in (bool, int, float) and not path[-2:-1].isdigit()}
 
 
 class GlobalRandomState(Stateful):

@@ -19,6 +19,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state_kept
+from paramserver.worker.adapters.pytorch.resume.records import SourcesRecord
 from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, Encoder, accessors, has_state_dict, restore
 from paramserver.worker.api import plain_data
 
@@ -114,7 +115,7 @@ class Sources:
         samplers = (one for one in self.all if isinstance(one, Sampler) and "torchdata" not in type(one).__module__)
         return self.have_state_dicts or all(type(one).__name__ in _DETERMINISTIC for one in samplers)
 
-    def get(self, *, streams: bool = False, tables: bool = False) -> dict[str, Any]:
+    def get(self, *, streams: bool = False, tables: bool = False) -> SourcesRecord:
         """Return a copy of the state.
 
         Args:

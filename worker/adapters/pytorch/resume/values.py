@@ -3,6 +3,8 @@
 A tensor or container may be shared with the script's own variables, which then need it to be restored in place. It may
 also be a batch that is a view of the data set, which restoring in place would corrupt. The first job shows which
 applies: an item is *kept* if it is still the object that was there at the start, and only kept items are overwritten.
+
+Any other value, such as a file, a function or a module, cannot be created from a version. It must exist from the start.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import copy
 import enum
 import functools
 import io
+import logging
 import random
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
@@ -27,6 +30,8 @@ from paramserver.worker.adapters.pytorch.resume.nested import extended
 from paramserver.worker.api import plain_data
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
+log = logging.getLogger("paramserver")
+
 OBJECT = "paramserver.object"
 """The key that marks the stored form of a value that is not plain data."""
 NAMESPACES = (SimpleNamespace, argparse.Namespace)
@@ -35,6 +40,7 @@ _SCALARS = (type(None), bool, int, float, str, bytes, np.generic)
 _SEQUENCES = (list, tuple, collections.deque)
 _WITHOUT_STATE = ("logging", "threading", "multiprocessing", "concurrent", "queue", "pathlib", "paramserver.")
 """The modules whose objects are tools of a script, and not a part of its state."""
+_REMEDY = "create it before the run and do not replace it, or give its owner state_dict() and load_state_dict()"
 _PACKED_FROM = 64
 """Longer sequences of records are stored as one value, because each separate tensor has a fixed cost."""
 
@@ -91,28 +97,49 @@ class Encoder:
     """Converts one value to plain data. Tensors and arrays are not copied."""
 
     def __init__(self, name: str, others: Collection[int] = (), known: Mapping[str, Any] | None = None) -> None:
-        """`others` has the IDs of objects that are stored separately, and `known` the `items` at the start."""
+        """`others` has the IDs of objects that are stored separately, and `known` is `fixed` at the start."""
         self._name, self._others, self._known, self._open = name, others, known, set[int]()
         self.items: dict[str, Any] = {}
-        """Everything but the scalars, by path."""
+        """Everything but the scalars and the contents of packed sequences, by path."""
+        self.fixed: dict[str, Any] = {}
+        """The values that a restart cannot create, by path."""
+        self.lost: list[InvalidArgument] = []
+        """An error for each of those that a restart would lack."""
 
     def encode(self, value: Any, path: str = "", *, owned: bool = False) -> Any:
         """`owned` is True within a home-made object, whose constant attributes need not be storable."""
         if isinstance(value, _SCALARS) and not isinstance(value, enum.Enum):
             return value
         self.items[path] = value
-        if id(value) in self._open or (owned and (id(value) in self._others or isinstance(value, np.memmap))):
-            return {OBJECT: "unchanged"}
+        mapped = isinstance(value, np.memmap) and value.filename is not None
+        if id(value) in self._open or (owned and (id(value) in self._others or mapped)):
+            return self._constant(value, path)
         self._open.add(id(value))
         try:
             return self._encode(value, path, owned)
         finally:
             self._open.remove(id(value))
 
+    def _exists(self, value: Any, path: str, same: Callable[[Any], bool]) -> bool:
+        """Return whether the script had this value at the start, or one for which `same` is true."""
+        self.fixed[path], before = value, value if self._known is None else self._known.get(path)
+        if not (found := before is value or (type(before) is type(value) and same(before))):
+            cause = f"{path!r} of {self._name} is a new {type(value).__name__}, which a restart cannot create"
+            self.lost.append(InvalidArgument(cause, _REMEDY))
+        return found
+
+    def _constant(self, value: Any, path: str) -> Any:
+        exists = self._exists(value, path, lambda one: not hasattr(one, "__array__") and (one == value) is True)
+        return {OBJECT: "unchanged"} if exists else {OBJECT: "unchanged", "lost": self._name}
+
     def _encode(self, value: Any, path: str, owned: bool) -> Any:
         if isinstance(value, torch.Tensor):
             return value
         if own := accessors(value):
+            if isinstance(value, io.IOBase) and "lost" in (constant := self._constant(value, path)):
+                return constant
+            if not isinstance(value, GENERATORS[1:]):
+                self._exists(value, path, lambda one: id(one) not in self._others)
             return {OBJECT: "state", "state": own[0]()}
         if isinstance(value, Mapping):
             items = {key: self.encode(value[key], extended(path, key), owned=owned) for key in value}
@@ -125,9 +152,15 @@ class Encoder:
         if is_home_made(value):
             fields = {key: self.encode(one, extended(path, key), owned=True) for key, one in vars(value).items()}
             return {OBJECT: "attributes", "class": _class_name(value), "fields": fields}
-        unchanged = self._known is None or path not in self._known or self._known[path] is value
-        if owned and unchanged and (isinstance(value, io.IOBase) or not isinstance(value, Iterator)):
-            return {OBJECT: "unchanged"}
+        module, is_file = type(value).__module__, isinstance(value, io.IOBase)
+        is_log = is_file and (value.closed or value.writable())
+        if owned and module != "multiprocessing.connection":  # A pipe leads to the state of another process.
+            if is_log or (module.startswith(_WITHOUT_STATE) and "pathlib" not in module):
+                return {OBJECT: "unchanged"}
+            replaced = self._known is not None and self._known.get(path) is not value
+            storable = replaced and (hasattr(value, "__array__") or isinstance(value, _SCALARS))
+            if is_file or not (isinstance(value, Iterator) or storable):
+                return self._constant(value, path)
         if hasattr(value, "__array__") or isinstance(value, _SCALARS):
             return value
         raise InvalidArgument(
@@ -142,8 +175,9 @@ class Encoder:
         if all(type(one) in (int, float, str) for one in value):
             return copy.copy(value)
         packs = len(value) > _PACKED_FROM or isinstance(value, collections.deque)
-        encoder = Encoder(self._name, self._others) if packs else self
-        items = [encoder.encode(one, extended(path, at), owned=owned) for at, one in enumerate(value)]
+        outer, self.items = self.items, {} if packs else self.items
+        items = [self.encode(one, extended(path, at), owned=owned) for at, one in enumerate(value)]
+        self.items = outer
         if isinstance(value, collections.deque):
             items = collections.deque(items, value.maxlen)  # type: ignore[assignment]
         if packs and (owned or (isinstance(items[0], dict) and OBJECT in items[0])):
@@ -221,11 +255,13 @@ def _overwritten(current: Any, stored: Any) -> Any:
 def _restore_object(current: Any, stored: Mapping[str, Any], kept: Collection[str], path: str) -> Any:
     kind = stored[OBJECT]
     if kind == "unchanged":
+        if "lost" in stored:
+            log.warning("%r of %s was replaced before this restart, and is not restored", path, stored["lost"])
         return current
     if kind == "packed":
-        return restore(current, plain_data.loads(stored["data"], _existing), {path} & set(kept), path)
+        return restore(current, plain_data.loads(stored["data"], existing), {path} & set(kept), path)
     if kind == "state":
-        if (own := accessors(current)) is None:
+        if (own := accessors(current := _generator(stored["state"]) if current is None else current)) is None:
             raise FailedPrecondition(f"{path!r} does not exist yet, so it cannot be restored", "create it at the start")
         own[1](stored["state"])
         return current
@@ -245,6 +281,13 @@ def _restore_object(current: Any, stored: Mapping[str, Any], kept: Collection[st
     return current
 
 
-def _existing(device: str) -> str:
+def _generator(state: Any) -> Any:
+    """Return a new NumPy or Python generator that accepts this state, or None."""
+    if isinstance(state, dict) and (kind := _class(f"numpy.random:{state.get('bit_generator')}")):
+        return (np.random.RandomState if "has_gauss" in state else np.random.Generator)(kind())
+    return random.Random() if isinstance(state, tuple) and state[:1] == (random.Random.VERSION,) else None
+
+
+def existing(device: str) -> str:
     """A restarted rank may have another GPU."""
     return device.partition(":")[0] if torch.cuda.is_available() else "cpu"

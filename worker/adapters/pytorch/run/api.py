@@ -14,11 +14,25 @@ from paramserver.worker.api.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 
+class _Sized(Iterator[Any]):
+    def __init__(self, items: Iterator[Any], loader: Any) -> None:
+        self._items, self._loader = items, loader
+
+    def __next__(self) -> Any:
+        return next(self._items)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __bool__(self) -> bool:  # A stream has no length.
+        return True
+
+
 class Run:
     """Stores the state of a DDP, FSDP2 or single-process job in files or on the servers, while the job trains.
 
-    After a failure, the job resumes from the last stored version, and repeats the steps since then. Every rank must
-    create the run, after it has wrapped the module and created the other objects.
+    After a failure, the job resumes from the last version or local copy, and repeats the steps since then. Every rank
+    must create the run, after it has wrapped the module and created the other objects.
 
     Example:
         ```python
@@ -60,8 +74,8 @@ class Run:
                 file or directory from `paramserver model save`. The script's changed settings apply.
             without: The name or names of the objects that are not taken from `start_from`, such as "optimizer".
             **objects: Modules, optimizers, data loaders and their wrappers, other objects with `state_dict()` and
-                `load_state_dict()`, tensors, random number generators, containers, and home-made objects, whose
-                attributes are stored. Readers receive the weights of the first module. None is ignored.
+                `load_state_dict()`, tensors, random number generators, containers, and home-made objects whose
+                changing attributes are such values. Readers receive the weights of the first module. None is ignored.
 
         Raises:
             InvalidArgument: An argument is invalid, or an object is not supported.
@@ -113,15 +127,16 @@ class Run:
         """
         return self._progress.steps(count)
 
-    def epochs(self, count: int) -> Iterator[int]:
-        """Replace `range(count)` in a loop over epochs.
+    def epochs(self, count: int, stop: int | None = None) -> Iterator[int]:
+        """Replace `range(count)` or `range(start, stop)` in a loop over epochs.
 
         Versions are also stored within an epoch, when the script asks the run's first loader for the batch that follows
         an optimizer step. `step` counts these steps, or the batches if the script has no optimizer. Without a loader,
         each epoch counts as one step. A loop that counts its batches is stored only between epochs.
 
         Args:
-            count: The total number of epochs, including those before a restart.
+            count: The total number of epochs, including those before a restart. With `stop`, the first epoch's number.
+            stop: The number after that of the last epoch.
 
         Yields:
             The number of each epoch.
@@ -129,7 +144,7 @@ class Run:
         Raises:
             ParameterServerError: The same errors as `steps`.
         """
-        return self._progress.epochs(count)
+        return self._progress.epochs(0, count) if stop is None else self._progress.epochs(count, stop)
 
     def boundary(self, *, last: bool = False) -> None:
         """Mark the beginning of a step, in a loop that `steps` and `epochs` cannot follow.
@@ -149,16 +164,21 @@ class Run:
     def enumerate(self, loader: Any, start: int = 0) -> Iterator[tuple[int, Any]]:
         """Replace the built-in `enumerate`, which would count from 0 in a resumed epoch.
 
+        The result has the loader's length, for progress bars such as tqdm.
+
         Args:
             loader: One of the run's loaders.
             start: The index of an epoch's first batch.
 
-        Yields:
-            The index of each batch in its epoch, and the batch.
+        Returns:
+            An iterator over the index of each batch in its epoch, and the batch.
 
         Raises:
             InvalidArgument: The loader was not passed to this run.
         """
+        return _Sized(self._enumerate(loader, start), loader)
+
+    def _enumerate(self, loader: Any, start: int) -> Iterator[tuple[int, Any]]:
         if not isinstance(batches := iter(loader), Pass):
             raise InvalidArgument(
                 "run.enumerate() needs a loader that was passed to Run", "put wrappers around the call"

@@ -10,6 +10,7 @@ import torch
 
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, Pass
 from paramserver.worker.adapters.pytorch.resume.objects import State
+from paramserver.worker.adapters.pytorch.resume.records import LoaderRecord
 from paramserver.worker.adapters.pytorch.resume.workers import is_torchdata
 from paramserver.worker.errors import FailedPrecondition
 
@@ -88,7 +89,7 @@ class TrackedLoader(LoaderState):
             self._begin(batches)
             return None
 
-    def _end_stored_pass(self, facts: Mapping[str, Any]) -> None:
+    def _end_stored_pass(self, facts: LoaderRecord) -> None:
         if self.base.persistent_workers:
             self._warn_about_workers(facts)
         super()._end_stored_pass(facts)

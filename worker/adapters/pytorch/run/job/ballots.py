@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -24,6 +25,7 @@ MEETING_S = 1.0
 """How long rank 0 waits for another rank to call `keep()`, before it stores the milestone alone."""
 PATIENCE_S = 10.0
 _LATE = "has not ended its step"
+_ABOUT_SCRIPT = re.compile("pytorch/(resume|run/state|run/loop)/")
 
 
 class Ballots:
@@ -81,6 +83,19 @@ class Ballots:
                     break
             self._result(*ballot, "has not called keep() or keep_best(), as every rank must here,")
         return way
+
+    def is_first(self, record: logging.LogRecord) -> bool:
+        """Filter a warning about the script, which all ranks would log. Rank 0 has a moment to log it first."""
+        if self._store is None or record.levelno != logging.WARNING or not _ABOUT_SCRIPT.search(record.pathname):
+            return True
+        key = f"paramserver/{self._token}/" + re.sub(r"rank \d+", "", record.getMessage())
+        try:
+            deadline = time.monotonic() + MEETING_S
+            while self._group.rank() and time.monotonic() < deadline and not self._store.check([key]):
+                time.sleep(0.005)
+            return bool(self._store.compare_set(key, "", own := str(self._group.rank())).decode() == own)
+        except RuntimeError:  # Rank 0 holds the store, and has already finished.
+            return True
 
     def _send(self, vote: Vote) -> tuple[Any, torch.Tensor, int]:
         sums = torch.tensor(vote, dtype=torch.int64, device="cpu")

@@ -33,7 +33,7 @@ from paramserver.worker.api.client import Client
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.api.run_identity import RESUME
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, ParameterServerError
-from paramserver.worker.publish.runs.manifest import Manifest
+from paramserver.worker.publish.runs.manifest import Manifest, Position
 
 log = logging.getLogger("paramserver")
 
@@ -67,10 +67,12 @@ class Job:
         self._thread, self._checks = threading.current_thread(), True
         self.before_close: Callable[[], None] = lambda: None
         self.flush_requested = False
+        self.signalled: int | None = None
+        """The step that was copied after a signal, while the next step runs to give that version its record."""
         self.pause_s = 0.0
         """How long the last copy interrupted training."""
         self.notices, self.pulse, self._closing = Notices(), Pulse(), contextlib.ExitStack()
-        self._witness = Witness({}, {}, 0)
+        self._witness = Witness(None, {}, 0)
         settings = {"name": name, "every": every, "options": options}
         self.group, uploading, voting = groups.create(settings, servers, timeout)
         try:
@@ -87,7 +89,7 @@ class Job:
         )
         self.accepts_changes = accept_changes or opened.forked or os.environ.get(RESUME) == "1"
         self._copied = self.first_step = self.stored.manifest.step if self.stored else 0
-        self.position: dict[str, Any] = dict(self.stored.manifest.position) if self.stored else {}
+        self.position: Position = self.stored.manifest.position.copy() if self.stored else {}
         self.resized = self.stored is not None and len(self.stored.manifest.objects) != self.group.size
         self._servers = len(self._link.client.nodes) if self._link.client else 0
         machines = self.group.size / int(os.environ.get("LOCAL_WORLD_SIZE", self.group.size))
@@ -96,6 +98,8 @@ class Job:
         step = opened.durable.step if opened.durable else 0
         self._uploads = Uploads(self.destination, uploading, self._pacer, self._local, step, options.keep)
         self.ballots = Ballots(name, voting, opened.token)
+        log.addFilter(self.ballots.is_first)
+        self._closing.callback(log.removeFilter, self.ballots.is_first)
         atexit.register(self.close)
 
     def _connect(self, servers: str | Sequence[str] | Client | None, options: Options) -> None:
@@ -120,7 +124,8 @@ class Job:
         self.state = state = RunState({name: one for name, one in targets.items() if one is not None}, self._closing)
         self._targets, self._probe = targets, Probe.if_rehearsing(self.name)
         optimizers = {name: one.optimizer for name, one in state.optimizers.items()}
-        self._witness = Witness(state.networks, optimizers, group.index)
+        self._witness = Witness(state.gradients, optimizers, group.index)
+        state.gradients.observe = self._witness.stepped
         for loader in state.loaders.values():
             loader.after_fetch = self._witness.fetched
         self._copier = Copier(group, state.objects, self._local.memory, state.weighted)
@@ -144,8 +149,8 @@ class Job:
         self.state.resume()
         following = self.position.pop("following", None)
         if following and not self.resized and not self.state.other_data:
-            rates = self.expects_rates and not self.state.changed
-            self._witness.expect(self.first_step, following[self.group.index], rates=rates)
+            own = following[self.group.index]
+            self._witness.expect(self.first_step, own, rates=self.expects_rates, settings=not self.state.changed)
 
     def enter_loop(self) -> None:
         """Delay signals until a boundary, and report the steps to the launcher's watchdog."""
@@ -153,6 +158,8 @@ class Job:
         self.pulse.begin()
 
     def leave_loop(self) -> None:
+        if self.signalled is not None:  # The signal may now end the process.
+            self._await_upload()
         self.pulse.end()
         self.notices.remove()
 
@@ -171,6 +178,8 @@ class Job:
         if self._checks:  # The first version may be hours away.
             self._checks = False
             self._copier.check()
+            for one in self.state.objects.values():
+                one.strict = False
         if self._probe is not None and not self.ballots.largest(not ready):
             self._probe.record(step, position.get("epoch") or 0, self._targets, {})
             if self._probe.kills_in(step):  # A restart from step 0 would reveal nothing, so store this step first.
@@ -187,7 +196,10 @@ class Job:
         if action is Action.FAIL:
             raise FailedPrecondition(f"only some ranks of run {self.name!r} ended at step {step}", SAME_STEPS)
         if action is Action.WAIT:
-            self._store_and_wait(step, position, current)
+            if not self._store_with_record(step, position, current):
+                self._store_and_wait(step, position, current)
+        elif self.signalled is not None:
+            self._store_and_wait(self.signalled, None, current)
         elif action is Action.COPY:
             self._store(step, position, watch=True, durable=False)
         elif action is Action.UPLOAD and self._uploads.make_way():
@@ -203,18 +215,23 @@ class Job:
             uploading=self._uploads.busy,
             due=paces and self._pacer.due(now, local_copies=copies),
             local_due=paces and copies and self._pacer.local_due(now),
-            urgent=last or self.flush_requested or sigusr1 or sigterm,
+            urgent=last or self.flush_requested or ((sigusr1 or sigterm) and self.signalled is None),
             last=last,
             kept=ready and self._milestones.unchanged(),
             sigusr1=sigusr1,
             sigterm=sigterm,
         )
 
-    def _draft(self, step: int, position: Mapping[str, Any], share: Captured) -> Draft:
+    def _draft(self, step: int, position: Any, share: Captured) -> Draft:
         division, module, pacer = share.division, next(iter(self.state.modules), None), self._pacer
-        own = {"costs": [*pacer.costs], "pauses": [*pacer.pauses], "job": self._opened.token, "weights": share.weights}
+        own: Position = {
+            "costs": [*pacer.costs],
+            "pauses": [*pacer.pauses],
+            "job": self._opened.token,
+            "weights": share.weights,
+        }
         return Draft(
-            share, Manifest(step, {**position, **own}, module, share.objects, division.blobs, division.block_bytes, [])
+            share, Manifest(step, position | own, module, share.objects, division.blobs, division.block_bytes, [])
         )
 
     def _store(
@@ -237,7 +254,9 @@ class Job:
         if share is None:
             return
         draft = replace(
-            self._draft(step, position, share), label=label, following=self._witness.watch() if watch else None
+            self._draft(step, position, share),
+            label=label,
+            following=self._witness.watch(self._pacer.stop_s(0)) if watch else None,
         )
         if watch:  # A restart must repeat a step whose version the script was waiting for, in order to store it.
             self._local.seal(share, draft.manifest, draft.following)
@@ -247,15 +266,32 @@ class Job:
             self._pacer.copied(began, self.pause_s, size, self._local.reserve_s)
             self._uploads.begin(draft)
 
-    def _store_and_wait(self, step: int, position: Mapping[str, Any], votes: Vote) -> None:
+    def _store_with_record(self, step: int, position: Mapping[str, Any], votes: Vote) -> bool:
+        """After a signal, begin an upload that waits for one more step. Return False if the job must not take it."""
+        if votes.last or votes.kept or not (votes.sigusr1 or votes.sigterm):
+            return False
+        self._uploads.collect()
+        # The script's own handler may rely on seeing the stored step.
+        waits = self.signalled is not None or self.flush_requested or self.notices.are_handled()
+        if step <= self._uploads.step or not all(self.group.collect(lambda: not waits and self._uploads.can_wait())):
+            return False
+        self._note_unstored(step)
+        self._store(step, position, watch=True)
+        self.signalled = step
+        self.ballots.replace(Vote(urgent=1))  # All ranks convene at the next boundary.
+        return True
+
+    def _store_and_wait(self, step: int, position: Mapping[str, Any] | None, votes: Vote) -> None:
+        """Without a `position`, the upload of this step has already begun."""
         requested, self.flush_requested, deadline = self.flush_requested, False, time.monotonic() + self._timeout
         self.ballots.replace(Vote())
         self._witness.stop()
         if ending := bool(votes.last or votes.sigusr1 or votes.sigterm):
             self._note_unstored(step)
-        self._uploads.collect()
-        label = self._milestones.label if votes.kept == self.group.size else Label()
-        self._store(step, position, watch=False, label=label)
+        if position is not None:
+            self._uploads.collect()
+            label = self._milestones.label if votes.kept == self.group.size else Label()
+            self._store(step, position, watch=False, label=label)
         self._uploads.finish(self.group, deadline)
         self._note_unstored(step if ending else 0)
         for number, count in zip(SIGNALS, (votes.sigusr1, votes.sigterm), strict=True):
@@ -263,6 +299,7 @@ class Job:
                 if self.group.leads:
                     log.warning("run %r received %s; step %d is stored", self.name, number.name, self.durable_step)
                 self.notices.deliver(number)
+        self.signalled = None
         if requested and self._uploads.error:
             raise self._uploads.error
 
@@ -292,6 +329,8 @@ class Job:
         """Release the run and disconnect. This stores nothing, but gives the current upload a moment to finish."""
         atexit.unregister(self.close)
         self._witness.stop()
+        if self.signalled is not None:
+            self._uploads.wait()
         self.before_close()
         if (upload := self._uploads.current if hasattr(self, "_uploads") else None) is not None:
             upload.join(CLOSE_S)

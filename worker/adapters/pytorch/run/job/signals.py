@@ -54,6 +54,11 @@ class Notices:
         if os.getpid() != self._pid:  # A forked child has inherited this handler.
             self.remove()
 
+    def are_handled(self) -> bool:
+        """Return whether the script has its own handler for a received signal. Lightning's handler only ends `fit`."""
+        handlers = (self._previous.get(number) for number in self.received.copy())
+        return any(callable(one) and "lightning" not in type(one).__module__ for one in handlers)
+
     def deliver(self, number: int) -> None:
         """Call the script's own handler. Without one, exit after SIGTERM and continue after SIGUSR1."""
         self.received.discard(number)

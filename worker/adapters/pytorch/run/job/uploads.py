@@ -19,6 +19,8 @@ from paramserver.worker.publish.runs.history import KEEP
 log = logging.getLogger("paramserver")
 
 RETRY_S = 0.5
+ASSUMED_GRACE_S = 10.0
+"""The grace period without the launcher. This is Docker's, which is shorter than those of torchrun and Kubernetes."""
 
 
 def may_pass(error: Exception) -> bool:
@@ -37,6 +39,7 @@ class Uploads:
         """The durable step on which all ranks agree."""
         self._keep = keep or (KEEP if to.location else 1)
         self._grace_s, self._has_stored = float(os.environ.get(GRACE, math.inf)), False
+        self._upload_s: float | None = None
         self.current: Upload | None = None
         self.error: Exception | None = None
         """Why the last upload failed, or None if it succeeded."""
@@ -49,6 +52,12 @@ class Uploads:
     @property
     def busy(self) -> bool:
         return self.current is not None and self.current.is_alive()
+
+    def can_wait(self) -> bool:
+        """Return whether the grace period of a signal has ample room for another step before the upload."""
+        grace_s = float(os.environ.get(GRACE, ASSUMED_GRACE_S))
+        upload_s = 0.4 * grace_s if self._upload_s is None else self._upload_s
+        return not self.error and 4 * self._pacer.stop_s(0) + 2 * upload_s < grace_s
 
     def begin(self, draft: Draft) -> None:
         self.current = Upload(self._to, self._group, draft)
@@ -91,7 +100,9 @@ class Uploads:
             if self.error and self._group.leads:
                 log.warning("run %r has reached %s again, and has stored step %d", name, place, self.step)
             self.error = None
-            self._check_grace(upload.seconds)
+            # An upload in the background first waits for the result of a step.
+            self._upload_s = max(0.0, upload.seconds - bool(upload.draft.following) * self._pacer.stop_s(0))
+            self._check_grace(self._upload_s)
             return
         if isinstance(error, ResourceExhausted | InvalidArgument) and not self._has_stored:
             size = sum(upload.draft.share.division.sizes)

@@ -75,7 +75,7 @@ class Progress:
         self._marking: contextlib.ExitStack | None = None
         self._left_at: dict[str, Any] | None = None
         """The position at which the script has left its loop."""
-        self._variables = LostVariables("Run")
+        self._variables = LostVariables("Run", tensors=True)
         self._fetch_counts: list[int] = []
         self._skipped_loop = self._sets_rates = False
         self._rates: list[float] | None = self._current_rates()
@@ -111,9 +111,9 @@ class Progress:
                     last=last, ready=last or self.stepped or overdue or not self._state.gradients.accumulating()
                 )
 
-    def epochs(self, count: int) -> Iterator[int]:
+    def epochs(self, start: int, count: int) -> Iterator[int]:
         with self._loop(count, epochs=True):
-            self.epoch = self.epoch or 0
+            self.epoch = max(operator.index(start), start if self.epoch is None else self.epoch)
             while self.epoch < operator.index(count):
                 self._begin_epoch()
                 self._variables.check(self._state.targets.values())
@@ -208,7 +208,8 @@ class Progress:
             self.phase, self._current = ended if self.phase == "looping" else self.phase, None
             self._obstacle = ""
             job.leave_loop()
-            if self.phase == "left" and job.durable_step < self.step + self.stepped and job.group.leads:
+            unstored = job.durable_step < (job.signalled or self.step + self.stepped)
+            if self.phase == "left" and unstored and job.group.leads:
                 message = "run %r left its loop early, which stores nothing; step %d is stored"
                 log.warning(message, job.name, job.durable_step)
 

@@ -5,5 +5,5 @@
 - `capture`, `restore`: Copy a rank's share of the state, and read it back.
 - `repetition`: Repeats and undoes the beginning of a resumed epoch.
 - `changes`: Finds, rejects or applies changes to the script's set-up.
-- `witness`: Checks that the first step after a restart sees what it saw before.
+- `witness`, `results`: Check that the first step after a restart sees and produces what it did before.
 """

@@ -5,6 +5,7 @@ Restoring would undo such a change. It is therefore rejected, or applied on top 
 
 from __future__ import annotations
 
+import copy
 import re
 import time
 import warnings
@@ -23,7 +24,8 @@ trained: weakref.WeakSet[Any] = weakref.WeakSet()
 """The optimizers whose rates are no longer those of a set-up, for example in a notebook that creates a second run."""
 _SCHEDULED = ("lr", "momentum", "betas")
 _LENGTH = re.compile("T_max|total_steps|total_iters|end_step|t_initial|num_training_steps")
-_DAY_S = 86_400
+_INTERNAL = re.compile(r"(^|\[')(class|paramserver\.\w+)('\])?$")
+_DAY_S, _ITEMS_MAX = 86_400, 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +38,8 @@ class Change:
     @property
     def extends(self) -> bool:
         """Whether this is a longer schedule, which follows from a larger number of steps."""
-        return isinstance(self.key, str) and bool(_LENGTH.search(self.key)) and bool(self.now > self.before)
+        numbers = all(isinstance(one, int | float) for one in (self.before, self.now))
+        return isinstance(self.key, str) and bool(numbers and _LENGTH.search(self.key) and self.now > self.before)
 
     def __str__(self) -> str:
         if isinstance(self.key, tuple):
@@ -44,7 +47,8 @@ class Change:
             return (
                 f"group {self.key[0]} of {self.name} was created with {key}={self.before}, but now has {key}={self.now}"
             )
-        return f"{self.name} was created with {self.key}={self.before}, but now has {self.key}={self.now}"
+        key = re.sub(r"(^fields|\['fields'\])\['(\w+)'\]", r".\2", self.key).lstrip(".")
+        return f"{self.name} was created with {key}={self.before!r:.200}, but now has {key}={self.now!r:.200}"
 
 
 def is_scheduler(target: Any) -> bool:
@@ -96,14 +100,22 @@ def _steps(state: Any) -> int:
     return int(state.get("last_epoch", max(counts, default=0))) if isinstance(state, Mapping) else 0
 
 
-def other_settings(one: ObjectState) -> dict[Any, Any]:
-    clocks = time.time(), time.monotonic()
-    numbers = one.numbers().items()
-    return {
-        path: one
-        for path, one in numbers
-        if type(one) is not float or all(abs(one - now) > _DAY_S or one < 99 for now in clocks)
-    }
+def other_settings(state: Any) -> dict[Any, Any]:
+    """Return the numbers, strings and flat sequences in a state, except for timestamps and the states of generators."""
+
+    def is_leaf(one: Any, _path: str) -> bool:
+        if isinstance(one, Mapping):
+            return "bit_generator" in one
+        return type(one) in (list, tuple) and not any(isinstance(item, Mapping) for item in one[:_ITEMS_MAX])
+
+    def is_plain(one: Any) -> bool:
+        if type(one) in (list, tuple):
+            return len(one) <= _ITEMS_MAX and all(map(is_plain, one))
+        is_time = type(one) is float and one >= 99 and any(abs(one - now) <= _DAY_S for now in clocks)
+        return one is None or (type(one) in (bool, int, float, str) and not is_time and one == one)
+
+    clocks, found = (time.time(), time.monotonic()), leaves(state, is_leaf).items()
+    return {path: copy.deepcopy(one) for path, one in found if is_plain(one) and not _INTERNAL.search(path)}
 
 
 class Setup(Stateful):
@@ -125,17 +137,24 @@ class Setup(Stateful):
     def changes(self, stored: Mapping[str, Mapping[Any, Any]]) -> list[Change]:
         pairs = ((name, key, one) for name, own in self._settings.items() for key, one in own.items())
         found = (Change(name, key, stored[name][key], one) for name, key, one in pairs if key in stored.get(name, ()))
-        return [one for one in found if one.before != one.now and one.now == one.now]
+        return [one for one in found if one.before != one.now and one.now == one.now and not _is_shuffled(one)]
 
     def keep(self, changes: Iterable[Change]) -> None:
         for one in changes:
             self._settings[one.name][one.key] = one.before
 
 
+def _is_shuffled(change: Change) -> bool:
+    """A script may draw another order of its samples or files at each start. The stored order then continues."""
+    both = [sorted(map(repr, one)) for one in (change.before, change.now) if type(one) is list and len(one) > 4]
+    return len(both) == 2 and both[0] == both[1]
+
+
 def with_changes(state: State, changes: Iterable[Change]) -> State:
     """Return an object's state with the new values."""
     values = {one.key: one.now for one in changes}
-    return State(mapped(state.values, lambda item, path: values.get(path, item)), state.facts)
+    changed = mapped(state.values, lambda item, path: values.get(path, item), is_leaf=lambda _, path: path in values)
+    return State(changed, state.facts)
 
 
 def fast_forward(schedulers: Iterable[tuple[Any, State]]) -> list[Any]:

@@ -22,11 +22,12 @@ class Gradients(Stateful):
 
     def __init__(self, parameters: Mapping[str, torch.Tensor], optimizers: Sequence[torch.optim.Optimizer]) -> None:
         """`optimizers` has those that the run stores, also within other objects."""
-        self._parameters, self._ids = parameters, set(map(id, parameters.values()))
+        self.parameters, self._ids = parameters, set(map(id, parameters.values()))
         self.optimizers = list(optimizers)
         """The stored optimizers, followed by the others that have updated the run's parameters."""
         self._stored = len(optimizers)
         self.on_step: Callable[[], None] = lambda: None
+        self.observe: Callable[[torch.optim.Optimizer], None] = lambda _: None
         self._used: dict[int, list[tuple[torch.Tensor, weakref.ref[torch.Tensor], int]]] = {}
         """For each optimizer, two of the gradients of its last step, with their version counters."""
         self.close = register_optimizer_step_post_hook(self._after_step).remove
@@ -39,6 +40,7 @@ class Gradients(Stateful):
         self._used[id(optimizer)] = [
             (one, weakref.ref(one.grad), internals.version(one.grad)) for one in ends if one is not None
         ]
+        self.observe(optimizer)
         self.on_step()
 
     def _adopt(self, optimizer: torch.optim.Optimizer) -> bool:
@@ -61,7 +63,7 @@ class Gradients(Stateful):
         if not waiting and self.optimizers:
             return {}
         waiting = (waiting if self.optimizers else self._ids) - {id(one) for own in settled for one in _parameters(own)}
-        found = ((name, one.grad) for name, one in self._parameters.items() if id(one) in waiting)
+        found = ((name, one.grad) for name, one in self.parameters.items() if id(one) in waiting)
         return {name: one for name, one in found if one is not None and one.layout is torch.strided}
 
     def _is_settled(self, optimizer: torch.optim.Optimizer) -> bool:
@@ -83,12 +85,12 @@ class Gradients(Stateful):
         return State({} if cleared else pending)
 
     def templates(self, stored: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
-        return self._parameters
+        return self.parameters
 
     def set(self, state: State) -> None:
         for name, gradient in state.values.items():
-            if name in self._parameters and self._parameters[name].requires_grad:
-                self._parameters[name].grad = gradient
+            if name in self.parameters and self.parameters[name].requires_grad:
+                self.parameters[name].grad = gradient
 
 
 def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:

@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
+import logging
 from collections import OrderedDict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.process_group import assembled, is_sharded, reshard, wrappers_around
 from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
 from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
+from paramserver.worker.adapters.pytorch.resume.values import existing, restore
+from paramserver.worker.adapters.pytorch.resume.variables import attribute_mark, is_installed
 from paramserver.worker.adapters.pytorch.run.state.capture import blob_keys, check_layout
 from paramserver.worker.adapters.pytorch.run.state.frozen import worth_storing
+from paramserver.worker.api import plain_data
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.publish.runs.manifest import StoredTensor
 
+log = logging.getLogger("paramserver")
+
+_STANDARD = frozenset(vars(torch.nn.Module()))
+_ATTRIBUTE_BYTES, _ACTIVATION_BYTES = 16 << 20, 1 << 20
 _UNSUPPORTED = {
     "FullyShardedDataParallel": "use FSDP2's fully_shard",
     "DeepSpeedEngine": "use DDP or FSDP2",
@@ -42,8 +51,8 @@ class ModuleState(Stateful):
     A parameter without gradients can still change, for example in a moving average. It is then stored like any other.
     """
 
-    def __init__(self, module: torch.nn.Module, trained: Collection[torch.Tensor] = ()) -> None:
-        """`trained` has the trained parameters of the run.
+    def __init__(self, label: str, module: torch.nn.Module, trained: Collection[Any], others: set[int]) -> None:
+        """`trained` has the trained parameters of the run, and `others` the IDs of its objects.
 
         All ranks must call this together, because it gathers sharded frozen parameters one at a time.
         """
@@ -61,6 +70,12 @@ class ModuleState(Stateful):
         self._portable = {name: self._portable_key(name, tensor) for name, tensor in large.items()}
         """Fingerprints that depend on neither the device nor the number of ranks."""
         self._ignored: set[int] | None = None
+        self._label, self._others = label, others
+        self._owners = {self._plain(name): one for name, one in module.named_modules() if not _is_wrapper(one)}
+        self._marks = {
+            path: {key: (id(one), attribute_mark(one, others)) for key, one in _attributes(layer).items()}
+            for path, layer in self._owners.items()
+        }
 
     def _portable_key(self, name: str, tensor: torch.Tensor) -> str:
         if tensor.is_cpu and not is_sharded(tensor) and name in self._initial:
@@ -97,6 +112,25 @@ class ModuleState(Stateful):
     def _layers(self) -> list[torch.nn.Module]:
         return [one for one in self.module.modules() if not _is_wrapper(one)]
 
+    def _changed_attributes(self) -> Iterator[tuple[str, bytes]]:
+        """Serialize all changed attributes of a layer or none, because one may be the key of a cache in another."""
+        for path, marks in list(self._marks.items()):
+            values, kept, layer = {}, [], self._owners[path]
+            for key, one in _attributes(layer).items():
+                identity, mark = marks.get(key, (0, None))
+                activation = torch.is_tensor(one) and one.grad_fn is not None and one.nbytes > _ACTIVATION_BYTES
+                if not activation and attribute_mark(one, self._others) != mark:
+                    values[key], marks[key] = one, (identity, ...)  # It now counts as changed forever.
+                    kept += [key] * (id(one) == identity)
+            try:
+                record = values, kept, [key for key in values if key not in vars(layer)]
+                yield from [(path, plain_data.dumps(record, "", _ATTRIBUTE_BYTES, devices=True))] if values else ()
+            except InvalidArgument:
+                del self._marks[path]
+                names = ", ".join(".".join(filter(None, (self._label, path, key))) for key in values)
+                message = "a restart would reset %s; Run stores only plain attributes of up to 16 MiB per layer, so "
+                log.warning(message + "register a buffer, or pass the object itself", names)
+
     def agree(self, group: WorkerGroup) -> None:
         """Store a frozen parameter on all ranks once it has changed on any. An empty shard never changes."""
 
@@ -120,6 +154,7 @@ class ModuleState(Stateful):
             "metadata": versions,
             "frozen": [name for name, one in self.parameters.items() if not one.requires_grad],
             "training": [one.training for one in self._layers()],
+            "attributes": dict(self._changed_attributes()),
         }
         return State({name: value for name, value in state.items() if name not in omitted}, facts)
 
@@ -179,6 +214,13 @@ class ModuleState(Stateful):
             self._load(state)
         if small := self._small.intersection(state.facts.get("unchanged", ()), self._initial):
             self._initial |= blob_keys({name: self.parameters[name].detach() for name in small})
+        for path in state.facts.get("attributes", {}).keys() & self._marks.keys():
+            layer, marks = self._owners[path], self._marks[path]
+            values, kept, buffers = plain_data.loads(state.facts["attributes"][path], existing)
+            for key, one in values.items():
+                value = restore(getattr(layer, key, None), one, kept, key)
+                layer.register_buffer(key, value, False) if key in buffers else vars(layer).update({key: value})
+                marks[key] = id(value) * (key in kept), ...
         # The script may have changed these flags in an iteration that it does not repeat.
         frozen = set(state.facts["frozen"])
         for name, parameter in self.parameters.items():
@@ -186,6 +228,14 @@ class ModuleState(Stateful):
         if len(layers := self._layers()) == len(state.facts["training"]):
             for layer, training in zip(layers, state.facts["training"], strict=True):
                 layer.training = training
+
+
+def _attributes(layer: torch.nn.Module) -> dict[str, Any]:
+    """Return what the state dict lacks. A private attribute counts only if the script's own classes use it."""
+    functions = (one for kind in type(layer).__mro__ if not is_installed(kind) for one in vars(kind).values())
+    named = {name for one in functions if hasattr(one, "__code__") for name in one.__code__.co_names}
+    found = {key: one for key, one in vars(layer).items() if key not in _STANDARD and (key[0] != "_" or key in named)}
+    return found | internals.non_persistent_buffers(layer)
 
 
 def _is_wrapper(module: torch.nn.Module) -> bool:

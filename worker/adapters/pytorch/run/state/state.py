@@ -18,7 +18,6 @@ import torch
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, is_sharded, local_part
 from paramserver.worker.adapters.pytorch.resume import resizing
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, base_loader
-from paramserver.worker.adapters.pytorch.resume.nested import leaves
 from paramserver.worker.adapters.pytorch.resume.objects import GlobalRandomState, ObjectState, State, Stateful
 from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, has_state_dict, is_home_made
 from paramserver.worker.adapters.pytorch.resume.variables import contents
@@ -52,7 +51,8 @@ class RunState:
         self.targets = targets
         nets = {name: one for name, one in targets.items() if isinstance(one, torch.nn.Module)}
         trained = {one for net in nets.values() for one in net.parameters() if one.requires_grad}
-        self.modules = {name: ModuleState(one, trained) for name, one in nets.items()}
+        others = set(map(id, targets.values()))
+        self.modules = {name: ModuleState(name, one, trained, others) for name, one in nets.items()}
         known: dict[str, torch.Tensor]
         known = {f"{name}.{key}": one for name, own in self.modules.items() for key, one in own.parameters.items()}
         known |= {name: one for name, one in targets.items() if isinstance(one, torch.Tensor)}
@@ -67,16 +67,14 @@ class RunState:
         }
         self.buckets = Buckets(list(nets.values()))
         self.objects: dict[str, Stateful] = {BUCKETS: self.buckets, **self.modules, **self.optimizers}
-        others = set(map(id, targets.values()))
         self._plain = {
             name: ObjectState(name, one, others - {id(one)})
             for name, one in targets.items()
             if name not in self.objects and _has_own_state(one)
         }
         self.loaders = self._track_loaders(closing)
-        self.networks = nets | {name: one for name in self._plain for one in self._inner(name, torch.nn.Module)[:1]}
-        """The modules, including those within other objects."""
-        self.weighted = [name for name in self.targets if name in self.networks or name in known]
+        holders = {name for name in self._plain if self._inner(name, torch.nn.Module)}
+        self.weighted = [name for name in self.targets if name in {*nets, *holders, *known}]
         """The objects that hold the weights."""
         self._sharded = any(map(is_sharded, known.values()))
         self.gradients = self._watch_gradients(known)
@@ -138,7 +136,7 @@ class RunState:
         if inner := self._inner(name, torch.optim.Optimizer):
             # Its state dict is not read yet, because PyTorch's `get_state_dict` makes a new optimizer take a step.
             return changes.group_settings(inner[0])
-        return {} if internal else changes.other_settings(self._plain[name])
+        return {} if internal else changes.other_settings(self._plain[name].get().values)
 
     # --- reading
 
@@ -321,4 +319,5 @@ def _drives(scheduler: Any, optimizer: Any) -> bool:
 
 def _is_constant(change: Change, stored: Mapping[str, Any]) -> bool:
     """Return whether the stored run has never changed this value, so that it is a setting and not a counter."""
-    return change.name in stored and leaves(stored[change.name]["state"]).get(change.key) == change.before
+    now = changes.other_settings(stored[change.name]["state"]) if change.name in stored else {}
+    return change.key in now and now[change.key] == change.before
