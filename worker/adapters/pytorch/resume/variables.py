@@ -22,7 +22,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.weak import WeakIdKeyDictionary
 
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
 from paramserver.worker.adapters.pytorch.resume.frames import Loop, instructions, loop_frame, loops_around, position
@@ -76,7 +75,7 @@ class LostVariables:
     def __init__(self, owner: str, *, tensors: bool = False) -> None:
         """`owner` names the call to which the script should pass the variables, and with `tensors` also its modules."""
         self._owner, self._began_s, self._tensors = owner, time.monotonic(), tensors
-        self._samples: dict[tuple[CodeType, int], Any] = collections.defaultdict(WeakIdKeyDictionary)
+        self._samples: dict[tuple[CodeType, int], Any] = {}
         self._visits: collections.Counter[tuple[CodeType, int]] = collections.Counter()
         self._marks: dict[tuple[CodeType, int], dict[str, tuple[int, Any]]] = {}
         self._reported: set[str] = set()
@@ -114,7 +113,8 @@ class LostVariables:
             if name in before and before[name][0] == identity:
                 lost |= {name} if before[name][1] != mark or _reads_other_loader(used[name], stored) else set()
         for name in self._marks[key].keys() - self._reported if self._tensors else ():
-            if self._is_updated(used[name], self._samples[key], passed) and not _is_refilled(name, frame, loops):
+            samples = self._samples.setdefault(key, torch.utils.weak.WeakIdKeyDictionary())
+            if self._is_updated(used[name], samples, passed) and not _is_refilled(name, frame, loops):
                 lost.add(name)
         if lost := lost - self._reported:
             self._reported |= lost
