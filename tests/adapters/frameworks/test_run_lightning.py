@@ -91,10 +91,12 @@ def fit(*callbacks, module=Classifier, loader=lambda: DataLoader(Samples(20), 4,
     net, history, ckpt_path = module(), History(), settings.pop("ckpt_path", None)
     quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary", "enable_checkpointing"), False)
     settings = {"max_epochs": 3, "accumulate_grad_batches": 2, "accelerator": "cpu"} | quiet | settings
-    trainer = L.Trainer(callbacks=[history, *more(), *callbacks], **settings)
+    samples = []  # A run restores `net.seen`, so it also has the samples of earlier jobs.
+    counter = L.pytorch.callbacks.LambdaCallback(on_train_batch_start=lambda *call: samples.extend(call[2][2]))
+    trainer = L.Trainer(callbacks=[history, counter, *more(), *callbacks], **settings)
     trainer.fit(net, loader(), DataLoader(Samples(8), 4), ckpt_path=ckpt_path)
     result = {"weights": net.state_dict(), "history": history.epochs, "step": trainer.global_step}
-    return result | {"val_loss": trainer.callback_metrics["val_loss"]}, len(net.seen)
+    return result | {"val_loss": trainer.callback_metrics["val_loss"]}, len(samples)
 
 
 JOBS = {

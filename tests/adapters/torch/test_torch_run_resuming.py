@@ -308,5 +308,5 @@ def test_the_first_step_after_a_restart_names_what_differs(start, caplog, monkey
 @pytest.mark.cuda
 def test_rounding_counts_as_a_difference_only_on_the_cpu(start, caplog, monkeypatch):
     monkeypatch.setattr(witness, "WAIT_S", 60)
-    warnings = resume_with(start, caplog, lambda own: torch.full((4,), 1 + own * 1e-3))
+    warnings = resume_with(start, caplog, lambda own: torch.full((4,), 1 + own * 1e-3), rate=lambda own: 0.01)
     assert len(warnings) == (torch.device(devices.DEVICE).type == "cpu")
