@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections import OrderedDict
 from collections.abc import Collection, Iterator, Mapping
@@ -25,7 +26,7 @@ from paramserver.worker.publish.runs.manifest import StoredTensor
 
 log = logging.getLogger("paramserver")
 
-_STANDARD = frozenset(vars(torch.nn.Module()))
+_standard = functools.cache(lambda: frozenset(vars(torch.nn.Module())))
 _ATTRIBUTE_BYTES, _ACTIVATION_BYTES = 16 << 20, 1 << 20
 _UNSUPPORTED = {
     "FullyShardedDataParallel": "use FSDP2's fully_shard",
@@ -234,7 +235,7 @@ def _attributes(layer: torch.nn.Module) -> dict[str, Any]:
     """Return what the state dict lacks. A private attribute counts only if the script's own classes use it."""
     functions = (one for kind in type(layer).__mro__ if not is_installed(kind) for one in vars(kind).values())
     named = {name for one in functions if hasattr(one, "__code__") for name in one.__code__.co_names}
-    found = {key: one for key, one in vars(layer).items() if key not in _STANDARD and (key[0] != "_" or key in named)}
+    found = {key: one for key, one in vars(layer).items() if key not in _standard() and (key[0] != "_" or key in named)}
     return found | internals.non_persistent_buffers(layer)
 
 
