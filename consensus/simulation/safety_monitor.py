@@ -117,7 +117,6 @@ class SafetyMonitor:
         """Every configuration that was ever active, keyed by the (index, term) of its entry."""
         self.leaders: dict[GroupId, set[int]] = {}
         """Terms that had a leader."""
-        self.commits_checked = 0
 
     def committed(self, group: GroupId) -> int:
         return self._committed.get(group, 0)
@@ -187,7 +186,6 @@ class SafetyMonitor:
         entry, configuration = replica.entry(index), status.configuration
         if status.role is not Role.LEADER or entry is None or configuration is None:
             return
-        self.commits_checked += 1
         holders = [
             voter
             for voter in {*configuration.voters, *configuration.outgoing}

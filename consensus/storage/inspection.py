@@ -17,7 +17,7 @@ from paramserver.consensus.storage.snapshots import HALF_WRITTEN, SUFFIX, Snapsh
 from paramserver.consensus.storage.wal.batches import BadBatch, find_batch, read_batch
 from paramserver.consensus.storage.wal.records import Header, Kind
 from paramserver.consensus.storage.wal.recovery import Recovered, read_log
-from paramserver.consensus.storage.wal.segments import is_segment, segment_path
+from paramserver.consensus.storage.wal.segments import file_size, is_segment, segment_path
 from paramserver.consensus.storage.wal.tables import Mark, SegmentRow, decode_hard_state, decode_head, decode_meta
 
 _GROUP_FOLDER = re.compile(r"group-(\d{1,10})")
@@ -161,15 +161,7 @@ def _segments(filesystem: FileSystem, directory: str, found: Recovered) -> Itera
         yield SegmentInfo(row.number, path, part, found.capacities[row.number], row.end, *batches)
     for number in found.unused:
         path = segment_path(directory, number)
-        yield SegmentInfo(number, path, "spare", _size(filesystem, path))
-
-
-def _size(filesystem: FileSystem, path: str) -> int:
-    file = filesystem.open(path)
-    try:
-        return file.size()
-    finally:
-        file.close()
+        yield SegmentInfo(number, path, "spare", file_size(filesystem, path))
 
 
 def _groups(found: Recovered) -> Iterator[GroupInfo]:

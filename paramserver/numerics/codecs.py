@@ -28,7 +28,7 @@ import numpy.typing as npt
 from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.numerics import kernels
-from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Flat, GradientCodec
+from paramserver.numerics.types import FLOAT, Flat, GradientCodec
 from paramserver.numerics.types import Codec as Codec
 
 PIECE_ELEMENTS = 131_072
@@ -192,14 +192,6 @@ _ITEM_BYTES = {Codec.FP32: FLOAT.itemsize, **dict.fromkeys(SCHEMES, _SHORT.items
 def payload_bytes(codec: Codec, elements: int) -> int:
     """Return the size in bytes of an encoded block with this many elements."""
     return elements * _ITEM_BYTES[codec]
-
-
-def check_bound(codec: Codec, size_bytes: int) -> None:
-    """Raise `Refusal` (RESOURCE_EXHAUSTED) if a payload of this size would decode to more than BLOCK_BYTES_MAX."""
-    most = payload_bytes(codec, BLOCK_BYTES_MAX // FLOAT.itemsize)
-    if size_bytes > most:
-        expected = f"at most {most} bytes of {codec.name}, which is a block of {BLOCK_BYTES_MAX} bytes"
-        raise invalid("payload", expected, f"{size_bytes} bytes", reason=Reason.TOO_LARGE)
 
 
 def check_size(codec: int, size_bytes: int, elements: int) -> None:

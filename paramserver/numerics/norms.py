@@ -58,14 +58,6 @@ def _squares(values: Flat, dtype: Any) -> float:
     return math.fsum(lanes.tolist())
 
 
-def combined(norms: Iterable[float]) -> float:
-    """Combine the norms of blocks into one norm.
-
-    `math.fsum` rounds only once, so the order of the blocks does not matter.
-    """
-    return math.sqrt(math.fsum(norm * norm for norm in norms))
-
-
 def exact_sum(values: Iterable[float]) -> tuple[float, ...]:
     """Return a few floats whose exact sum equals the exact sum of `values`, which must be finite.
 

@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.model.spec import BLOCK_TENSORS_MAX, STEP_MAX
 from paramserver.numerics import gradient_codecs
-from paramserver.numerics.codecs import Codec, check_bound
+from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM, is_norm
 from paramserver.numerics.types import BLOCK_BYTES_MAX, RANKS_MAX, GradientCodec
 from paramserver.v1 import paramserver_pb2 as pb
@@ -34,8 +34,6 @@ PROTOCOL = 1
 PAYLOAD_BYTES_MAX = BLOCK_BYTES_MAX
 HEADER_BYTES_MAX = 32_768
 """The maximum size of a header. It has room for the hyperparameters of the maximum number of parameter groups."""
-MESSAGE_BYTES_MAX = PAYLOAD_BYTES_MAX + HEADER_BYTES_MAX + 16
-"""The maximum size of an encoded frame, for gRPC's receive limit."""
 NEXT_WEIGHTS_PART = 255
 """A special value of `PushFrame.part`, for loading a checkpoint that was taken in the middle of a step.
 
@@ -330,7 +328,7 @@ def join_block(header: bytes, payload: memoryview) -> BlockFrame:
 
 def _block(header: Any, payload: memoryview) -> BlockFrame:
     codec = enum_value(Codec, "codec", header.codec or Codec.FP32)
-    check_bound(codec, len(payload))
+    gradient_codecs.check_bound(codec, len(payload))
     return BlockFrame(
         block=header.block,
         step=_bounded("step", header.step),

@@ -1,8 +1,9 @@
 """A rank ignores the norm of a block that was already updated, and combines the sums that it can still see."""
 
+import math
+
 import pytest
 
-from paramserver.numerics.norms import combined
 from paramserver.worker.push.control import ANY_VIEW, StepControl
 
 NAME = "norm_not_adopted"
@@ -19,6 +20,6 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
         if not (self._submitted and self._clips and self._applied and self.norm >= 0):
             decide(self)
         elif self._sums and self.release is None:
-            self._release(ANY_VIEW, combined(self._sums.values()))
+            self._release(ANY_VIEW, math.sqrt(math.fsum(norm * norm for norm in self._sums.values())))
 
     monkeypatch.setattr(StepControl, "_decide", own_norm)

@@ -40,16 +40,6 @@ WORTH = 0.6
 """A delta is sent only if it is smaller than this fraction of the full version."""
 
 
-def delta_of(base: Flat, new: Flat) -> tuple[Flat, int] | None:
-    """Return the delta as a zero-padded float32 array, and its size in bytes. Return None if it would be too large."""
-    if base.size != new.size:
-        return None
-    flat = base.copy()
-    changes = DeltaBuilder(flat)
-    changes.put(0, new.view(np.uint8))
-    return changes.delta()
-
-
 class DeltaBuilder:
     """Overwrites the previous version with a new one and records the differences.
 
@@ -99,7 +89,7 @@ class DeltaBuilder:
         self._left += later._left - self._most
 
     def delta(self) -> tuple[Flat, int] | None:
-        """Return the encoded delta, in the same form as `delta_of`."""
+        """Return the delta as a zero-padded float32 array, and its size in bytes. Return None if it is too large."""
         if self._left < 0:
             return None
         changed = np.concatenate([np.full(1, -1, self._place_type), *self._changed])

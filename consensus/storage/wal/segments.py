@@ -110,7 +110,7 @@ class SegmentPool:
         self._quiet = False
         """Whether the log is idle, meaning that `rest` has been called and no file has been taken since."""
         for number in unused:
-            self.retire(number, _size(patient(filesystem), segment_path(directory, number)))
+            self.retire(number, file_size(patient(filesystem), segment_path(directory, number)))
 
     @property
     def next_number(self) -> int:
@@ -314,7 +314,7 @@ class SegmentPool:
         return True
 
 
-def _size(filesystem: FileSystem, path: str) -> int:
+def file_size(filesystem: FileSystem, path: str) -> int:
     file = filesystem.open(path)
     try:
         return file.size()

@@ -89,10 +89,6 @@ class Verdict:
     def passed(self) -> bool:
         return not self.problems
 
-    @property
-    def exit_code(self) -> int:
-        return 0 if self.passed else 1
-
     def as_json(self) -> dict[str, Any]:
         """Return exactly the documented JSON keys. A missing value is null."""
         return {

@@ -7,7 +7,7 @@ of nodes and group members that the leader of the metadata group (group 0) sends
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -175,6 +175,3 @@ def home_of(configuration: Configuration, replica: ReplicaId) -> NodeId:
 async def propose(handle: GroupHandle, payload: bytes) -> Outcome:
     """Propose a command to the group, and await its outcome on the event loop."""
     return await result_of(partial(handle.propose, payload, crc32c(payload)))
-
-
-Propose = Callable[[bytes], Awaitable[Outcome]]

@@ -43,7 +43,7 @@ def test_identical_runs_pass() -> None:
     """Both runs end with the same weights. The verdict has no problems, and its JSON lists both faults."""
     verdict = judge(run(faults=True), run(faults=False), WANTED)
     assert verdict.problems == ()
-    assert verdict.exit_code == 0
+    assert verdict.passed
     assert json.loads(json.dumps(verdict.as_json())) == {
         "accuracy": 0.97,
         "steps": 60,
@@ -110,7 +110,7 @@ def test_each_defect_fails_the_verdict(wrong: str) -> None:
     """One aspect of a passing run is changed. The verdict reports it and has exit code 1."""
     change, message = WRONG[wrong]
     verdict = judge(change(run(faults=True)), run(faults=False), WANTED)
-    assert verdict.exit_code == 1
+    assert not verdict.passed
     assert [problem for problem in verdict.problems if message in problem], verdict.problems
 
 

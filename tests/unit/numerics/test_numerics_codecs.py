@@ -18,7 +18,8 @@ from hypothesis import strategies as st
 from paramserver.common.errors import Reason, Refusal
 from paramserver.model.spec import codec_named
 from paramserver.numerics import codecs
-from paramserver.numerics.codecs import LARGEST, PIECE_ELEMENTS, Codec, Encoded, check_bound, check_size, decode, encode
+from paramserver.numerics.codecs import LARGEST, PIECE_ELEMENTS, Codec, Encoded, check_size, decode, encode
+from paramserver.numerics.gradient_codecs import check_bound
 from paramserver.numerics.optimizers.interface import CHUNK_ELEMENTS
 from paramserver.numerics.sum_tree import TreeSum, tree_sum
 from paramserver.numerics.types import BLOCK_BYTES_MAX

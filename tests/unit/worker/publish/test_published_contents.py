@@ -14,7 +14,8 @@ from paramserver.errors import InvalidArgument, NonFinite, ProtocolError
 from paramserver.model.spec import NonFinite as Policy
 from paramserver.worker.publish import contents
 from paramserver.worker.publish.contents import NamedTensors, packed
-from paramserver.worker.publish.deltas import Delta, delta_of
+from paramserver.worker.publish.deltas import Delta
+from tests.unit.worker.publish.whole_delta import delta_of
 
 
 def unpacked(tensors: dict[str, Any], dtype: str | None = None, policy: Policy = Policy.REJECT) -> NamedTensors:

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from paramserver.errors import ProtocolError
-from paramserver.worker.publish.deltas import WORTH, Delta, delta_of
+from paramserver.worker.publish.deltas import WORTH, Delta
+from tests.unit.worker.publish.whole_delta import delta_of
 
 
 @pytest.mark.parametrize("share", [0.0, 1e-5, 0.01, 0.2])

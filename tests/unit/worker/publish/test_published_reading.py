@@ -20,10 +20,10 @@ from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.errors import DeadlineExceeded, NotFound, ProtocolError, Unavailable
 from paramserver.worker.publish import subscriber
 from paramserver.worker.publish.contents import NamedTensors, packed
-from paramserver.worker.publish.deltas import delta_of
 from paramserver.worker.publish.staging import weights_spec
 from paramserver.worker.publish.subscriber import Subscriber, VersionReader, Weights
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
+from tests.unit.worker.publish.whole_delta import delta_of
 
 VERSIONS = {version: packed({"w": np.full(9, version)}, None, NonFinite.REJECT) for version in (1, 2)}
 

@@ -1,11 +1,12 @@
 """Table specs, keys and the sums of batches."""
 
+import math
+
 import numpy as np
 import pytest
 
 import paramserver
 from paramserver.errors import InvalidArgument
-from paramserver.numerics.norms import combined
 from paramserver.numerics.sum_tree import TreeSum
 from paramserver.numerics.tables.batches import RowGradients, joined, merged, norms
 from paramserver.numerics.tables.keys import cut, distinct, hashed, initial_rows, unhashed
@@ -50,6 +51,10 @@ def test_table_spec_round_trips_and_invalid_json_is_rejected(optimizer):
     for text in ("", "[]", "{}", spec.to_json().replace('"dim":8', '"dim":0'), spec.to_json().replace("kind", "k")):
         with pytest.raises(ValueError):
             TableSpec.from_json(text)
+
+
+def combined(norms):
+    return math.sqrt(math.fsum(norm * norm for norm in norms))
 
 
 def test_hashes_and_initial_values_never_change():
