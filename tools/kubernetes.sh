@@ -80,7 +80,7 @@ import importlib.util, json, pathlib, sys
 spec, packages = json.load(sys.stdin), pathlib.Path(importlib.util.find_spec("torch").origin).parents[1]
 del spec["process"]["rlimits"], spec["process"]["noNewPrivileges"]
 spec["mounts"] = [one for one in spec["mounts"] if one["destination"] != "/run"]
-spec["mounts"].append({"destination": "/opt/torch", "source": str(packages), "type": "bind", "options": ["rbind", "ro"]})
+spec["mounts"].append({"destination": "/opt/torch/site-packages", "source": str(packages), "type": "bind", "options": ["rbind", "ro"]})
 json.dump(spec, sys.stdout)' > spec.json
 mkdir cni
 cat > cni/10-pods.conflist << END

@@ -51,4 +51,4 @@ podman tag localhost/paramserver $LIBRARY/paramserver:latest
 derive $LIBRARY/pause "FROM $BASE-slim" 'ENTRYPOINT ["sleep", "infinity"]'
 # PyTorch would add gigabytes, so tools/kubernetes.sh mounts it. The image's own packages take precedence.
 derive $LIBRARY/train "FROM localhost/paramserver" "USER 0" \
-    'RUN cd /opt/paramserver/lib/*/site-packages && echo /opt/torch > torch.pth' "USER 10001"
+    'RUN cd /opt/paramserver/lib/*/site-packages && echo /opt/torch/site-packages > torch.pth' "USER 10001"
