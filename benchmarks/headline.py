@@ -94,16 +94,17 @@ TorchRec, which neither replicates nor writes to disk (median of {runs} runs).{_
 
 def _run() -> str:
     result = stored("run")
-    note = _release(result) if result["rows"] else UNMEASURED
+    if not result["rows"]:
+        return ""
     return f"""\
 **[`Run`](docs/benchmarks/run.md#a-large-job).** A DDP job with 1.5 GB of state trains on three emulated hosts with
 emulated accelerators. A job that stores nothing has a speed of 1. `async_save` is PyTorch's distributed checkpoint with
 a persistent stager. Both may spend 2% of the time on storing. `Run` resumes from memory, and `async_save` from
-disk.{note}
+disk.{_release(result)}
 
 {_table(run.LARGE_HEAD, run.large_rows(result))}"""
 
 
 def headline() -> str:
     """Return the servers' figures, followed by those of `Run`."""
-    return "\n\n".join(part() for part in (_throughput, _failover, _deployed, _recommender, _run))
+    return "\n\n".join(part() for part in (_throughput, _failover, _deployed, _recommender, _run)).rstrip()

@@ -100,7 +100,9 @@ def _column(rounds: list[dict[str, Any]]) -> dict[str, str | None]:
 
 
 def large(result: dict[str, Any]) -> str:
+    if not result["rows"]:
+        return "This release has not been measured yet."
     columns = [_column(_rounds(result, row)) for row in ("one_machine", *LARGE)]
     head = ["", "`Run`, one machine", "`Run`, three hosts", "`async_save`, three hosts"]
     table = grid(head, ([name, *(one[name] for one in columns)] for name in columns[0]))
-    return "\n".join([*table, "", source(result) if result["rows"] else "This release has not been measured yet."])
+    return "\n".join([*table, "", source(result)])
