@@ -10,6 +10,7 @@ from benchmarks.deployed.job import Case
 
 ROWS, DENSE = Case(megabytes=0.5, rows=50_000), Case(megabytes=16, rows=0)
 BASELINE, SUBNORMAL = "rows-3-baseline", "subnormal"
+RELEASED = "bf8fb775"
 CASES = {
     BASELINE: ROWS._replace(groups=3, tls=False),
     "rows-3": ROWS._replace(groups=3, tls=False),
@@ -36,7 +37,7 @@ RATIOS = {
     "both-rows": Ratio("Rows: twelve groups with TLS / three without", ("rows-12-tls", "rows-3")),
     "both-dense": Ratio("Dense: twelve groups with TLS / three without", ("dense-12-tls", "dense-3")),
     "cpu": Ratio(
-        "Rows, three groups: servers' CPU time / that of commit {baseline}", ("rows-3", BASELINE), ("cpu_ms", "cpu_ms")
+        "Rows, three groups: servers' CPU time / that of {baseline}", ("rows-3", BASELINE), ("cpu_ms", "cpu_ms")
     ),
     "subnormal": Ratio("AdamW with dead units: step 1,300 / step 100", (SUBNORMAL, SUBNORMAL), ("late_ms", "early_ms")),
 }
@@ -59,7 +60,7 @@ def table(result: dict[str, Any]) -> str:
         worst = max(run.get(f"{keys[0]}_worst", 0) for run in result["runs"][cases[0]])
         rows.append(
             (
-                what.format_map(result),
+                what.format(baseline=result["baseline"].replace(RELEASED, "release 0.6.0")),
                 f"{median(found):.2f} ({max(found):.2f})",
                 len(found),
                 " / ".join(map(_ms, times)),

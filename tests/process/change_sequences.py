@@ -205,7 +205,8 @@ class ChangeSequences(RuleBasedStateMachine):
     @rule(source=RANDOM)
     def change(self, source):
         """A seed decides the details, because Hypothesis rarely completes a rule with many draws."""
-        keeps, fault = source.random() < 0.5, source.choices([None, "worker", "leader"], [88, 8, 4])[0]
+        weights = [88, 8, 4] if "," not in self.lab.cluster.endpoints else [60, 10, 30]  # Replicas allow a failover.
+        keeps, fault = source.random() < 0.5, source.choices([None, "worker", "leader"], weights)[0]
         script, number = copy.deepcopy(self.script), next(self.numbers)
         rename, remove, fresh = {}, [], []
         kinds = ["add table", "add layer", "fresh", "widen", "rename", "remove table", "remove layer", "set"]
