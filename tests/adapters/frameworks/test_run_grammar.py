@@ -64,6 +64,7 @@ def test_a_message_counts_only_if_the_job_has_its_cause():
 
 
 ORDINARY = [
+    Case(framework="Lightning", augments=True, optimizer="accumulating", failure="stop", failures=(1,), every=1),
     *(Case(loop=loop, failures=(5, 8), every=1) for loop in loops.LOOPS if loop != "builtin_enumerate"),
     *(Case(sampler=sampler, every=6, failures=(7,)) for sampler in ("numpy", "counting", *data.STREAMS)),
     *(Case(extra=extra) for extra in ("draws data", "peeks", "validates with workers")),

@@ -2,8 +2,8 @@
 
 import re
 
-NOTICES = re.compile("resumes at step|left its loop early|received SIGTERM")
-"""The messages of every restart. They report no difference."""
+NOTICES = re.compile("resumes at step|left its loop early|received SIGTERM|go over gRPC")
+"""The messages of every restart, and one of an overloaded machine. They report no difference."""
 CHANGES = {
     "rate": r"was created with lr=0\.05, but now has lr=0\.01",
     "schedule": r"was created with gamma=0\.5, but now has gamma=0\.25",

@@ -88,7 +88,7 @@ class Job:
             opened.local,
         )
         self.accepts_changes = accept_changes or opened.forked or os.environ.get(RESUME) == "1"
-        self._copied = self.first_step = self.stored.manifest.step if self.stored else 0
+        self._copied = self._reached = self.first_step = self.stored.manifest.step if self.stored else 0
         self.position: Position = self.stored.manifest.position.copy() if self.stored else {}
         self.resized = self.stored is not None and len(self.stored.manifest.objects) != self.group.size
         self._servers = len(self._link.client.nodes) if self._link.client else 0
@@ -173,7 +173,10 @@ class Job:
         If any rank is not `ready`, the version waits for a later boundary.
         """
         self.pulse.beat()
+        if last and step == self._reached:  # The job has stopped within a step, which must not be recorded.
+            self._witness.stop()
         self._witness.step_ended()
+        self._reached = step
         self._local.step_ended()
         if self._checks:  # The first version may be hours away.
             self._checks = False
