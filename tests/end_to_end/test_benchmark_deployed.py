@@ -25,6 +25,7 @@ def test_a_ratio_pairs_the_runs_of_one_turn() -> None:
     runs = {"rows-12": [(120, 130), (240, 900), (150, 160)], "rows-3": [(100, 100), (200, 200), (100, 100)]}
     result = {
         "runs": {name: [{"step_ms": a, "step_ms_worst": b} for a, b in own] for name, own in runs.items()},
+        "baseline": "HEAD",
         "command": "command",
         "machine": {"cpu": "cpu", "cores": 2},
         "versions": {"paramserver": "1"},

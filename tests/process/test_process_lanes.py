@@ -7,7 +7,6 @@ import logging
 import math
 import os
 import socket
-import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -20,7 +19,8 @@ from paramserver.lab.cluster import Cluster
 from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.control import Links
 from paramserver.net import lanes
-from paramserver.net.lanes import Lane, LaneOffer
+from paramserver.net.lane_threads import LaneThreads
+from paramserver.net.lanes import Lane, LaneOffer, framed
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
@@ -71,17 +71,17 @@ def test_lane_broken_mid_block_loses_no_step(
 ) -> None:
     """Lanes break halfway through a block, and the result is unchanged. If all break, the client falls back to gRPC."""
     expected = trained(cluster, f"whole_{cuts}")
-    cut, real = [], Lane.send
+    cut, real = [], LaneThreads.send
 
-    def send(lane: Lane, header: bytes, payload: memoryview) -> None:
-        if len(cut) < cuts and len(payload) and threading.current_thread().name == "lane writer":
-            cut.append(lane)
-            lane._connection.sendall(b"LF" + len(header).to_bytes(2, "little") + len(payload).to_bytes(4, "little"))
-            lane._connection.sendall(header + bytes(payload[: len(payload) // 2]))
-            lane.end()
-        real(lane, header, payload)
+    def send(threads: LaneThreads, header: bytes, payload: memoryview) -> None:
+        if len(cut) < cuts and len(payload) and threads not in cut:
+            cut.append(threads)
+            head, body = framed(header, payload)
+            threads._lane.connection.sendall(bytes(head) + bytes(body[: len(body) // 2]))
+            threads._lane.end()
+        real(threads, header, payload)
 
-    monkeypatch.setattr(Lane, "send", send)
+    monkeypatch.setattr(LaneThreads, "send", send)
     assert trained(cluster, f"cut_{cuts}", on_lanes=cuts == 2) == expected
     assert len(cut) >= 2
     assert caplog.text.count("go over gRPC") == (cuts != 2)
