@@ -33,7 +33,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "paramserver with three blocks in three groups": {"block_bytes": 640 << 10},
 }
 _TORCH, _SHARD = "paramserver.worker.adapters.pytorch", "paramserver.server.shard"
-_WAL = "paramserver.consensus.storage.wal.wal:Wal"
+_WAL, _SEND = "paramserver.consensus.storage.wal.wal:Wal", "paramserver.server.rpc.lanes:PushLane._sent"
 EVENTS = (
     ("worker", "main", "Forward and backward pass are done", "torch:Tensor.backward"),
     ("worker", "main", "Gradient is checked and copied", f"{_TORCH}.optimizer.server_update:ServerUpdate._submit"),
@@ -47,7 +47,7 @@ EVENTS = (
     ("follower", "log", "Entry is written", f"{_WAL}.write"),
     ("follower", "log", "Log is synced", f"{_WAL}.sync"),
     ("leader", "apply", "Entry is committed and applied", f"{_SHARD}.machine:ShardMachine._update"),
-    ("leader", "lane writer", "Weights are sent to both workers", "paramserver.server.rpc.lanes:PushLane._sent"),
+    ("leader", "lane writer", "Weights are sent to both workers", _SEND),
     ("worker", "event loop", "Weights are received and verified", "paramserver.worker.push.engine:Engine._finish"),
     ("worker", "main", "Weights are in the module", f"{_TORCH}.optimizer.weights.transfer:WeightTransfer.copy_step"),
 )
