@@ -105,7 +105,8 @@ def test_bf16_demo_is_bit_identical_to_its_fault_free_run(demo_run: DemoRun) -> 
 @pytest.mark.parametrize("mode", ["asp", pytest.param("ssp", marks=pytest.mark.long)])
 def test_the_asynchronous_demo_counts_every_push(mode: str) -> None:
     """The final version equals the number of pushes. The verdict detects a flipped bit and a wrong push count."""
-    demo_run = run_demo_command("--mode", mode)
+    # The final accuracy depends on how stale the last pushes are, and thus on the machine's load. Guessing gives 0.1.
+    demo_run = run_demo_command("--mode", mode, "--accuracy-min", "0.6")
     assert demo_run.code == 0, demo_run.stderr
     assert list(json.loads(demo_run.stdout.splitlines()[-1])) == KEYS
     assert demo_run.outcome is not None
