@@ -15,6 +15,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,7 @@ from paramserver.worker.api import plain_data
 from paramserver.worker.environment import FINAL_NOTE, LOCAL_RANK, MEMORY
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.manifest import Manifest
-from paramserver.worker.publish.runs.reader import BATCH_BLOCKS, Blobs, RunReader
+from paramserver.worker.publish.runs.reader import Blobs, RunReader
 
 SLOTS = 2
 _ROOM = 1 << 20
@@ -273,7 +274,7 @@ class SlotReader(RunReader):
         for descriptor, record in records.items():
             self.manifest = Manifest.of(record["manifest"])
             if size := record["size"]:
-                data = np.frombuffer(mmap.mmap(descriptor, size, offset=START, access=mmap.ACCESS_READ), np.uint8)
+                data = np.frombuffer(mmap.mmap(descriptor, size, offset=START, access=mmap.ACCESS_COPY), np.uint8)
                 self._blocks.update(enumerate(data.reshape(-1, self.manifest.block_bytes), record["first"]))
             if record["rank"][0] == group.index:
                 self._own = range(record["first"], record["first"] + size // self.manifest.block_bytes)
@@ -291,14 +292,14 @@ class SlotReader(RunReader):
         return {key: plain_data.loads(self._described[key].tobytes()) for key in keys}
 
     def exchange(self, blobs: Blobs) -> None:
-        group, size = self._group, self.manifest.block_bytes
-        wanted = set().union(*group.collect(lambda: blobs.missing.keys() - self._blocks.keys()))
-        owned = group.collect(lambda: sorted(wanted.intersection(self._own))) if wanted else [[]]
-        count = max(1, BATCH_BLOCKS // group.size)
-        for at in range(0, max(map(len, owned)), count):
-            own = np.empty((count, size), np.uint8)
-            for row, block in enumerate(owned[group.index][at : at + count]):
-                own[row] = self._blocks[block]
-            for blocks, rows in zip(owned, group._from_all(torch.from_numpy(own)), strict=True):
-                received = zip(blocks[at : at + count], rows.numpy(), strict=False)
-                blobs.fill({block: data for block, data in received if block in blobs.missing})
+        """Send each piece from its slot straight into the memory of the rank that needs it."""
+        group, nothing = self._group, np.empty(0, np.uint8)
+        remote = {block: blobs.missing.pop(block) for block in sorted(blobs.missing.keys() - self._blocks.keys())}
+        asked = [(block, within, target.size) for block, pieces in remote.items() for within, target in pieces]
+        reports = group.collect(lambda: (self._own.start, self._own.stop, asked))
+        for distance in range(1, group.size):
+            ahead, behind = _neighbors(group, distance)
+            sources = (self._blocks[block][at : at + n] for block, at, n in reports[ahead][2] if block in self._own)
+            targets = (one for block in range(*reports[behind][:2]) for _, one in remote.get(block, ()))
+            for source, target in zip_longest(sources, targets, fillvalue=nothing):
+                group.swap(torch.from_numpy(source), ahead, torch.from_numpy(target), behind)
