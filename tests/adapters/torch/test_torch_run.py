@@ -10,6 +10,7 @@ import random
 import re
 import signal
 import subprocess
+import sys
 import threading
 import time
 import types
@@ -475,6 +476,25 @@ def test_a_signal_for_all_processes_lets_the_loaders_workers_finish_the_step(ser
     with job.run(name, servers) as run, pytest.raises(SystemExit, match="143"):
         signal_all_and_read_on(run)
     assert stored_step(name, servers) == 1
+
+
+def test_the_loaders_workers_end_when_a_signal_has_ended_the_trainer(tmp_path):
+    """Outside the loop, SIGTERM ends the trainer at once. The output stays open until its last process has exited."""
+    script = f"""
+import os, torch, paramserver.torch
+loader = torch.utils.data.DataLoader(range(9), num_workers=1, multiprocessing_context="forkserver")
+run = paramserver.torch.Run("job", storage={str(tmp_path)!r}, loader=loader)
+for _ in run.steps(1):
+    next(batches := iter(loader))
+os.killpg(0, {signal.SIGTERM:d})
+"""
+    with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE, start_new_session=True) as trainer:
+        try:
+            trainer.communicate(timeout=100)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(trainer.pid, signal.SIGKILL)
+    assert trainer.returncode == -signal.SIGTERM
 
 
 def test_loader_workers_can_start_during_uploads(servers, name, caplog):

@@ -1,7 +1,7 @@
 """Keeps a DataLoader's workers alive when a scheduler signals all processes, so that the current step can finish.
 
 Each worker starts with the signals blocked, which it inherits with every start method. It still exits when the training
-process itself sends one.
+process itself sends one, or has ended.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _own_server: Any = forkserver.ForkServer()
 def shield_while_alive(owner: object) -> None:
     """Shield the workers that start before `owner` is collected."""
     _owners.add(owner)
-    if hasattr(signal, "sigwaitinfo") and _PROCESS.start is _original_start:
+    if hasattr(signal, "sigtimedwait") and _PROCESS.start is _original_start:
         _PROCESS.start = _start
 
 
@@ -57,8 +57,10 @@ def _blocked() -> Iterator[None]:
 
 def _work(loop: Callable[..., None], parent: int, *arguments: Any, **named: Any) -> None:
     def exit_when_parent_asks() -> None:
-        while signal.sigwaitinfo(SIGNALS).si_pid != parent:
-            pass
+        # PyTorch's own watchdog sees only the fork server, which lives as long as any worker.
+        while (trainer := process.parent_process()) and trainer.is_alive():
+            if (received := signal.sigtimedwait(SIGNALS, 1)) and received.si_pid == parent:
+                break
         os._exit(0)
 
     threading.Thread(target=exit_when_parent_asks, daemon=True).start()
