@@ -403,12 +403,7 @@ class NamedThreads:
                 if wake := wake_at_s <= (now_s + BATCH_S if jobs.empty() else now_s):
                     wake_at_s = math.inf
                 self._report(partial(done, result), self._post if wake else self._leave)
-                del (
-                    job,
-                    work,
-                    done,
-                    result,
-                )  # Otherwise, their payloads would stay in memory until the next job arrives.
+                del job, work, done, result  # Their payloads must not stay in memory until the next job arrives.
         except BaseException as error:
             self._fatal(error)
 

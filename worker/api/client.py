@@ -525,11 +525,8 @@ class Client(ClientLocks, ModelAdmin):
 
         def why() -> str:
             unreachable = listed(self._watchers.unreachable(), ", ")
-            known = (
-                changer.state or initializer.state,
-                self._catalogue.problem,
-                unreachable and f"nodes {unreachable} unreachable",
-            )
+            state = changer.state or initializer.state
+            known = (state, self._catalogue.problem, unreachable and f"nodes {unreachable} unreachable")
             return "; ".join(part for part in known if part)
 
         return self._calls.start(work(), timeout, f"model {name!r}", why)

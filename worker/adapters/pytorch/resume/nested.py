@@ -54,9 +54,7 @@ def is_readable(tensor: torch.Tensor) -> bool:
         return False
     special = tensor.is_nested or tensor.is_meta or tensor.is_quantized or tensor.is_complex()
     # FSDP2 frees the memory of its gathered parameters.
-    return not (special or internals.is_transformed(tensor)) and bool(
-        tensor.numel() and tensor.untyped_storage().size()
-    )
+    return not (special or internals.is_transformed(tensor)) and tensor.numel() * tensor.untyped_storage().size() > 0
 
 
 def sample(tensor: torch.Tensor) -> torch.Tensor:

@@ -123,9 +123,8 @@ class LostVariables:
 
     def _is_updated(self, value: Any, samples: Any, passed: list[Any]) -> bool:
         """Return whether a tensor in the value has changed in place, and shares no memory with a passed object."""
-        if isinstance(value, Iterator) or (
-            is_installed(type(value)) and not (has_state_dict(value) or torch.is_tensor(value))
-        ):
+        is_tool = is_installed(type(value)) and not (has_state_dict(value) or torch.is_tensor(value))
+        if is_tool or isinstance(value, Iterator):
             return False
         tensors, changed = _tensors(contents([value])), set()
         for one in tensors[:: len(tensors) // _TENSORS | 1]:
@@ -216,14 +215,12 @@ def attribute_mark(value: Any, stored: set[int], depth: int = 3) -> Any:
     if not depth or id(value) in stored or (depth < 3 and isinstance(value, torch.nn.Module | torch.nn.Parameter)):
         return None
     if isinstance(value, torch.Tensor | np.ndarray):
-        return (
-            sample(value).cpu().numpy() if torch.is_tensor(value) else value.flat[:: value.size // 1024 | 1]
-        ).tobytes()
+        some = sample(value).cpu().numpy() if torch.is_tensor(value) else value.flat[:: value.size // 1024 | 1]
+        return some.tobytes()
     if isinstance(value, dict | list | tuple | set | collections.deque):
         items = list(value.values() if isinstance(value, dict) else value)
-        return [attribute_mark(one, stored, depth - 1) for one in items[:_ITEMS_MAX]], hash(
-            tuple(map(id, items[_ITEMS_MAX:]))
-        )
+        first = [attribute_mark(one, stored, depth - 1) for one in items[:_ITEMS_MAX]]
+        return first, hash(tuple(map(id, items[_ITEMS_MAX:])))
     with contextlib.suppress(Exception):  # The script's objects may react in any way to being inspected.
         return None if is_installed(type(value)) and not isinstance(value, GENERATORS) else _mark(value, stored)
 
@@ -233,18 +230,16 @@ def _mark(value: Any, stored: set[int]) -> Any:
     if isinstance(value, list | dict | set | collections.deque):
         return len(value)
     installed = is_installed(type(value))
-    if (installed and isinstance(value, torch.nn.Module | torch.Tensor)) or not (
-        isinstance(value, _RANDOM) or is_home_made(value)
-    ):
+    has_weights = installed and isinstance(value, torch.nn.Module | torch.Tensor)
+    if has_weights or not (isinstance(value, _RANDOM) or is_home_made(value)):
         return None
     if installed and not (isinstance(value, _RANDOM) or has_state_dict(value) or "DataLoader" in type(value).__name__):
         return None  # Progress bars and loggers change too.
     inner = [one for one in contents([value]) if id(one) not in stored]
     generators = (one for one in inner if isinstance(one, GENERATORS))
     # Accelerate's loader counts its passes, which matters only if it passes the count to a sampler or a data set.
-    idle = hasattr(value, "base_dataloader") and not any(
-        hasattr(one, "set_epoch") for one in contents([base_loader(value)])
-    )
+    wraps = hasattr(value, "base_dataloader")
+    idle = wraps and not any(hasattr(one, "set_epoch") for one in contents([base_loader(value)]))
     owners = (one for one in inner if (one is value and not idle) or isinstance(one, torch.utils.data.Sampler))
     fields = (one for owner in owners for one in getattr(owner, "__dict__", {}).values() if type(one) in _COUNTERS)
     counts = [one if type(one) is int else len(one) for one in fields]

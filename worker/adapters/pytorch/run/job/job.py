@@ -81,12 +81,8 @@ class Job:
         except BaseException:
             self.close()
             raise
-        self.stored, opened.stored, self.destination, self._local = (
-            opened.stored,
-            None,
-            opened.destination,
-            opened.local,
-        )
+        self.destination, self._local = opened.destination, opened.local
+        self.stored, opened.stored = opened.stored, None
         self.accepts_changes = accept_changes or opened.forked or os.environ.get(RESUME) == "1"
         self._copied = self._reached = self.first_step = self.stored.manifest.step if self.stored else 0
         self.position: Position = self.stored.manifest.position.copy() if self.stored else {}
@@ -105,9 +101,8 @@ class Job:
     def _connect(self, servers: str | Sequence[str] | Client | None, options: Options) -> None:
         self._link, places = connect(servers, options, self._timeout, self._closing)
         # A repeated notebook cell creates a run while its variable still refers to the previous one.
-        if (old := _open.get(key := (self.name, places))) and (
-            old._thread is self._thread or not old._thread.is_alive()
-        ):
+        key = self.name, places
+        if (old := _open.get(key)) and (old._thread is self._thread or not old._thread.is_alive()):
             old.replaced = True
             old.close()
         if _open.setdefault(key, self) is self:
@@ -233,9 +228,8 @@ class Job:
             "job": self._opened.token,
             "weights": share.weights,
         }
-        return Draft(
-            share, Manifest(step, position | own, module, share.objects, division.blobs, division.block_bytes, [])
-        )
+        manifest = Manifest(step, position | own, module, share.objects, division.blobs, division.block_bytes, [])
+        return Draft(share, manifest)
 
     def _store(
         self,
@@ -256,11 +250,8 @@ class Job:
         self._pacer.paused(began + self._local.reserve_s, self.pause_s - self._local.reserve_s)
         if share is None:
             return
-        draft = replace(
-            self._draft(step, position, share),
-            label=label,
-            following=self._witness.watch(self._pacer.stop_s(0)) if watch else None,
-        )
+        following = self._witness.watch(self._pacer.stop_s(0)) if watch else None
+        draft = replace(self._draft(step, position, share), label=label, following=following)
         if watch:  # A restart must repeat a step whose version the script was waiting for, in order to store it.
             self._local.seal(share, draft.manifest, draft.following)
         if durable:

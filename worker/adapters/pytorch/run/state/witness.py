@@ -86,9 +86,8 @@ class Witness:
         self._done.set()
         if found := _differences(expected, self._seen):
             message = "step %d on rank %d differs from the same step before the restart, in %s; pass every loader, "
-            log.warning(
-                message + "module and other object that it depends on to Run", step, self._rank, ", ".join(found)
-            )
+            message += "module and other object that it depends on to Run"
+            log.warning(message, step, self._rank, ", ".join(found))
 
 
 def _differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:

@@ -110,10 +110,9 @@ class Destination:
 
     def listed(self) -> tuple[Manifest, Version] | None:
         """Return `newest` and its entry in the list, unless it has expired."""
-        newest = self.newest
-        return newest and next(
-            ((newest[0], one) for one in self.store.versions if one.path and one.path == newest[1]), None
-        )
+        if (newest := self.newest) is None:
+            return None
+        return next(((newest[0], one) for one in self.store.versions if one.path and one.path == newest[1]), None)
 
     def _has(self, manifest: Manifest) -> bool:
         """Return whether a milestone from within the iteration already has this complete state."""
