@@ -32,6 +32,16 @@ INLINE const f32 *mean(const Update *u, const f32 *g, Py_ssize_t at, Py_ssize_t 
 
 INLINE bool has_tiny_state(const f32 *s, Py_ssize_t at, Py_ssize_t n) { return s && has_tiny(s + at, n, TINY_STATE); }
 
+/* A scan would wait for memory while the divider is idle. An earlier tile therefore requests its values in parts. */
+enum { PART = 64, CACHE_LINE = 64 };
+INLINE void prefetch(const Update *u, Py_ssize_t at) {
+    for (Py_ssize_t i = at; i < at + PART; i += CACHE_LINE / sizeof(f32)) {
+        __builtin_prefetch(u->gradient.data + i * item_bytes(u->gradient.codec));
+        __builtin_prefetch(u->weights + i);
+        for (int slot = 0; slot < SLOTS_MAX && u->slots[slot]; slot++) __builtin_prefetch(u->slots[slot] + i);
+    }
+}
+
 /* `OPTIMIZER(name) { body }` defines the function `name`, which runs the body for each tile. The body must update
  * the `n` elements that start at index `at`, using their gradient `g`. `inputs` is true if a gradient or a weight is
  * tiny, and `state` if any value is (see subnormal.h). Dead units usually have only tiny state. A scan costs a fifth
@@ -48,9 +58,12 @@ INLINE bool has_tiny_state(const f32 *s, Py_ssize_t at, Py_ssize_t n) { return s
             bool state = scan && (has_tiny_state(u.slots[0], at, n) || has_tiny_state(u.slots[1], at, n));             \
             found = inputs || state || (scan && at);                                                                   \
             g = inputs ? mean(&u, g, at, n, scratch, true) : mean(&u, g, at, n, scratch, false);                       \
-            if (inputs) name##_tile(u, g, at, n, true, true);                                                          \
-            else if (state) name##_tile(u, g, at, n, false, true);                                                     \
-            else name##_tile(u, g, at, n, false, false);                                                               \
+            for (Py_ssize_t done = 0, part; (part = Py_MIN(found ? PART : TILE, n - done)) > 0; done += part) {        \
+                if (found) prefetch(&u, at + done + 2 * TILE);                                                         \
+                if (inputs) name##_tile(u, g + done, at + done, part, true, true);                                     \
+                else if (state) name##_tile(u, g + done, at + done, part, false, true);                                \
+                else name##_tile(u, g + done, at + done, part, false, false);                                          \
+            }                                                                                                          \
             if (u.crc) crc_fold(u.crc, u.out + at, 4 * n);                                                             \
         }                                                                                                              \
     }                                                                                                                  \
@@ -68,11 +81,29 @@ OPTIMIZER(momentum) {
     }
 }
 
+/* Return whether Adam can skip its divisions: no value has a gradient, and every step is a negligible number. */
+INLINE bool all_dead(const Update *u, const f32 *g, Py_ssize_t at, Py_ssize_t n, float negligible) {
+    if (g[0] != 0) return false;
+    int32_t dead = -1;
+    for (Py_ssize_t i = 0; i < n; i++)
+        dead &= below(g[i], FLT_TRUE_MIN) & below(u->slots[0][at + i], negligible) &
+                -(bits_of(u->slots[1][at + i]) < INFINITE) & ~below(u->weights[at + i], TINY_GRADIENT);
+    return dead;
+}
+
 OPTIMIZER(adam) {
     float stride = u.numbers[RATE], keep1 = u.numbers[OWN], beta2 = u.numbers[OWN + 1], keep2 = u.numbers[OWN + 2];
     float correction = u.numbers[OWN + 3], epsilon = u.numbers[OWN + 4], kept = u.numbers[OWN + 5];
     /* A first moment below this limit gives a step below 2^-72, which cannot change a weight that is not tiny. */
     float negligible = kept >= 0.5f ? Py_MIN(0x1p-100f, fabsf(epsilon / stride) * 0x1p-74f) : 0;
+    if (state && !inputs && all_dead(&u, g, at, n, negligible)) {
+        EACH(i, n) {
+            u.out[at + i] = canonical(u.weights[at + i] * kept);
+            u.slots_out[0][at + i] = canonical(u.slots[0][at + i] + scaled_by(true, g[i] - u.slots[0][at + i], keep1));
+            u.slots_out[1][at + i] = canonical(scaled_by(true, u.slots[1][at + i], beta2));
+        }
+        return;
+    }
     EACH(i, n) {
         float first = u.slots[0][at + i] + scaled_by(state, g[i] - u.slots[0][at + i], keep1);
         float second = scaled_by(state, u.slots[1][at + i], beta2) + scaled_by(inputs, square(inputs, g[i]), keep2);

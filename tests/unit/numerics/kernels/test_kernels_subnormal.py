@@ -153,3 +153,31 @@ def test_results_are_bit_identical_to_numpy(native):
         compiled = run()
         with mock.patch.object(kernels, "native", None):
             assert [at for at, pair in enumerate(zip(compiled, run(), strict=True)) if pair[0] != pair[1]] == []
+
+
+@careful
+@pytest.mark.parametrize(
+    ("array", "value"),
+    [
+        *(("gradient", value) for value in (-0.0, 1e-3)),
+        *(("weights", value) for value in (0.0, -0.0, np.inf)),
+        *(("first", value) for value in (1e-6, np.nan)),
+        *(("second", value) for value in (-0.0, -1.0, np.inf, np.nan)),
+    ],
+)
+def test_adam_skips_only_the_steps_that_change_nothing(native, array, value):
+    """All units are dead, so the kernel skips its divisions, except around the few values that differ."""
+
+    def run():
+        update = dense(EXAMPLES[0], np.random.default_rng(0), 2000, dead=True, highest=20)
+        first, second = update.slots
+        {"gradient": update.gradient, "weights": update.weights, "first": first, "second": second}[array][5::131] = (
+            value
+        )
+        EXAMPLES[0].update(update)
+        return [one.tobytes() for one in (update.out, *update.slots_out)]
+
+    with np.errstate(all="ignore"):
+        compiled = run()
+        with mock.patch.object(kernels, "native", None):
+            assert compiled == run()
