@@ -6,7 +6,9 @@ are slow with such numbers.
 
 from __future__ import annotations
 
+import itertools
 import time
+from collections.abc import Iterator
 from statistics import median
 
 import numpy as np
@@ -18,14 +20,14 @@ VALUES, UNIT, DEAD = 1 << 19, 512, 0.5
 EARLY, LATE, AROUND = 100, 1300, 20
 
 
-def measure() -> dict[str, float]:
-    """Return the median and the worst CPU time of the updates around steps EARLY and LATE."""
-    random, optimizer, times = np.random.default_rng(0), adamw(1e-3), []
+def updates() -> Iterator[float]:
+    """Update one block again and again, and yield the CPU time of each update in milliseconds."""
+    random, optimizer = np.random.default_rng(0), adamw(1e-3)
     weights, out = random.standard_normal(VALUES, np.float32), np.empty(VALUES, np.float32)
     gradient = random.standard_normal(VALUES, np.float32) * np.float32(1e-3)
     moments = gradient.copy(), gradient * gradient
     gradient.reshape(-1, UNIT)[random.random(VALUES // UNIT) < DEAD] = 0
-    for step in range(1, LATE + AROUND + 1):
+    for step in itertools.count(1):
         update = Update(
             weights=weights,
             gradient=gradient,
@@ -38,7 +40,12 @@ def measure() -> dict[str, float]:
         )
         began_s = time.thread_time()
         optimizer.update(update)
-        times.append(round(1e3 * (time.thread_time() - began_s), 3))
+        yield round(1e3 * (time.thread_time() - began_s), 3)
         weights, out = out, weights
-    early, late = (times[step - AROUND : step + AROUND] for step in (EARLY, LATE))
+
+
+def measure() -> dict[str, float]:
+    """Time the updates around steps EARLY and LATE. Two blocks take turns, because the machine's speed drifts."""
+    young, old = (itertools.islice(updates(), step - AROUND, step + AROUND) for step in (EARLY, LATE))
+    late, early = zip(*zip(old, young, strict=True), strict=True)
     return {"early_ms": median(early), "late_ms": median(late), "late_ms_worst": max(late)}
