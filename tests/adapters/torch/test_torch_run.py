@@ -481,15 +481,18 @@ def test_a_signal_for_all_processes_lets_the_loaders_workers_finish_the_step(ser
 def test_the_loaders_workers_end_when_a_signal_has_ended_the_trainer(tmp_path):
     """Outside the loop, SIGTERM ends the trainer at once. The output stays open until its last process has exited."""
     script = f"""
-import os, torch, paramserver.torch
+import signal, torch, paramserver.torch
 loader = torch.utils.data.DataLoader(range(9), num_workers=1, multiprocessing_context="forkserver")
 run = paramserver.torch.Run("job", storage={str(tmp_path)!r}, loader=loader)
 for _ in run.steps(1):
     next(batches := iter(loader))
-os.killpg(0, {signal.SIGTERM:d})
+print("ready", flush=True)
+signal.pause()
 """
     with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE, start_new_session=True) as trainer:
         try:
+            assert trainer.stdout.readline() == b"ready\n"
+            os.killpg(trainer.pid, signal.SIGTERM)
             trainer.communicate(timeout=100)
         finally:
             with contextlib.suppress(ProcessLookupError):
