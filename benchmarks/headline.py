@@ -33,7 +33,6 @@ FAILING = {
     "torch-rpc-checkpoint": "torch RPC with checkpoints",
 }
 """The systems that the README shows, and their labels. The manual has the others."""
-UNMEASURED = " **This has not been measured yet.**"
 
 
 def _release(result: dict[str, Any]) -> str:
@@ -75,9 +74,7 @@ If paramserver's leader falls silent instead, as a lost machine does, the median
 
 def _deployed() -> str:
     result = stored("deployed")
-    dense, rows = (deployed.ratios(result).get(name) for name in ("both-dense", "both-rows"))
-    if not dense or not rows:
-        return f"**[As deployed](docs/benchmarks/deployed.md).**{UNMEASURED}"
+    dense, rows = (deployed.ratios(result)[name] for name in ("both-dense", "both-rows"))
     return f"""\
 **[As deployed](docs/benchmarks/deployed.md).** The figures above use three data groups without TLS. With the Helm
 chart's twelve groups and TLS, a step takes {median(dense):.2f} times as long for a dense model, and {median(rows):.2f}
@@ -94,17 +91,17 @@ TorchRec, which neither replicates nor writes to disk (median of {runs} runs).{_
 
 def _run() -> str:
     result = stored("run")
-    if not result["rows"]:
-        return ""
+    runs = result["rows"]["three_hosts"].values()
+    failures = sum(len(one["host"]) for one in runs)
     return f"""\
 **[`Run`](docs/benchmarks/run.md#a-large-job).** A DDP job with 1.5 GB of state trains on three emulated hosts with
 emulated accelerators. A job that stores nothing has a speed of 1. `async_save` is PyTorch's distributed checkpoint with
 a persistent stager. Both may spend 2% of the time on storing. `Run` resumes from memory, and `async_save` from
-disk.{_release(result)}
+a fast shared disk ({len(runs)} runs, with {failures} failures of each kind).{_release(result)}
 
 {_table(run.LARGE_HEAD, run.large_rows(result))}"""
 
 
 def headline() -> str:
     """Return the servers' figures, followed by those of `Run`."""
-    return "\n\n".join(part() for part in (_throughput, _failover, _deployed, _recommender, _run)).rstrip()
+    return "\n\n".join(part() for part in (_throughput, _failover, _deployed, _recommender, _run))

@@ -42,7 +42,6 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "push-pull": lambda: push_pull.table(stored("push_pull-figures")),
     **{f"network-{name}": lambda make=make: make(stored("network")) for name, make in network.BLOCKS.items()},
     "run-large": lambda: run.large(stored("run")),
-    "run-speed": lambda: run.speed(stored("run_small"), "gpt"),
     "codecs": lambda: report.codecs(stored("codecs")),
     "export": lambda: export.table(stored("export")),
     "gallery": lambda: gallery.page(stored("gallery")),

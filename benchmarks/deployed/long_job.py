@@ -65,11 +65,12 @@ def measure(case: Case, minutes: float, intervals: int, pause_s: float, model_pa
 
 
 def table(result: dict[str, Any]) -> str:
-    """Return the first, the middle and the last interval. The stored result has all of them."""
+    """Return the first and the last interval, and the memory in all of them."""
     series = result["series"]
-    shown = {0, (len(series) - 1) // 2, len(series) - 1}
-    rows = ([one[key] for key in COLUMNS] for at, one in enumerate(series) if at in shown)
-    return markdown.sourced(markdown.grid(list(COLUMNS.values()), rows), result)
+    rows = ([one[key] for key in COLUMNS] for one in (series[0], series[-1]))
+    sizes = ", ".join(str(one["memory_mb"]) for one in series)
+    memory = f"From the first interval to the last, the memory was {sizes} MB."
+    return markdown.sourced([*markdown.grid(list(COLUMNS.values()), rows), "", memory], result)
 
 
 def main() -> None:

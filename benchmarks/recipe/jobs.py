@@ -103,7 +103,7 @@ def started(settings: Settings, hosts: Hosts | None = None, *, tls: bool = False
         script = [sys.executable, "-m", "benchmarks.recipe.train", str(directory), json.dumps(asdict(settings))]
         cluster, commands = None, [script]
         options, environment = list(LAUNCH_FLAGS), dict(ENVIRONMENT)
-        if settings.system in ("run", "dcp"):
+        if settings.system == "run":
             options.append("--restart-together")
         if settings.system == "ddp":
             environment["GLOO_SOCKET_IFNAME"] = "lo"

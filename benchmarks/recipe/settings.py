@@ -24,10 +24,10 @@ DDP = "torchrun, DDP on gloo with no_sync() during accumulation, clip_grad_norm_
 class Settings:
     """One training run. With `shuffle`, every epoch has a new order. `interval` is the number of steps between DDP's
     checkpoints, and 0 disables them. `network` is the small GPT-2, the emulated model, or a pretrained model.
-    `optimizer` is AdamW or one of `optimizers.ON_WORKERS`. `average` adds an EMA of the weights. The systems "run"
-    and "dcp" are DDP under our launcher, with `Run` or with `torch.distributed.checkpoint.async_save`."""
+    `optimizer` is AdamW or one of `optimizers.ON_WORKERS`. `average` adds an EMA of the weights. The system "run"
+    is DDP with `Run` under our launcher."""
 
-    system: Literal["paramserver", "ddp", "run", "dcp", "single"]
+    system: Literal["paramserver", "ddp", "run", "single"]
     steps: int
     dropout: float = 0.0
     shuffle: bool = False

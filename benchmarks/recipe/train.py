@@ -90,24 +90,17 @@ class DataParallel:
 
 
 def on_ddp(net: torch.nn.Module, settings: Settings, rank: int, directory: Path) -> Steps:
-    files: Any = checkpoints
-    if settings.system == "dcp":
-        from benchmarks.recipe.async_checkpoints import AsyncCheckpoints
-
-        dist.init_process_group("gloo")
-        files = AsyncCheckpoints()
-    else:
-        # A new store per restart keeps gloo from connecting to the addresses of dead workers.
-        store = directory / f"store-{os.environ['TORCHELASTIC_RESTART_COUNT']}"
-        dist.init_process_group("gloo", init_method=store.as_uri(), rank=rank, world_size=settings.workers)
+    # A new store per restart keeps gloo from connecting to the addresses of dead workers.
+    store = directory / f"store-{os.environ['TORCHELASTIC_RESTART_COUNT']}"
+    dist.init_process_group("gloo", init_method=store.as_uri(), rank=rank, world_size=settings.workers)
     job = DataParallel(net, settings, rank)
-    first = files.load(directory, job.shared, job.loader)
+    first = checkpoints.load(directory, job.shared, job.loader)
     batches = workload.batches(job.loader, first)
     for step in range(first, settings.steps):
         loss, norm = job.step(batches)
         start, saves = time.monotonic(), settings.interval and (step + 1) % settings.interval == 0
         if saves:
-            files.save(directory, step + 1, job.shared, job.loader)
+            checkpoints.save(directory, step + 1, job.shared, job.loader)
         yield step, loss, norm, {"save_s": time.monotonic() - start if saves else 0.0}
 
 
@@ -119,7 +112,7 @@ def with_run(net: torch.nn.Module, settings: Settings, rank: int) -> Steps:
     with Run(MODEL, loader=job.loader, every=settings.interval or None, **job.shared) as run:
         batches = workload.batches(job.loader, run.step)
         for step in run.steps(settings.steps):
-            yield step, *job.step(batches), {"durable": run.durable_step, "pause_s": run._job.pause_s}
+            yield step, *job.step(batches), {}
 
 
 def in_one_process(net: torch.nn.Module, settings: Settings) -> Steps:
@@ -143,7 +136,7 @@ def main(directory: Path, settings: Settings) -> None:
         steps = on_paramserver(net, settings, rank, results)
     elif settings.system == "run":
         steps = with_run(net, settings, rank)
-    elif settings.system in ("ddp", "dcp"):
+    elif settings.system == "ddp":
         steps = on_ddp(net, settings, rank, directory)
     else:
         steps = in_one_process(net, settings)

@@ -7,8 +7,6 @@ from typing import Any
 
 from benchmarks.common.markdown import grid, source
 
-PHASES = ("no faults", "with kills")
-SYSTEMS = {"ddp": "torchrun, `torch.save`", "run": "Our launcher, `Run`", "dcp": "Our launcher, `async_save`"}
 LARGE = {"three_hosts": "`Run`", "three_hosts_async_save": "`async_save`, persistent stager"}
 LARGE_HEAD = (
     "On three hosts",
@@ -16,42 +14,6 @@ LARGE_HEAD = (
     "Killed worker: mean cost (worst)",
     "Lost host: mean cost (worst)",
 )
-
-
-def ratio(rounds: dict[str, Any], system: str, phase: str) -> float:
-    ours, ddp = (fmean(round_[name][phase] for round_ in rounds.values()) for name in (system, "ddp"))
-    return ours / ddp
-
-
-def _speed(rounds: dict[str, Any], system: str, phase: str) -> str:
-    ratios = [round_[system][phase] / round_["ddp"][phase] for round_ in rounds.values()]
-    if system == "ddp":
-        return f"{fmean(round_[system][phase] for round_ in rounds.values()):.0f} steps/min"
-    return f"{ratio(rounds, system, phase):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-
-
-def _seconds(rounds: dict[str, Any], system: str, key: str) -> str:
-    result = [round_[system][key] for round_ in rounds.values()]
-    return f"{median(one['median'] for one in result):.3g} s ({max(one['worst'] for one in result):.3g} s)"
-
-
-def speed(result: dict[str, Any], job: str) -> str:
-    """Return the table of one job, and what its versions cost."""
-    rounds = result["rows"][job]
-    cells = [
-        [
-            SYSTEMS[system],
-            len(rounds),
-            *(_speed(rounds, system, phase) for phase in PHASES),
-            _seconds(rounds, system, "recovery"),
-        ]
-        for system in SYSTEMS
-        if system in rounds["0"]
-    ]
-    header = ["System", "Runs", "No faults", "A kill every 30 s", "Kill to next new step (worst)"]
-    lag, pause = (_seconds(rounds, "run", key) for key in ("lag_s", "pause_s"))
-    costs = f"A copy pauses training for {pause}, and the durable version is {lag} behind."
-    return "\n".join([*grid(header, cells), "", costs, "", source(result)])
 
 
 def _rounds(result: dict[str, Any], row: str) -> list[dict[str, Any]]:
@@ -100,8 +62,6 @@ def _column(rounds: list[dict[str, Any]]) -> dict[str, str | None]:
 
 
 def large(result: dict[str, Any]) -> str:
-    if not result["rows"]:
-        return "This release has not been measured yet."
     columns = [_column(_rounds(result, row)) for row in ("one_machine", *LARGE)]
     head = ["", "`Run`, one machine", "`Run`, three hosts", "`async_save`, three hosts"]
     table = grid(head, ([name, *(one[name] for one in columns)] for name in columns[0]))

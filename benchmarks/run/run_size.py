@@ -1,7 +1,7 @@
 """Measures what storing and failures cost a DDP job whose state has a realistic size. This module is also the worker.
 
 The ranks train with AdamW on an emulated accelerator: a step takes one second, and changes every value of the state.
-The job runs without faults until it has stored two more durable versions. Rank 1, or its host, then fails at random
+The job first runs without faults for some uploads or copies. Rank 1, or its host, then fails at random
 steps. Both systems spend 2% of the time on storing throughout, so every failure costs as much as an isolated one.
 """
 
@@ -47,6 +47,8 @@ class Settings:
     step_s: float = 1.0
     time_share: float = 0.02
     uploads: int = 2
+    copies: int = 0
+    """The speed is measured over this many durable versions, followed by this many copies."""
     kills: int = 2
     losses: int = 0
 
@@ -89,8 +91,8 @@ class _Job:
     def reach(self, step: int, after: float = 0) -> Record:
         return self.first(lambda one: one["step"] >= step and one["time"] > after)
 
-    def next_version(self, now: Record) -> Record:
-        return self.first(lambda one: one["durable"] > now["durable"])
+    def following(self, now: Record, key: str) -> Record:
+        return self.first(lambda one: one[key] > now[key])
 
     def settled(self) -> Record:
         """Wait until every rank has a standby for a warm restart, as in a long job. Return the current step."""
@@ -121,9 +123,10 @@ def measure(number: int, settings: Settings) -> dict[str, Any]:
 
     with contextlib.ExitStack() as stack:
         shared_before, job = psutil.virtual_memory().shared, _Job(settings, stack)
-        now = begin = job.first(lambda one: one["durable"] and one["step"] >= WARM_UP_STEPS)
-        for _ in range(settings.uploads):
-            now = job.next_version(now)
+        now = job.first(lambda one: one["durable"] and one["step"] >= WARM_UP_STEPS)
+        now = begin = job.following(now, "copied") if settings.copies else now
+        for key in ["durable"] * settings.uploads + ["copied"] * settings.copies:
+            now = job.following(now, key)
         quiet = job.records()[begin["step"] : now["step"] + 1]
         times = [b["time"] - a["time"] for a, b in itertools.pairwise(quiet)]
         copies = sorted({one["copied"] for one in quiet})
@@ -136,17 +139,19 @@ def measure(number: int, settings: Settings) -> dict[str, Any]:
         }
         if settings.system == "run":
             result["copies_bytes"] = psutil.virtual_memory().shared - shared_before
-        for kind, count in ("worker", settings.kills), ("host", settings.losses):
-            for phase in _phases(number, count, kind):
-                now = job.settled()
-                wait = (now["copied"] + int(phase * period) - now["step"]) % period or period
-                killed = job.reach(now["step"] + wait, now["time"])
-                os.kill(killed["pid"], signal.SIGKILL) if kind == "worker" else job.lose_host()
-                resumed = job.first(lambda one, old=killed: one["time"] > old["time"] and one["pid"] != old["pid"])
-                now, repeated = job.reach(killed["step"], resumed["time"] - 1e-3), killed["step"] - resumed["step"]
-                failure = {"cost_s": now["time"] - killed["time"], "restart_s": resumed["time"] - killed["time"]}
-                failure = {key: rounded(one) for key, one in failure.items()} | {"repeated": repeated}
-                result.setdefault(kind, []).append(failure)
+        counts = ("worker", settings.kills), ("host", settings.losses)
+        # In ascending order, the repeated steps of one failure are also the wait for the next.
+        failures = sorted((phase, kind) for kind, count in counts for phase in _phases(number, count, kind))
+        for phase, kind in failures:
+            now = job.settled()
+            wait = (now["copied"] + int(phase * period) - now["step"]) % period or period
+            killed = job.reach(now["step"] + wait, now["time"])
+            os.kill(killed["pid"], signal.SIGKILL) if kind == "worker" else job.lose_host()
+            resumed = job.first(lambda one, old=killed: one["time"] > old["time"] and one["pid"] != old["pid"])
+            now, repeated = job.reach(killed["step"], resumed["time"] - 1e-3), killed["step"] - resumed["step"]
+            failure = {"cost_s": now["time"] - killed["time"], "restart_s": resumed["time"] - killed["time"]}
+            failure = {key: rounded(one) for key, one in failure.items()} | {"repeated": repeated}
+            result.setdefault(kind, []).append(failure)
         if settings.system == "run" and settings.hosts == 1:
             job.reach(now["step"] + 2)
             time.sleep(settings.step_s / 2)
@@ -162,8 +167,8 @@ def measure(number: int, settings: Settings) -> dict[str, Any]:
 
 ROWS = {
     "one_machine": Settings(),
-    "three_hosts": Settings(hosts=3, losses=2),
-    "three_hosts_async_save": Settings("async_save", hosts=3, losses=2),
+    "three_hosts": Settings(hosts=3, uploads=0, copies=3, losses=2),
+    "three_hosts_async_save": Settings("async_save", hosts=3, uploads=1, losses=2),
 }
 
 
