@@ -76,7 +76,8 @@ def test_a_run_survives_a_lost_host_and_the_preemption_of_all_hosts(tmp_path: Pa
         run.release(30)
         start_all()
         assert [launcher.wait(200) for launcher in launchers.values()] == [0] * RANKS, output()
-        assert run.starts(output()) == [0, first, 8, stored]
-        assert first > 0
+        began, after_loss, *later = run.starts(output())
+        assert (began, later) == (0, [8, stored])
+        assert 0 < first <= after_loss <= 5  # Another host may have a copy that is newer than the durable version.
         assert stored >= (8 + 30) / 2
         run.assert_bit_identical(output())
