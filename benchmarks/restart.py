@@ -2,7 +2,8 @@
 
     .venv-torch/bin/python -m benchmarks.restart --out restart.json
 
-It takes about four minutes. Two workers train a two-layer GPT-2 on three local servers, and one is killed every 15 s.
+It takes about five minutes. Two workers train a two-layer GPT-2 on three local servers, and one is killed every 15 s.
+The kills begin when the standbys are ready. An earlier kill would measure how far a standby's imports happened to be.
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ def measure() -> dict[str, Any]:
             return wait_for(reached, "a step", 90, poll_s=0.1)
 
         reach(5)
+        wait_for(lambda: Path(log.name).read_text().count("has a standby") >= WORKERS, "the standbys", 180, poll_s=0.1)
         stalls = []
         for _ in range(KILLS):
             time.sleep(PERIOD_S)
