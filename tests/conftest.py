@@ -72,10 +72,11 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def forked_children(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Starts servers and workers by forking, unless `--no-forks` is given."""
+    """Starts servers, workers and their commands by forking, unless `--no-forks` is given."""
     with closing(Forks()) as forks, pytest.MonkeyPatch.context() as patch:
         if not request.config.getoption("--no-forks"):
             patch.setattr(processes, "spawn", forks.spawn)
+            patch.setattr("paramserver.lab.cluster.completed", forks.completed)
         yield
 
 

@@ -1,7 +1,8 @@
 """A process that imports the product once, and forks to run `python -m MODULE ...` for each request. See `forks.py`.
 
-Its standard input is a socket. A request is a JSON object with two descriptors: the log, and a socket on which the new
-process sends its id and its parent later sends the exit status. Each process here is killed when its parent ends.
+Its standard input is a socket. A request is a JSON object with three descriptors: standard output, standard error, and
+a socket on which the new process sends its id and its parent later sends the exit status. Each process here is killed
+when its parent ends.
 """
 
 from __future__ import annotations
@@ -38,23 +39,23 @@ def fork() -> int:
     return child
 
 
-def serve() -> tuple[dict[str, Any], int, int]:
+def serve() -> tuple[dict[str, Any], list[int]]:
     """Fork for each request. Only the child returns, with the request and its descriptors."""
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel then reaps the children.
     with socket.socket(fileno=os.dup(0)) as requests:
         while True:
-            request, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 2)
+            request, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 3)
             if not request:
                 sys.exit(0)
-            log, reports = descriptors
             if not fork():
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                return json.loads(request), log, reports
-            os.close(log)
-            os.close(reports)
+                return json.loads(request), descriptors
+            for descriptor in descriptors:
+                os.close(descriptor)
 
 
-def run(request: dict[str, Any], log: int, reports: int) -> None:
+def run(request: dict[str, Any], descriptors: list[int]) -> None:
+    out, errors, reports = descriptors
     if child := fork():
         try:
             os.write(reports, b"%d" % os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
@@ -62,10 +63,10 @@ def run(request: dict[str, Any], log: int, reports: int) -> None:
             os._exit(0)
     os.setsid()
     nothing = os.open(os.devnull, os.O_RDONLY)
-    for standard, descriptor in enumerate((nothing, log, log)):
+    for standard, descriptor in enumerate((nothing, out, errors)):
         os.dup2(descriptor, standard)
     os.write(reports, b"%d" % os.getpid())
-    for descriptor in (nothing, log, reports):
+    for descriptor in (nothing, *descriptors):
         os.close(descriptor)
     os.environ.update(request["environment"])
     sys.argv = request["words"]

@@ -1,4 +1,4 @@
-"""Starts test servers and workers as forks of a process that has already imported them (`fork_server.py`).
+"""Starts test servers, workers and commands as forks of a process that has already imported them (`fork_server.py`).
 
 The tests start hundreds of processes, and imports dominate the startup time. A fork runs the same command line and has
 its own signals, log and exit status. Other programs, and commands with a custom environment, start normally.
@@ -8,21 +8,24 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import select
 import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import BinaryIO
+from typing import IO, Any, BinaryIO
 
 from paramserver.lab.chaos.reference import ONE_THREAD
 from paramserver.numerics import kernels
-from paramserver.processes.child import Process, spawn, tied
+from paramserver.processes.child import LOOK_S, Process, completed, spawn, tied
+from paramserver.processes.patience import Patience
 
 ROOT = Path(__file__).resolve().parents[2]
 MODULES = ("paramserver", "benchmarks.", "tests.process.")
@@ -63,11 +66,13 @@ class Fork:
                 self._code = int(self._reports.recv(32, socket.MSG_DONTWAIT) or -signal.SIGKILL)
         return self._code
 
-    def wait(self) -> int:
-        ready = select.poll()
+    def wait(self, timeout_s: float = math.inf) -> int:
+        ready, patience = select.poll(), Patience(timeout_s)
         ready.register(self._reports, select.POLLIN)
         while (code := self.poll()) is None:
-            ready.poll()
+            if patience.over:
+                raise subprocess.TimeoutExpired(f"process {self.pid}", timeout_s)
+            ready.poll(1000 * LOOK_S)
         return code
 
     def send_signal(self, number: int, /) -> None:
@@ -87,11 +92,11 @@ class ForkServer:
     def running(self) -> bool:
         return self._process.poll() is None
 
-    def fork(self, args: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Fork:
+    def fork(self, args: Sequence[str], out: IO[Any], errors: IO[Any], environment: Mapping[str, str]) -> Fork:
         request = json.dumps({"words": args, "environment": environment}).encode()
         reports, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
-            socket.send_fds(self._requests, [request], [log.fileno(), theirs.fileno()])
+            socket.send_fds(self._requests, [request], [out.fileno(), errors.fileno(), theirs.fileno()])
         return Fork(reports)
 
     def close(self) -> None:
@@ -107,13 +112,33 @@ class Forks:
 
     def spawn(self, command: Sequence[str], log: BinaryIO, environment: Mapping[str, str]) -> Process:
         """Start a command, as a fork if possible. This replaces `paramserver.processes.child.spawn`."""
+        if (fork := self._fork(command, log, log, environment)) is None:
+            return spawn(command, log, with_whole_lines(environment))
+        return fork
+
+    def completed(self, command: Sequence[str], timeout_s: float) -> subprocess.CompletedProcess[str]:
+        """Run a command to its end, as a fork if possible. This serves `Cluster.command`."""
+        with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as errors:
+            if (fork := self._fork(command, out, errors, {})) is None:
+                return completed(command, timeout_s)
+            try:
+                code = fork.wait(timeout_s)
+            finally:
+                fork.send_signal(signal.SIGKILL)
+            out.seek(0)
+            errors.seek(0)
+            return subprocess.CompletedProcess(command, code, out.read(), errors.read())
+
+    def _fork(
+        self, command: Sequence[str], out: IO[Any], errors: IO[Any], environment: Mapping[str, str]
+    ) -> Fork | None:
         ours = tuple(command[:2]) == (sys.executable, "-m") and command[2].startswith(MODULES)
         is_default = environment.items() <= DEFAULT_ENVIRONMENT.items()
         on_main_thread = (
             threading.current_thread() is threading.main_thread()
         )  # A fork server dies with its parent thread.
         if not (ours and is_default and on_main_thread) or Path.cwd() != ROOT:
-            return spawn(command, log, with_whole_lines(environment))
+            return None
         # BLAS threads would not survive the fork.
         early = {name: value for name, value in os.environ.items() if not name.startswith(READ_LATE)} | ONE_THREAD
         late = {name: value for name, value in os.environ.items() if name.startswith(READ_LATE)}
@@ -122,7 +147,7 @@ class Forks:
         key = (frozenset(early.items()), self._started % HASH_SEEDS)
         if key not in self._servers or not self._servers[key].running:
             self._servers[key] = ForkServer(with_whole_lines(early))
-        return self._servers[key].fork(command[2:], log, late)
+        return self._servers[key].fork(command[2:], out, errors, late)
 
     def close(self) -> None:
         for server in self._servers.values():

@@ -26,15 +26,18 @@ def forks(monkeypatch: pytest.MonkeyPatch) -> Iterator[Forks]:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("forks")
-def test_fork_has_its_own_environment_output_and_exit_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_has_its_own_environment_output_and_exit_code(
+    forks: Forks, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With an invalid variable, a fork fails exactly like a normal process. Later forks without it succeed."""
     command = [*PARAMSERVER, "server", "--node=1", "--members=1=127.0.0.1:1", "--data-dir=data", "--check-config"]
     child = Child("check", command, tmp_path / "check.log")
     monkeypatch.setenv("PARAMSERVER_HEARTBEAT_MS", "often")
     child.start()
     assert child.wait(60) == 2
-    assert child.output() == processes.completed(command, 60).stderr
+    normal = processes.completed(command, 60)
+    assert child.output() == normal.stderr
+    assert vars(forks.completed(command, 60)) == vars(normal)
     monkeypatch.delenv("PARAMSERVER_HEARTBEAT_MS")
     for _ in range(2):
         child.start()
