@@ -34,6 +34,8 @@ endef
 
 install: .venv/.installed ## Set up .venv for the demo, the core tests and the benchmarks
 install-ci: $(foreach one,torch jax flower newest-python docs nvrtc,$(call env,$(one))) ## Set up the other environments of CI
+	@# The import compiles these libraries once. Otherwise, the processes of three targets would all do so at the same time.
+	@.venv-torch/bin/python -c 'import torch._dynamo, torch.distributed.fsdp, transformers.trainer, lightning, datasets'
 install-peers: install $(call env,peers) ## Set up the systems that the benchmarks compare with
 install-torchft: install $(call env,torchft) ## Set up torchft for the DiLoCo benchmark
 
