@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import sys
-import tarfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from paramserver.admin.status import ask_all, leaders
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
 from paramserver.processes.ports import ReservedPorts
+from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
@@ -126,8 +126,7 @@ def test_nodes_move_one_at_a_time_while_others_keep_old_list(moving: Moving, pla
 
 def test_directory_of_version_0_1_starts_at_new_address(tmp_path: Path, places: list[str]) -> None:
     """A server opens the stored directory at a new address and serves its weights."""
-    with tarfile.open(ROOT / "tests/compat/folder-0.1.tar.xz") as stored:
-        stored.extractall(tmp_path, filter="data")
+    unpack(ROOT / "tests/compat/folder-0.1.tar.xz", tmp_path)
     command = [sys.executable, "-m", "paramserver", "server", "--node", "1", "--members", f"1={places[0]}"]
     server = Child("moved", [*command, "--data-dir", str(tmp_path / "1"), *SMALL.flags], tmp_path / "log")
     server.start()

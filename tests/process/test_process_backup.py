@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import sys
-import tarfile
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -25,6 +24,7 @@ from paramserver.model.versions import part_name
 from paramserver.net.tls import ACCESS_TOKEN
 from paramserver.processes.child import Child
 from paramserver.processes.ports import ReservedPorts
+from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.tls_helpers import CLIENT, HOST, environment, files, flags
 from tests.process.training import PATIENT_S
@@ -216,8 +216,7 @@ def test_a_stored_backup_is_restored_with_its_rounds(
 
 def test_stored_directory_with_cut_can_be_backed_up(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A server replays a stored log whose cut command pinned all models. A new backup then includes both models."""
-    with tarfile.open(STORED.parent / "folder-cut.tar.xz") as stored:
-        stored.extractall(tmp_path, filter="data")
+    unpack(STORED.parent / "folder-cut.tar.xz", tmp_path)
     assert any(CUT in segment.read_bytes() for segment in (tmp_path / "1" / "wal").iterdir())
     ports = ReservedPorts(1)
     address = f"{ports.host}:{ports.numbers[0]}"

@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import json
-import tarfile
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -23,6 +22,7 @@ from paramserver.serving.replica import LoadedVersions
 from paramserver.worker.api import model_changes
 from paramserver.worker.checkpoint import files
 from paramserver.worker.tables.names import shared_name
+from tests.compat.archives import unpack
 
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 NAMES = (f"changes-{number}" for number in itertools.count())
@@ -354,8 +354,7 @@ def test_a_checkpoint_of_version_8_has_a_history_and_two_cohorts():
 @pytest.mark.timeout(400)
 @pytest.mark.slow
 def test_servers_of_0_6_0_reject_only_what_needs_a_record(tmp_path):
-    with tarfile.open(COMPAT / "release-bf8fb775.tar.xz") as stored:
-        stored.extractall(tmp_path / "release", filter="data")
+    unpack(COMPAT / "release-bf8fb775.tar.xz", tmp_path / "release")
     options = ServerOptions(environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
     old, named, tables = Change(fresh=["top"]), Change(fresh=["low"], name="low"), ["user", "city"]
     with (

@@ -1,6 +1,5 @@
 """Named tables next to servers of 09949b0c, and the formats that they introduce."""
 
-import tarfile
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from paramserver.processes.child import Child
 from paramserver.server.shard.machine import ShardMachine
 from paramserver.worker.checkpoint import files
 from paramserver.worker.tables.names import shared_name
+from tests.compat.archives import unpack
 
 pytestmark = pytest.mark.slow
 
@@ -26,8 +26,7 @@ SHARED = {STORED: replace(TABLE, members=(Member("a", 10, 0.0, 1), Member("b", 1
 
 @pytest.mark.timeout(400)
 def test_edits_and_changes_wait_for_the_last_server_of_09949b0c(tmp_path):
-    with tarfile.open(COMPAT / "release-09949b0c.tar.xz") as stored:
-        stored.extractall(tmp_path / "release", filter="data")
+    unpack(COMPAT / "release-09949b0c.tar.xz", tmp_path / "release")
     options = ServerOptions(environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
     with (
         Cluster(folder=tmp_path / "cluster", options=options) as cluster,

@@ -1,7 +1,6 @@
 """A leader clips a model of one block without reporting its sum, which workers of 28eff081 must accept."""
 
 import sys
-import tarfile
 from pathlib import Path
 
 import numpy as np
@@ -9,6 +8,7 @@ import pytest
 
 import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions
+from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -43,8 +43,7 @@ def test_an_older_and_a_current_worker_clip_identically_on_both_releases(tmp_pat
     """An old and a current worker train together, first on an old server and then on a current one. Both runs reach
     the expected weights and are bit-identical.
     """
-    with tarfile.open(Path(__file__).parents[1] / "compat/release-28eff081.tar.xz") as stored:
-        stored.extractall(tmp_path, filter="data")
+    unpack(Path(__file__).parents[1] / "compat/release-28eff081.tar.xz", tmp_path)
     releases, results = ({"PYTHONPATH": str(tmp_path), "PYTHONSAFEPATH": "1"}, {}), []
     for release in releases:
         with Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM), environment=release)) as cluster:

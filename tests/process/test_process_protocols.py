@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tarfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from paramserver.consensus.storage.filesystem import OsFileSystem
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.lab.cluster import WAITING, Cluster, ServerOptions
 from paramserver.processes.ports import ReservedPorts
+from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
@@ -48,8 +48,7 @@ def cluster() -> Iterator[Cluster]:
 def release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """The environment of a server of 8a74d9f."""
     directory = tmp_path_factory.mktemp("release")
-    with tarfile.open(COMPAT / "release-8a74d9f.tar.xz") as stored:
-        stored.extractall(directory, filter="data")
+    unpack(COMPAT / "release-8a74d9f.tar.xz", directory)
     return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
 
 
@@ -119,8 +118,7 @@ def test_a_mixed_first_start_fails_and_can_be_corrected(other: dict[str, str]) -
 
 def test_a_stored_paxos_directory_opens(tmp_path: Path) -> None:
     """A server starts on the Paxos data directory stored in tests/compat and serves the weights that it contains."""
-    with tarfile.open(COMPAT / "folder-paxos.tar.xz") as stored:
-        stored.extractall(tmp_path, filter="data")
+    unpack(COMPAT / "folder-paxos.tar.xz", tmp_path)
     with (
         Cluster(1, folder=tmp_path, options=options_for("paxos")) as cluster,
         paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import tarfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +21,7 @@ from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgu
 from paramserver.lab.cluster import Cluster
 from paramserver.model.versions import PARTS
 from paramserver.worker.push.engine import Engine
+from tests.compat.archives import unpack
 from tests.process.training import STABLE_OPTIONS
 
 pytestmark = pytest.mark.slow
@@ -242,8 +242,7 @@ def test_a_part_that_waits_is_sent_again_when_part_0_starts(cluster: Cluster) ->
 @pytest.mark.timeout(200)
 def test_servers_of_8a74d9f_accept_parts_and_leftovers_are_reported(tmp_path: Path) -> None:
     """An old server cannot discard a leftover part. A new publisher fails and suggests a rollback, which fixes it."""
-    with tarfile.open(Path(__file__).parents[1] / "compat/release-8a74d9f.tar.xz") as stored:
-        stored.extractall(tmp_path / "release", filter="data")
+    unpack(Path(__file__).parents[1] / "compat/release-8a74d9f.tar.xz", tmp_path / "release")
     older = replace(STABLE_OPTIONS, environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
     with (
         Cluster(1, folder=tmp_path / "cluster", options=older) as cluster,

@@ -1,7 +1,6 @@
 """Real servers grow and shrink with one command, return memory, and stay within the estimate of `paramserver plan`."""
 
 import shutil
-import tarfile
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,6 +15,7 @@ from paramserver.errors import InvalidArgument
 from paramserver.lab import usage
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
+from tests.compat.archives import unpack
 from tests.process.membership_helpers import nodes_by_group, run_command
 from tests.process.training import PATIENT_S, STABLE_OPTIONS, Training
 
@@ -125,8 +125,7 @@ def test_rebalance_is_rejected_with_older_server(tmp_path):
     """One of two servers runs release 652e0370. Whichever server leads, `rebalance` exits with 3 and gives the
     cause.
     """
-    with tarfile.open(Path(__file__).parents[1] / "compat/release-652e0370.tar.xz") as stored:
-        stored.extractall(tmp_path / "release", filter="data")
+    unpack(Path(__file__).parents[1] / "compat/release-652e0370.tar.xz", tmp_path / "release")
     older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
     with Cluster(2, folder=tmp_path / "cluster", options=replace(STABLE_OPTIONS, environment=older)) as cluster:
         cluster.terminate(2)

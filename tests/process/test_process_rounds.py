@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import sys
-import tarfile
 import time
 from collections.abc import Iterator
 from dataclasses import asdict, replace
@@ -23,6 +22,7 @@ from paramserver.processes.ports import ReservedPorts
 from paramserver.wire.frames import PushKind
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.types.tensors import Tensors
+from tests.compat.archives import unpack
 from tests.process.raw_client import LONG_LEASE
 from tests.process.small import SMALL
 
@@ -255,8 +255,7 @@ def test_rounds_resume_from_stored_directory(tmp_path: Path) -> None:
     """A server opens a stored directory with two completed rounds. A third round and an elastic model's step
     succeed.
     """
-    with tarfile.open(Path(__file__).parents[1] / "compat/folder-rounds.tar.xz") as stored:
-        stored.extractall(tmp_path, filter="data")
+    unpack(Path(__file__).parents[1] / "compat/folder-rounds.tar.xz", tmp_path)
     ports = ReservedPorts(1)
     address = f"{ports.host}:{ports.numbers[0]}"
     command = [sys.executable, "-m", "paramserver", "server", "--node", "1", "--members", f"1={address}"]

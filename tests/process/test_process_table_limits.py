@@ -1,7 +1,6 @@
 """Full tables, raising `max_rows`, dropped initial rows, and the revised rules during an upgrade, on real servers."""
 
 import json
-import tarfile
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +11,7 @@ from paramserver import errors
 from paramserver.admin import status
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
+from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -146,8 +146,7 @@ def test_new_table_rules_apply_once_all_servers_are_upgraded(tmp_path, caplog):
     """During a rolling upgrade, FTRL weights scale with the rate and tables cannot grow. Both limits end after the
     upgrade, and replicas agree in both phases.
     """
-    with tarfile.open(RELEASE) as stored:
-        stored.extractall(tmp_path / "release", filter="data")
+    unpack(RELEASE, tmp_path / "release")
     older = ServerOptions(flags=FLAGS, environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
     options = {"admit_after": 2, "expire_after_steps": 5, "buckets": 8}
     spec, larger = (tables(max_rows, paramserver.ftrl(1.0), **options) for max_rows in (1000, 2000))

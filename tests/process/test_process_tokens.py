@@ -6,7 +6,6 @@ import os
 import re
 import subprocess
 import sys
-import tarfile
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -24,6 +23,7 @@ from paramserver.processes.ports import ReservedPorts
 from paramserver.server.config import TOKEN_TRUST_MS_MIN
 from paramserver.server.security import gate
 from paramserver.v1 import paramserver_pb2 as pb
+from tests.compat.archives import unpack
 from tests.process.raw_client import caught_up
 from tests.process.small import SMALL
 from tests.process.tls_helpers import CLIENT, HOST, await_logged, environment, files, flags
@@ -283,8 +283,7 @@ def test_stored_directory_with_tokens_requires_tls_and_enforces_them(folder: Pat
     """Without certificates, the server exits with 2. With them, it accepts each stored token according to its role."""
     ports = ReservedPorts(1)
     address = f"{ports.host}:{ports.numbers[0]}"
-    with tarfile.open(PAGE.parents[2] / "tests/compat/folder-tokens.tar.xz") as stored:
-        stored.extractall(tmp_path, filter="data")
+    unpack(PAGE.parents[2] / "tests/compat/folder-tokens.tar.xz", tmp_path)
     command = [sys.executable, "-m", "paramserver", "server", "--node", "1", "--members", f"1={address}"]
     command += ["--data-dir", str(tmp_path / "1"), *SMALL.flags]
     plain = subprocess.run(command, env=os.environ | environment(None), capture_output=True, text=True, check=False)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import sys
-import tarfile
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -15,6 +14,7 @@ import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
 from paramserver.worker import Model
+from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -50,8 +50,7 @@ with paramserver.connect(servers) as client:
 @pytest.mark.timeout(300)
 def test_fault_33_rolling_upgrade_with_old_and_new_workers(tmp_path: Path) -> None:
     """The servers are upgraded in turn while one old and one new worker train. Both match the NumPy reference."""
-    with tarfile.open(RELEASE) as stored:
-        stored.extractall(tmp_path / "release", filter="data")
+    unpack(RELEASE, tmp_path / "release")
     older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
     options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
     with Cluster(folder=tmp_path / "cluster", options=options) as cluster:

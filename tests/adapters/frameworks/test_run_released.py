@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ import pytest
 import paramserver.torch
 from paramserver.lab.cluster import Cluster
 from tests.adapters.frameworks.grammar import cases, jobs, read_by_release, stored_by_release
+from tests.compat.archives import unpack
 
 ROOT = Path(__file__).parents[3]
 
@@ -21,8 +21,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWa
 
 @pytest.mark.timeout(300)
 def test_runs_and_tracked_loaders_of_the_release_continue_within_their_epoch(tmp_path, monkeypatch, caplog):
-    with tarfile.open(ROOT / "tests/compat/release-09949b0c.tar.xz") as stored:
-        stored.extractall(tmp_path, filter="data")
+    unpack(ROOT / "tests/compat/release-09949b0c.tar.xz", tmp_path)
     monkeypatch.setenv("PARAMSERVER_RESUME", "1")  # `track()` would notice the other command line.
     environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
     with Cluster(1) as cluster:
@@ -52,8 +51,7 @@ for form in sys.argv[3:]:
 
 
 def test_home_made_objects_that_0_6_0_has_stored_continue_exactly(tmp_path, caplog):
-    with tarfile.open(ROOT / "tests/compat/release-bf8fb775.tar.xz") as stored:
-        stored.extractall(tmp_path, filter="data")
+    unpack(ROOT / "tests/compat/release-bf8fb775.tar.xz", tmp_path)
     environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
     forms = "one file", "later generators"
     with Cluster(1) as cluster:
@@ -67,8 +65,7 @@ def test_home_made_objects_that_0_6_0_has_stored_continue_exactly(tmp_path, capl
 
 
 def test_the_released_client_rejects_new_runs_and_shared_tables_and_leaves_them_intact(tmp_path):
-    with tarfile.open(ROOT / "tests/compat/release-09949b0c.tar.xz") as stored:
-        stored.extractall(tmp_path, filter="data")
+    unpack(ROOT / "tests/compat/release-09949b0c.tar.xz", tmp_path)
     environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
     with Cluster(1) as cluster:
         servers, places = cluster.endpoints, {"in-files": str(tmp_path / "runs"), "on-servers": "servers"}

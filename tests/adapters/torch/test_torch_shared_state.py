@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tarfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -21,6 +20,7 @@ from tests.adapters.forked.python import python
 from tests.adapters.torch import own
 from tests.adapters.torch.own import MUON, Average, Run, assert_same, reference
 from tests.adapters.torch.ranks import Job, Net, step_once
+from tests.compat.archives import unpack
 from tests.unit.cli.launchers import ROOT, Launcher
 
 PLACES = {
@@ -200,8 +200,7 @@ def test_large_state_is_rejected_in_asynchronous_training(servers):
 
 def test_shared_state_on_older_servers_raises_an_upgrade_error(tmp_path):
     """Servers of release 652e0370 cannot store shared state. The job raises and leaves no state model behind."""
-    with tarfile.open(ROOT / "tests/compat/release-652e0370.tar.xz") as stored:
-        stored.extractall(tmp_path / "release", filter="data")
+    unpack(ROOT / "tests/compat/release-652e0370.tar.xz", tmp_path / "release")
     older = ServerOptions(environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
     with Cluster(1, options=older) as cluster, paramserver.connect(cluster.endpoints, timeout=60) as client:
         for place in PLACES:
