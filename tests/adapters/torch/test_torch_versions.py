@@ -214,6 +214,29 @@ class Touch:
         return os.mkdir, (str(self.path),)
 
 
+class Attribute:
+    def __init__(self, owner, name):
+        self.arguments = owner, name
+
+    def __reduce__(self):
+        return getattr, self.arguments
+
+
+def test_a_directory_whose_enums_were_pickled_by_name_is_read(one_server, name, store, tmp_path, command, monkeypatch):
+    """Python 3.11.2 pickles a member of an enum as a call of `getattr`. Any other call of it is rejected."""
+    from torch.distributed.checkpoint.metadata import _MEM_FORMAT_ENCODING
+
+    monkeypatch.setattr(_MEM_FORMAT_ENCODING, "__reduce_ex__", lambda self, _: (getattr, (type(self), self.name)))
+    fit(name, one_server, 1, storage=store)
+    command("model", "save", name, saved := tmp_path / "directory")
+    assert b"getattr" in (saved / ".metadata").read_bytes()
+    assert fit(f"{name}-new", one_server, 2, start_from=saved)[0] == 1
+    for owner, attribute in ((tmp_path, "rmdir"), (_MEM_FORMAT_ENCODING, "__init__")):
+        (saved / ".metadata").write_bytes(pickle.dumps(Attribute(owner, attribute)))
+        with pytest.raises(errors.CheckpointError, match=r"would run builtins\.getattr"):
+            Run(f"{name}-other", servers=one_server, start_from=saved, **small())
+
+
 def test_foreign_edited_and_executable_files_are_rejected(one_server, name, store, tmp_path, command):
     fit(name, one_server, 1, storage=store)
     command("model", "save", name, tmp_path / "edited.pt")
