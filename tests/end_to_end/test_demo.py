@@ -78,7 +78,7 @@ def test_the_demo_passes(demo_run: DemoRun) -> None:
         assert internal not in demo_run.stderr, "the demo's output must avoid internal terms"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_bf16_demo_is_bit_identical_to_its_fault_free_run(demo_run: DemoRun) -> None:
     """With bf16 on the wire and in the log, the weights match the fault-free run but differ from the fp32 demo."""
     lossy = run_demo_command("--codec", "bf16")

@@ -49,7 +49,7 @@ def test_snapshot_written_during_training_is_consistent() -> None:
 
 @pytest.mark.slow
 def test_a_replica_continues_from_a_snapshot() -> None:
-    reach("snapshots restored with rows", 11)
+    reach("snapshots restored with rows", 23)
 
 
 def test_rows_do_not_age_in_steps_that_do_not_update_their_table() -> None:

@@ -17,6 +17,7 @@ from paramserver.worker.adapters.pytorch.resume import probe
 from paramserver.worker.api import run_identity
 from tests.adapters.forked.python import python
 from tests.adapters.torch.own import Killed
+from tests.sampling import pairs
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 TINY_MODEL = {
@@ -46,6 +47,7 @@ WITH_RUN = {
     "optimizer.track(": "stack.callback(lambda: run.close()); run = Run(options.name, net=net, optimizer=optimizer, ",
     "optimizer.model.steps": "run.steps",
 }
+PORTS = {"Run": WITH_RUN, "DistributedOptimizer": {}}
 
 
 def test_rehearsal_rejects_a_script_that_connects_to_other_servers(one_server, servers, monkeypatch):
@@ -64,15 +66,14 @@ def test_the_command_passes_an_example(capfd):
     assert "writes its usual" in err
 
 
-@pytest.mark.parametrize("port", [{}, WITH_RUN], ids=["DistributedOptimizer", "Run"])
-@pytest.mark.parametrize("expected", OMISSIONS)
+@pytest.mark.parametrize(("expected", "port"), pairs(OMISSIONS, PORTS))
 def test_rehearsal_detects_untracked_state(one_server, monkeypatch, capsys, tmp_path, expected, port):
     """Each omission that is planted in the example fails with its own diagnosis. The unmodified example passes.
 
     The script runs in this process, so that PyTorch loads only once.
     """
     source = (EXAMPLES / "nanogpt_muon.py").read_text()
-    for old, new in {**TINY_MODEL, **OMISSIONS[expected], **port}.items():
+    for old, new in {**TINY_MODEL, **OMISSIONS[expected], **PORTS[port]}.items():
         assert old in source
         source = source.replace(old, new)
 

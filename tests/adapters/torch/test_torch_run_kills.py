@@ -35,7 +35,8 @@ def kill(pids):
 @pytest.mark.parametrize(
     ("wrap", "kills", "warm"),
     [
-        *(pytest.param(wrap, kills, False, id=wrap) for wrap, kills in KILLS.items()),
+        pytest.param("fsdp", KILLS["fsdp"], False, id="fsdp"),
+        pytest.param("ddp", KILLS["ddp"], False, id="ddp", marks=pytest.mark.long),
         pytest.param("ddp", ALL_KILLS, True, id="every pair", marks=pytest.mark.long),
     ],
 )

@@ -37,7 +37,9 @@ def name():
 
 
 @pytest.mark.cuda
-@pytest.mark.parametrize(("wrap", "loop"), [("ddp", "epochs"), ("ddp", "steps"), ("fsdp", "epochs")])
+@pytest.mark.parametrize(
+    ("wrap", "loop"), [("ddp", "steps"), ("fsdp", "epochs"), pytest.param("ddp", "epochs", marks=pytest.mark.long)]
+)
 def test_three_ranks_that_fail_equal_plain_pytorch(three, servers, wrap, loop):
     job = {"name": f"run-{wrap}-{loop}", "servers": servers, "wrap": wrap, "loop": loop}
     for crash in (2, 6, 9):

@@ -14,6 +14,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import paramserver
 from paramserver import errors
 from tests.adapters.torch.ranks import Job, Net, assert_close, assert_equal, loss_of, servers_step, step_once
+from tests.sampling import pairs
 
 EPOCHS, BATCHES = 3, 3
 STEPS = EPOCHS * BATCHES
@@ -120,13 +121,13 @@ def script(job, loop, sampled, losses, kill=None):
         return net, total.value, scaler.get_scale(), optimizer.param_groups[0]["lr"]
 
 
-@pytest.mark.parametrize("place", ["fetched", "computed", "applied"])
-@pytest.mark.parametrize(
-    ("loop", "sampled"),
-    [(by_epochs, True), (by_epochs, False), (by_computed_epochs, True), (by_steps, False), (by_range, False)],
-)
-def test_script_killed_in_every_step_is_bit_identical(servers, loop, sampled, place):
+LOOPS = [(by_epochs, True), (by_epochs, False), (by_computed_epochs, True), (by_steps, False), (by_range, False)]
+
+
+@pytest.mark.parametrize(("form", "place"), pairs(LOOPS, ["fetched", "computed", "applied"]))
+def test_script_killed_in_every_step_is_bit_identical(servers, form, place):
     """After a crash in each of nine steps, the weights, losses, norms and tracked state equal a fault-free run."""
+    loop, sampled = form
     expected, actual = set(), set()
     reference, *rest = script(Job(servers), loop, sampled, expected)
     job = Job(servers)

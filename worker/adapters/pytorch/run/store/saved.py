@@ -106,10 +106,19 @@ def _from_tensors(path: Path, tensors: Mapping[str, torch.Tensor], state: Mappin
     return SavedReader(Manifest(index["step"], index["position"], index["weights"], objects, {}, 0, []), blobs)
 
 
+def _member(owner: object, name: str) -> object:
+    """Replace `getattr`, with which Python 3.11.2 pickles the members of an enum."""
+    if isinstance(owner, EnumType) and name in owner.__members__:
+        return getattr(owner, name)
+    raise pickle.UnpicklingError("its metadata would run builtins.getattr")
+
+
 class _MetadataUnpickler(pickle.Unpickler):
     """Creates only the passive objects of which the metadata of a distributed checkpoint consists."""
 
     def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("builtins", "getattr"):
+            return _member
         found = vars(sys.modules[module]).get(name) if module in sys.modules else None
         record = module.endswith(("checkpoint.metadata", "checkpoint.filesystem")) and module.startswith("torch.")
         plain = (torch.Size, torch.serialization._get_layout, type(Path()))
