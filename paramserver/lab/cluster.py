@@ -11,6 +11,7 @@ The cluster manages directories, ports and command lines. It never sleeps for a 
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 import sys
@@ -32,6 +33,7 @@ from paramserver.processes.child import Child, completed
 from paramserver.processes.errors import DeadlinePassed, ProcessError
 from paramserver.processes.patience import Patience
 from paramserver.processes.ports import ReservedPorts
+from paramserver.server.fault_injection import volume
 
 T = TypeVar("T")
 
@@ -54,6 +56,9 @@ class ServerOptions:
 
     `flags` are appended to each command line, and `zones` maps nodes to zone labels. `metrics` starts the servers with
     `--metrics-listen` on `Cluster.metrics_addresses`.
+
+    `disk_mb_per_s` has the write rates of the disks of nodes 1, 2 and so on, and further nodes get the last rate.
+    `disk_mb` is the capacity of each disk. Both turn on `--fault-injection`, and 0 means unlimited.
     """
 
     token: str = ""
@@ -61,6 +66,9 @@ class ServerOptions:
     environment: Mapping[str, str] = field(default_factory=dict)
     zones: Mapping[int, str] = field(default_factory=dict)
     metrics: bool = False
+    disk_mb_per_s: tuple[float, ...] = ()
+    disk_mb: int = 0
+    ready_timeout_s: float = READY_TIMEOUT_S
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,6 +132,7 @@ class Cluster:
                 `Hosts.entered`.
         """
         self.options = options or ServerOptions()
+        faults = faults or any((*self.options.disk_mb_per_s, self.options.disk_mb))
         if hosts is not None and (links or faults or self.options.metrics):
             raise ValueError("links, faults and metrics need servers on loopback, so they cannot be used with hosts")
         self._hosts = None if hosts is None else HostLinks(hosts)
@@ -251,7 +260,7 @@ class Cluster:
     def await_ready(self, nodes: Iterable[int]) -> None:
         """Wait until each of these servers has printed `ready`."""
         for node in nodes:
-            self.servers[node].await_line(f"ready node={node} ", READY_TIMEOUT_S)
+            self.servers[node].await_line(f"ready node={node} ", self.options.ready_timeout_s)
 
     def kill(self, node: int) -> float:
         """Kill a server with SIGKILL, and return the `time.monotonic()` of the signal."""
@@ -389,7 +398,13 @@ class Cluster:
         log = self.folder / f"server-{node}.log"
         if self._hosts is not None:
             command = self._hosts.server_command(node, command)
-        return Child(f"server {node}", command, log, environment=self.options.environment)
+        environment = self.options.environment
+        if self._faults:
+            rate = (0.0, *self.options.disk_mb_per_s[:node])[-1]
+            limits = {"bytes_per_s": rate * 1e6, "capacity_bytes": self.options.disk_mb * 10**6}
+            limited = json.dumps({"directory": str(self.data_folder(node)), **limits})
+            environment = {**environment, volume.VARIABLE: limited}
+        return Child(f"server {node}", command, log, environment=environment)
 
     def _server_command(self, node: int) -> list[str]:
         command = [*PARAMSERVER, "server", "--node", str(node), "--members", self._bootstrap]

@@ -5,6 +5,7 @@ loopback address. Faults cannot be requested over the network.
 
 - `control` serves the Unix socket on which a test harness requests faults. It also stalls the server on request.
 - `disk` makes the file system slow or full, or makes a sync fail.
+- `volume` limits the write rate and the capacity of the data directory.
 - `clock` makes the wall clock jump and drift.
 - `lane_sockets` breaks or slows the data connections (lanes) of workers.
 """

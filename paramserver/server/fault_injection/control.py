@@ -39,6 +39,7 @@ from paramserver.server.fault_injection.lane_sockets import (
     TRICKLE,
     LaneFaults,
 )
+from paramserver.server.fault_injection.volume import VARIABLE, Volume
 
 log = logging.getLogger("paramserver.server.fault_injection")
 
@@ -55,7 +56,7 @@ class Injection:
     """
 
     def __init__(self, path: str) -> None:
-        self.disk = DiskFaults()
+        self.disk = DiskFaults(Volume(**json.loads(os.environ.get(VARIABLE, "{}"))))
         self.clock = ClockFaults()
         self.lanes = LaneFaults()
         self._path = path

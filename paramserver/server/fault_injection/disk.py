@@ -12,7 +12,9 @@ from collections import Counter
 from collections.abc import Sequence
 
 from paramserver.consensus.core.interface import Payload
+from paramserver.consensus.storage.filesystem import OsFileSystem
 from paramserver.consensus.storage.interface import File, FileSystem
+from paramserver.server.fault_injection.volume import Volume, rate_limited
 
 SLOW_MS_MAX = 60_000.0
 
@@ -20,7 +22,8 @@ SLOW_MS_MAX = 60_000.0
 class DiskFaults:
     """The active disk faults. The control thread changes them, and every thread that writes reads them."""
 
-    def __init__(self) -> None:
+    def __init__(self, volume: Volume | None = None) -> None:
+        self.volume = volume or Volume()
         self.slow_ms = 0.0
         """The delay before each write, preallocation and sync."""
         self.full = False
@@ -56,8 +59,8 @@ class DiskFaults:
             self.counts["sync_errors"] += 1
         raise OSError(errno.EIO, "injected: the sync failed", path)
 
-    def refuse_growth(self, path: str) -> None:
-        if self.full:
+    def refuse_growth(self, path: str, count: int = 0) -> None:
+        if self.full or (self.volume.capacity_bytes and not self.volume.allocate(count)):
             self.counts["full"] += 1
             raise OSError(errno.ENOSPC, "injected: no space left", path)
 
@@ -70,9 +73,13 @@ class FaultyFile:
 
     def pwrite(self, buffers: Sequence[Payload], offset: int) -> None:
         self._faults.before_write()
-        if self._faults.full and offset + sum(memoryview(one).nbytes for one in buffers) > self._file.size():
-            self._faults.refuse_growth(self._path)
+        if self._faults.full or self._faults.volume.capacity_bytes:
+            self._grow_to(offset + sum(memoryview(one).nbytes for one in buffers))
         self._file.pwrite(buffers, offset)
+
+    def _grow_to(self, length: int) -> None:
+        if (more := length - self._file.size()) > 0:
+            self._faults.refuse_growth(self._path, more)
 
     def pread(self, length: int, offset: int) -> bytes:
         return self._file.pread(length, offset)
@@ -82,8 +89,7 @@ class FaultyFile:
 
     def preallocate(self, length: int) -> None:
         self._faults.before_write()
-        if length > self._file.size():
-            self._faults.refuse_growth(self._path)
+        self._grow_to(length)
         self._file.preallocate(length)
 
     def datasync(self) -> None:
@@ -98,7 +104,10 @@ class FaultyFileSystem:
     """A `FileSystem` whose writes are subject to `faults`."""
 
     def __init__(self, filesystem: FileSystem, faults: DiskFaults) -> None:
-        self._filesystem = filesystem
+        if faults.volume.bytes_per_s:
+            assert isinstance(filesystem, OsFileSystem)
+            filesystem.file_type = rate_limited(filesystem.file_type, faults.volume)
+        self._filesystem: FileSystem = filesystem
         self._faults = faults
 
     def open(self, path: str, *, create: bool = False) -> File:
@@ -126,6 +135,12 @@ class FaultyFileSystem:
     def sync_directory(self, path: str) -> None:
         self._faults.before_write()
         self._filesystem.sync_directory(path)
+
+    def free_bytes(self, path: str) -> int:
+        if self._faults.full:
+            return 0
+        volume = self._faults.volume
+        return volume.free_bytes() if volume.capacity_bytes else self._filesystem.free_bytes(path)
 
     def boot_id(self) -> str:
         return self._filesystem.boot_id()
