@@ -7,9 +7,9 @@ raised. Its result is an `UnreachableNode` with the cause.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import field, replace
+from dataclasses import replace
 from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
@@ -17,13 +17,27 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
-from paramserver.consensus.core.dataclass import dataclass
 from paramserver.net import channels, tls, tls_problems
 from paramserver.net.identity import ClusterIdentity, check
 from paramserver.net.one_cluster import addresses_of, identity_of, one_cluster
+from paramserver.server.observe.node_status import (  # noqa: F401 (callers import the results from this module)
+    ROLES,
+    Answer,
+    BlockSnapshot,
+    GroupSnapshot,
+    LoadSnapshot,
+    MemberSnapshot,
+    ModelSnapshot,
+    NodeSnapshot,
+    RankSnapshot,
+    ShardSnapshot,
+    UnreachableNode,
+    leader_of,
+    leaders,
+    reached,
+    read_node,
+)
 from paramserver.v1 import paramserver_pb2, paramserver_pb2_grpc
-from paramserver.wire.messages import read
-from paramserver.wire.table_usage import TableUsage
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,162 +46,10 @@ ASK_TIMEOUT_S = 2.0
 ASK_AT_ONCE_MAX = 16
 """The maximum number of nodes that are queried at the same time."""
 
-LEADER = "leader"
-ROLES = {
-    paramserver_pb2.MEMBER_ROLE_UNSPECIFIED: "voter",
-    paramserver_pb2.VOTER: "voter",
-    paramserver_pb2.LEARNER: "learner",
-    paramserver_pb2.OUTGOING: "outgoing",
-    paramserver_pb2.INCOMING: "incoming",
-}
-
 CHANNEL_OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),  # Do not inherit the reconnection back-off of an earlier query.
     ("grpc.max_receive_message_length", 64 << 20),
 )
-
-
-@dataclass(frozen=True, slots=True)
-class BlockSnapshot:
-    model: int
-    block: int
-    version: int
-    digest: str
-
-
-@dataclass(frozen=True, slots=True)
-class MemberSnapshot:
-    replica: int
-    node: int
-    role: str
-    match_index: int
-
-
-@dataclass(frozen=True, slots=True)
-class LoadSnapshot:
-    """The client traffic of one replica, as totals since its process started and as recent rates.
-
-    `pushes` and `pulls` count blocks, which are slices of a model's weights. Bytes are counted as they are encoded on
-    the wire.
-    """
-
-    pushes: int = 0
-    pushed_bytes: int = 0
-    returned_bytes: int = 0
-    pulls: int = 0
-    pulled_bytes: int = 0
-    pushes_per_s: float = 0.0
-    pushed_bytes_per_s: float = 0.0
-    returned_bytes_per_s: float = 0.0
-    pulls_per_s: float = 0.0
-    pulled_bytes_per_s: float = 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class GroupSnapshot:
-    """One replica's view of its group. `problem` explains why the replica is not running, or is empty."""
-
-    group: int
-    replica: int
-    role: str
-    term: int
-    leader_node: int
-    commit_index: int
-    applied_index: int
-    last_index: int
-    snapshot_index: int
-    flushed_index: int
-    problem: str
-    state_bytes: int
-    blocks: tuple[BlockSnapshot, ...] = ()
-    first_index: int = 0
-    members: tuple[MemberSnapshot, ...] = ()
-    """The members in the configuration that this replica uses."""
-    configuration_index: int = 0
-    joint: bool = False
-    next_replica: int = 0
-    transferee: int = 0
-    quiesced: bool = False
-    forgetful: bool = False
-    storage_stalled: bool = False
-    removed: bool = False
-    distrusted: str = ""
-    """Why the replica's state is considered wrong and is being rebuilt. It is empty for a healthy replica."""
-    block_count: int = 0
-    weight_bytes: int = 0
-    """The size of one version of the replica's blocks, in fp32."""
-    load: LoadSnapshot = LoadSnapshot()
-    serving: bool = False
-    """True if the replica leads and has applied all entries that earlier leaders committed."""
-    tables: tuple[TableUsage, ...] = ()
-
-    @property
-    def leads(self) -> bool:
-        return self.role.lower() == LEADER
-
-
-@dataclass(frozen=True, slots=True)
-class RankSnapshot:
-    rank: int
-    lease_epoch: int
-    held: bool
-    session: int
-
-
-@dataclass(frozen=True, slots=True)
-class ShardSnapshot:
-    group: int
-    first_block: int
-    blocks: int
-    stride: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class ModelSnapshot:
-    model: int
-    generation: int
-    name: str
-    open: bool
-    parameters: int
-    view: int
-    ranks: tuple[RankSnapshot, ...]
-    shards: tuple[ShardSnapshot, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class NodeSnapshot:
-    node: int
-    address: str
-    cluster: str
-    node_uuid: str
-    incarnation: int
-    version: str
-    durability: str
-    groups: tuple[GroupSnapshot, ...]
-    models: tuple[ModelSnapshot, ...]
-    alarms: tuple[str, ...]
-    counters: Mapping[str, int] = field(default_factory=dict)
-    gauges: Mapping[str, float] = field(default_factory=dict)
-    state: str = "serving"
-    disk_full: bool = False
-    zone: str = ""
-    kernels: str = "numpy"
-    protocol: str = "raft"
-
-    def group(self, group: int) -> GroupSnapshot | None:
-        return next((one for one in self.groups if one.group == group), None)
-
-
-@dataclass(frozen=True, slots=True)
-class UnreachableNode:
-    """A node that did not respond. `node` is 0 if only its address is known."""
-
-    address: str
-    cause: str
-    node: int = 0
-
-
-Answer = NodeSnapshot | UnreachableNode
 
 
 @contextlib.contextmanager
@@ -220,7 +82,7 @@ def ask(
             found = stub.Status(request, timeout=timeout_s, metadata=metadata)
             if cluster is not None:  # Servers of an older release do not check the cluster themselves.
                 check(cluster, ClusterIdentity(found.cluster), address)
-            return _node(found)
+            return read_node(found)
         except grpc.RpcError as error:
             return UnreachableNode(address=address, cause=cause_of(error, address))
         except Refusal as refusal:
@@ -311,31 +173,6 @@ def named(answers: Sequence[Answer], *, timeout_s: float = ASK_TIMEOUT_S) -> tup
     )
 
 
-def reached(answers: Iterable[Answer]) -> tuple[NodeSnapshot, ...]:
-    return tuple(answer for answer in answers if isinstance(answer, NodeSnapshot))
-
-
-def leader_of(answers: Iterable[Answer], group: int) -> NodeSnapshot | None:
-    """Return the node that leads `group`.
-
-    If several nodes claim to lead, return the one with the highest term. The others were deposed and do not know it
-    yet.
-    """
-    leaders = []
-    for node in reached(answers):
-        state = node.group(group)
-        if state is not None and state.leads:
-            leaders.append((state.term, node))
-    return max(leaders, key=lambda pair: pair[0])[1] if leaders else None
-
-
-def leaders(answers: Sequence[Answer]) -> dict[int, int]:
-    """Map each group that has a leader to the leader's node."""
-    groups = sorted({state.group for node in reached(answers) for state in node.groups})
-    found = ((group, leader_of(answers, group)) for group in groups)
-    return {group: node.node for group, node in found if node is not None}
-
-
 def block_states(answers: Iterable[Answer], model: int) -> dict[tuple[int, int], dict[int, BlockSnapshot]]:
     """Return the state of each replica of the model's blocks, indexed by (group, block) and then by node."""
     states: dict[tuple[int, int], dict[int, BlockSnapshot]] = {}
@@ -373,24 +210,3 @@ def cause_of(error: grpc.RpcError, address: str) -> str:
         return refusal.message
     first = details.splitlines()[0] if details else "no details"
     return f"{code.name if code is not None else 'error'}: {first}"
-
-
-def _node(message: paramserver_pb2.NodeStatus) -> NodeSnapshot:
-    return read(
-        NodeSnapshot,
-        message,
-        cluster=message.cluster.hex(),
-        node_uuid=message.node_uuid.hex(),
-        groups=tuple(sorted(map(_group, message.groups), key=lambda group: group.group)),
-        counters=dict(message.counters),
-        gauges=dict(message.gauges),
-        # Older servers do not report these three fields.
-        kernels=message.kernels or "numpy",
-        state=message.state or "serving",
-        protocol=message.protocol or "raft",
-    )
-
-
-def _group(message: paramserver_pb2.GroupState) -> GroupSnapshot:
-    members = tuple(read(MemberSnapshot, one, role=ROLES.get(one.role, "unknown")) for one in message.members)
-    return read(GroupSnapshot, message, members=members, tables=tuple(map(TableUsage.of, message.tables)))

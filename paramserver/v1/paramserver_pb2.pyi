@@ -4418,6 +4418,8 @@ class NodeStatus(google.protobuf.message.Message):
     AWAITED_FIELD_NUMBER: builtins.int
     MEMORY_CAPACITY_FIELD_NUMBER: builtins.int
     CAN_REBALANCE_FIELD_NUMBER: builtins.int
+    PACE_FIELD_NUMBER: builtins.int
+    SUSPENDED_FIELD_NUMBER: builtins.int
     node: builtins.int
     address: builtins.str
     cluster: builtins.bytes
@@ -4470,6 +4472,14 @@ class NodeStatus(google.protobuf.message.Message):
     def awaited(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AwaitedRanks]:
         """Reported for the groups that this node leads. Older servers leave this empty."""
 
+    @property
+    def pace(self) -> global___NodePace:
+        """Older servers omit this."""
+
+    @property
+    def suspended(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The groups that accept no writes here because their replicas have diverged."""
+
     def __init__(
         self,
         *,
@@ -4498,10 +4508,79 @@ class NodeStatus(google.protobuf.message.Message):
         awaited: collections.abc.Iterable[global___AwaitedRanks] | None = ...,
         memory_capacity: builtins.int = ...,
         can_rebalance: builtins.bool = ...,
+        pace: global___NodePace | None = ...,
+        suspended: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "progress", b"progress", "protocol", b"protocol", "state", b"state", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["pace", b"pace"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
+
+@typing.final
+class NodePace(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PEERS_FIELD_NUMBER: builtins.int
+    DISK_BUSY_FIELD_NUMBER: builtins.int
+    DISK_STALLED_FIELD_NUMBER: builtins.int
+    CPU_CORES_FIELD_NUMBER: builtins.int
+    VOLUME_BYTES_FIELD_NUMBER: builtins.int
+    disk_busy: builtins.float
+    """The share of the last seconds in which log writes were pending."""
+    disk_stalled: builtins.bool
+    cpu_cores: builtins.float
+    """The process's CPU use in the last seconds."""
+    volume_bytes: builtins.int
+    """The free space plus the size of the data directory, or 0 if it is unknown."""
+    @property
+    def peers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PeerPace]: ...
+    def __init__(
+        self,
+        *,
+        peers: collections.abc.Iterable[global___PeerPace] | None = ...,
+        disk_busy: builtins.float = ...,
+        disk_stalled: builtins.bool = ...,
+        cpu_cores: builtins.float = ...,
+        volume_bytes: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cpu_cores", b"cpu_cores", "disk_busy", b"disk_busy", "disk_stalled", b"disk_stalled", "peers", b"peers", "volume_bytes", b"volume_bytes"]) -> None: ...
+
+global___NodePace = NodePace
+
+@typing.final
+class PeerPace(google.protobuf.message.Message):
+    """Another node, as a follower of the groups that this node leads."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: builtins.int
+    CONNECTED_FIELD_NUMBER: builtins.int
+    LAG_SECONDS_FIELD_NUMBER: builtins.int
+    LAG_BYTES_FIELD_NUMBER: builtins.int
+    LEFT_BEHIND_FIELD_NUMBER: builtins.int
+    LIMITING_FIELD_NUMBER: builtins.int
+    node: builtins.int
+    connected: builtins.bool
+    lag_seconds: builtins.float
+    """The age of the oldest committed entry that the peer lacks."""
+    lag_bytes: builtins.int
+    left_behind: builtins.bool
+    """Training no longer waits for the peer."""
+    limiting: builtins.bool
+    """Training waited for the peer in the last seconds."""
+    def __init__(
+        self,
+        *,
+        node: builtins.int = ...,
+        connected: builtins.bool = ...,
+        lag_seconds: builtins.float = ...,
+        lag_bytes: builtins.int = ...,
+        left_behind: builtins.bool = ...,
+        limiting: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["connected", b"connected", "lag_bytes", b"lag_bytes", "lag_seconds", b"lag_seconds", "left_behind", b"left_behind", "limiting", b"limiting", "node", b"node"]) -> None: ...
+
+global___PeerPace = PeerPace
 
 @typing.final
 class MembersRequest(google.protobuf.message.Message):

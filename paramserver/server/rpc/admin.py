@@ -59,6 +59,7 @@ class StatusSources:
     alarms: Callable[[], Iterable[str]] = tuple
     gauges: Callable[[], Mapping[str, float]] = dict
     disk_full: Callable[[], bool] = lambda: False
+    pace: Callable[[], pb.NodePace | None] = lambda: None
     add_page_fields: Callable[[pb.NodeStatus], None] = lambda _: None
     """Adds the monitoring page's extra fields to a status, if the request asks for them."""
 
@@ -138,6 +139,8 @@ class AdminService:
             protocol=me.protocol,
             memory_capacity=me.memory_capacity,
             can_rebalance=True,
+            pace=self._sources.pace(),
+            suspended=[leader.group for leader in self._leaders() if leader.suspended],
         )
         if not request.brief:
             self._add_awaited(status)

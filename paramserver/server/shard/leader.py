@@ -422,6 +422,11 @@ class ShardLeader:
         """Return False once this replica's state has been found corrupt."""
         return not self._divergence.distrusted
 
+    @property
+    def suspended(self) -> bool:
+        """Whether this replica rejects writes because the group's replicas have diverged."""
+        return bool(self._divergence.problem)
+
     def _check_sound(self) -> None:
         """Raise `Refusal` if writes are suspended because replicas differ or this replica is corrupt."""
         if self._divergence.problem:

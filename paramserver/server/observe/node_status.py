@@ -1,0 +1,233 @@
+"""A node's status as frozen dataclasses, which the commands and the monitoring page analyze."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import field
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.v1 import paramserver_pb2
+from paramserver.wire.messages import read
+from paramserver.wire.table_usage import TableUsage
+
+LEADER = "leader"
+ROLES = {
+    paramserver_pb2.MEMBER_ROLE_UNSPECIFIED: "voter",
+    paramserver_pb2.VOTER: "voter",
+    paramserver_pb2.LEARNER: "learner",
+    paramserver_pb2.OUTGOING: "outgoing",
+    paramserver_pb2.INCOMING: "incoming",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class BlockSnapshot:
+    model: int
+    block: int
+    version: int
+    digest: str
+
+
+@dataclass(frozen=True, slots=True)
+class MemberSnapshot:
+    replica: int
+    node: int
+    role: str
+    match_index: int
+
+
+@dataclass(frozen=True, slots=True)
+class LoadSnapshot:
+    """The client traffic of one replica, as totals since its process started and as recent rates.
+
+    `pushes` and `pulls` count blocks, which are slices of a model's weights. Bytes are counted as they are encoded on
+    the wire.
+    """
+
+    pushes: int = 0
+    pushed_bytes: int = 0
+    returned_bytes: int = 0
+    pulls: int = 0
+    pulled_bytes: int = 0
+    pushes_per_s: float = 0.0
+    pushed_bytes_per_s: float = 0.0
+    returned_bytes_per_s: float = 0.0
+    pulls_per_s: float = 0.0
+    pulled_bytes_per_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class GroupSnapshot:
+    """One replica's view of its group. `problem` explains why the replica is not running, or is empty."""
+
+    group: int
+    replica: int
+    role: str
+    term: int
+    leader_node: int
+    commit_index: int
+    applied_index: int
+    last_index: int
+    snapshot_index: int
+    flushed_index: int
+    problem: str
+    state_bytes: int
+    blocks: tuple[BlockSnapshot, ...] = ()
+    first_index: int = 0
+    members: tuple[MemberSnapshot, ...] = ()
+    """The members in the configuration that this replica uses."""
+    configuration_index: int = 0
+    joint: bool = False
+    next_replica: int = 0
+    transferee: int = 0
+    quiesced: bool = False
+    forgetful: bool = False
+    storage_stalled: bool = False
+    removed: bool = False
+    distrusted: str = ""
+    """Why the replica's state is considered wrong and is being rebuilt. It is empty for a healthy replica."""
+    block_count: int = 0
+    weight_bytes: int = 0
+    """The size of one version of the replica's blocks, in fp32."""
+    load: LoadSnapshot = LoadSnapshot()
+    serving: bool = False
+    """True if the replica leads and has applied all entries that earlier leaders committed."""
+    tables: tuple[TableUsage, ...] = ()
+
+    @property
+    def leads(self) -> bool:
+        return self.role.lower() == LEADER
+
+
+@dataclass(frozen=True, slots=True)
+class RankSnapshot:
+    rank: int
+    lease_epoch: int
+    held: bool
+    session: int
+
+
+@dataclass(frozen=True, slots=True)
+class ShardSnapshot:
+    group: int
+    first_block: int
+    blocks: int
+    stride: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSnapshot:
+    model: int
+    generation: int
+    name: str
+    open: bool
+    parameters: int
+    view: int
+    ranks: tuple[RankSnapshot, ...]
+    shards: tuple[ShardSnapshot, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class PeerSnapshot:
+    node: int
+    connected: bool = True
+    lag_seconds: float = 0.0
+    lag_bytes: int = 0
+    left_behind: bool = False
+    limiting: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PaceSnapshot:
+    """How busy a node is, and how well the followers of its leaders keep up. The protobuf file describes the fields."""
+
+    peers: tuple[PeerSnapshot, ...] = ()
+    disk_busy: float = 0.0
+    disk_stalled: bool = False
+    cpu_cores: float = 0.0
+    volume_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class NodeSnapshot:
+    node: int
+    address: str
+    cluster: str
+    node_uuid: str
+    incarnation: int
+    version: str
+    durability: str
+    groups: tuple[GroupSnapshot, ...]
+    models: tuple[ModelSnapshot, ...]
+    alarms: tuple[str, ...]
+    counters: Mapping[str, int] = field(default_factory=dict)
+    gauges: Mapping[str, float] = field(default_factory=dict)
+    state: str = "serving"
+    disk_full: bool = False
+    zone: str = ""
+    kernels: str = "numpy"
+    protocol: str = "raft"
+    pace: PaceSnapshot | None = None
+    """None for servers before 0.8.0."""
+    suspended: tuple[int, ...] = ()
+
+    def group(self, group: int) -> GroupSnapshot | None:
+        return next((one for one in self.groups if one.group == group), None)
+
+
+@dataclass(frozen=True, slots=True)
+class UnreachableNode:
+    """A node that did not respond. `node` is 0 if only its address is known."""
+
+    address: str
+    cause: str
+    node: int = 0
+
+
+Answer = NodeSnapshot | UnreachableNode
+
+
+def reached(answers: Iterable[Answer]) -> tuple[NodeSnapshot, ...]:
+    return tuple(answer for answer in answers if isinstance(answer, NodeSnapshot))
+
+
+def leader_of(answers: Iterable[Answer], group: int) -> NodeSnapshot | None:
+    """Return the node that leads `group`.
+
+    If several nodes claim to lead, return the one with the highest term. The others were deposed and do not know it
+    yet.
+    """
+    leaders = []
+    for node in reached(answers):
+        state = node.group(group)
+        if state is not None and state.leads:
+            leaders.append((state.term, node))
+    return max(leaders, key=lambda pair: pair[0])[1] if leaders else None
+
+
+def leaders(answers: Sequence[Answer]) -> dict[int, int]:
+    """Map each group that has a leader to the leader's node."""
+    groups = sorted({state.group for node in reached(answers) for state in node.groups})
+    found = ((group, leader_of(answers, group)) for group in groups)
+    return {group: node.node for group, node in found if node is not None}
+
+
+def read_node(message: paramserver_pb2.NodeStatus) -> NodeSnapshot:
+    return read(
+        NodeSnapshot,
+        message,
+        cluster=message.cluster.hex(),
+        node_uuid=message.node_uuid.hex(),
+        groups=tuple(sorted(map(_group, message.groups), key=lambda group: group.group)),
+        counters=dict(message.counters),
+        gauges=dict(message.gauges),
+        # Older servers do not report these three fields.
+        kernels=message.kernels or "numpy",
+        state=message.state or "serving",
+        protocol=message.protocol or "raft",
+    )
+
+
+def _group(message: paramserver_pb2.GroupState) -> GroupSnapshot:
+    members = tuple(read(MemberSnapshot, one, role=ROLES.get(one.role, "unknown")) for one in message.members)
+    return read(GroupSnapshot, message, members=members, tables=tuple(map(TableUsage.of, message.tables)))
