@@ -17,6 +17,7 @@ import errno
 import fcntl
 import os
 import struct
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -76,9 +77,11 @@ class OsFile:
     def size(self) -> int:
         return os.fstat(self._descriptor).st_size
 
-    def preallocate(self, length: int) -> None:
+    def preallocate(self, length: int, *, fill: bool = True) -> None:
         self._overwrite_in_place()
         os.posix_fallocate(self._descriptor, 0, length)
+        if not fill:
+            return
         # Allocating the space is not enough. After the first write to a newly allocated extent, a sync must also commit
         # the file system's journal. Write zeros now to pay that cost in advance.
         zeros = bytes(ZEROS_BYTES)
@@ -150,6 +153,21 @@ class OsFileSystem:
     def sync_directory(self, path: str) -> None:
         with _folder(path) as descriptor:
             os.fsync(descriptor)
+
+    def free_bytes(self, path: str) -> int:
+        with contextlib.suppress(OSError):
+            volume = os.statvfs(path)
+            if volume.f_blocks:
+                return volume.f_bavail * volume.f_frsize
+        return sys.maxsize  # Some file systems report no size.
+
+    def tree_bytes(self, path: str) -> int:
+        total = 0
+        for directory, _, names in os.walk(path):
+            for name in names:
+                with contextlib.suppress(OSError):
+                    total += os.lstat(os.path.join(directory, name)).st_size
+        return total
 
     def boot_id(self) -> str:
         try:

@@ -260,8 +260,11 @@ class File(Protocol):
 
     def size(self) -> int: ...
 
-    def preallocate(self, length: int) -> None:
-        """Allocate the first `length` bytes of the file and fill them with zeros."""
+    def preallocate(self, length: int, *, fill: bool = True) -> None:
+        """Allocate the first `length` bytes of a new file, which then read as zeros.
+
+        With `fill`, the zeros are also written, which makes later syncs faster.
+        """
 
     def datasync(self) -> None: ...
 
@@ -285,6 +288,12 @@ class FileSystem(Protocol):
     def unlink(self, path: str) -> None: ...
 
     def sync_directory(self, path: str) -> None: ...
+
+    def free_bytes(self, path: str) -> int:
+        """Return the space that this process may still use on the directory's volume."""
+
+    def tree_bytes(self, path: str) -> int:
+        """Return the total size of the files below the directory, skipping those that cannot be examined."""
 
     def boot_id(self) -> str:
         """Return an ID that changes whenever the machine reboots, or "unknown" if it cannot be read.

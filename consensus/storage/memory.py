@@ -139,6 +139,7 @@ class MemoryFile:
             raise OSError(errno.ENOSPC, "no space left to copy on write", self._path)
         self._filesystem.grow(max(0, offset + len(data) - len(self._inode.volatile)), self._path)
         self._inode.write(data, offset)
+        self._filesystem.written_bytes += len(data)
 
     def pread(self, length: int, offset: int) -> bytes:
         self._alive()
@@ -148,11 +149,12 @@ class MemoryFile:
         self._alive()
         return len(self._inode.volatile)
 
-    def preallocate(self, length: int) -> None:
+    def preallocate(self, length: int, *, fill: bool = True) -> None:
         self._alive()
         self._filesystem.check("preallocate", self._path)
         self._filesystem.grow(max(0, length - len(self._inode.volatile)), self._path)
         self._inode.write(bytes(length), 0)
+        self._filesystem.written_bytes += length * fill
 
     def datasync(self) -> None:
         self._alive()
@@ -174,7 +176,10 @@ class MemoryFile:
 class MemoryFileSystem:
     """An in-memory `FileSystem`. A new directory is durable immediately, but a file name needs `sync_directory`."""
 
-    def __init__(self) -> None:
+    def __init__(self, volume_bytes: int = 1 << 62) -> None:
+        """`volume_bytes` is the permanent capacity. A `FaultPlan` can lower it temporarily."""
+        self.volume_bytes = volume_bytes
+        self.written_bytes = 0
         self.faults = FaultPlan()
         self.life = 0
         self._boot = 0
@@ -243,6 +248,13 @@ class MemoryFileSystem:
                 self._make_durable(change)
         self._unsynced = [entry for entry in self._unsynced if entry[0] != path]
 
+    def free_bytes(self, path: str) -> int:
+        return max(0, min(self.volume_bytes, self.faults.capacity_bytes) - self.used_bytes())
+
+    def tree_bytes(self, path: str) -> int:
+        prefix = posixpath.normpath(path) + "/"
+        return sum(len(inode.volatile) for name, inode in list(self._names.items()) if name.startswith(prefix))
+
     def boot_id(self) -> str:
         return f"boot {self._boot}"
 
@@ -298,7 +310,7 @@ class MemoryFileSystem:
             self.faults = faults
 
     def used_bytes(self) -> int:
-        return sum(len(inode.volatile) for inode in self._names.values())
+        return sum(len(inode.volatile) for inode in list(self._names.values()))
 
     def descriptor(self, path: str) -> None:
         """Count a call that needs a file descriptor. Raises `OSError` if the fault plan denies it one."""
@@ -340,7 +352,7 @@ class MemoryFileSystem:
             raise PowerLost(f"at {what} of {path}")
 
     def grow(self, more_bytes: int, path: str) -> None:
-        if more_bytes and self.used_bytes() + more_bytes > self.faults.capacity_bytes:
+        if more_bytes and more_bytes > self.free_bytes(path):
             self.faults.fired = True
             raise OSError(errno.ENOSPC, "no space left", path)
 

@@ -48,6 +48,12 @@ class PatientFileSystem:
     def sync_directory(self, path: str) -> None:
         _waiting(lambda: self._filesystem.sync_directory(path))
 
+    def free_bytes(self, path: str) -> int:
+        return self._filesystem.free_bytes(path)
+
+    def tree_bytes(self, path: str) -> int:
+        return self._filesystem.tree_bytes(path)
+
     def boot_id(self) -> str:
         return _waiting(self._filesystem.boot_id)
 
