@@ -45,6 +45,37 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} is full
           description: Leaders on this node reject writes until you free space in its data directory.
+      - alert: ParamserverDiskStalled
+        expr: paramserver_disk_stalled == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of {{ $labels.instance }} completes no writes
+      - alert: ParamserverWritesSuspended
+        expr: paramserver_groups_suspended > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} rejects writes because replicas have diverged"
+      - alert: ParamserverTooFewReplicas
+        expr: >-
+          min by (job) (paramserver_group_voters) < 3
+          and max by (job) (paramserver_cluster_nodes) >= 3
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A group has only {{ $value }} of 3 replicas
+          description: The loss of one server can stop the cluster. Run `paramserver rebalance`.
+      - alert: ParamserverNodeBehind
+        expr: >-
+          max by (job, node) (paramserver_peer_lag_seconds) > 15
+          or max by (job, node) (paramserver_peer_left_behind) == 1
+          or min by (job, node) (paramserver_peer_connected) == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} is far behind or disconnected
+          description: Its groups may stop if another server fails. `paramserver status` shows its lag, disk and CPU.
       - alert: ParamserverDiskFills
         expr: paramserver_disk_free_bytes < 0.1 * paramserver_disk_size_bytes
         for: 5m

@@ -1,7 +1,6 @@
 """Implements `paramserver health`, whose exit code tells scripts whether every Raft group is serving requests.
 
-A leader is *serving* once it has applied all entries that earlier leaders committed. The command exits with 0 only if
-it has seen a serving leader for every group of the cluster. Slow modules are imported inside the functions, so that the
+The verdict is the one that `paramserver status` prints. Slow modules are imported inside the functions, so that the
 command starts quickly.
 """
 
@@ -16,15 +15,16 @@ from typing import TYPE_CHECKING
 from paramserver.cli import codes, flags
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
-from paramserver.cli.text import escape
+from paramserver.cli.text import SENTENCE_MAX, escape
 
 if TYPE_CHECKING:
     from paramserver.admin.requests import ClusterView
     from paramserver.admin.status import Answer, GroupSnapshot
+    from paramserver.server.observe.verdict import Verdict
 
 DESCRIPTION = """\
-Check the cluster's health. Exit with 0 only if every group has a working leader. Unreachable nodes are listed, but
-do not fail the check while their groups work without them."""
+Check the cluster's health. Exit with 0 only if every group has a working leader and can commit writes. Warnings, such
+as an unreachable node, are listed, but fail the check only with --strict."""
 EPILOG = """\
 example, in a script that restarts node 2:
   paramserver health --wait 60 --without 2 && systemctl restart paramserver
@@ -38,6 +38,7 @@ FLAGS = (
         flags.integer(1, 65535),
         metavar="N",
     ),
+    Flag("--strict", "also fail on a warning, such as an alarm or a group that could not lose another server"),
     Flag("--quiet", "print nothing; only set the exit code"),
     Flag("--json", "print one JSON object"),
     Flag("--timeout", "how long to wait for each node", flags.number(0.05, 600), 2.0, "SECONDS"),
@@ -54,35 +55,41 @@ PAUSE_S = 0.25
 
 def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "health")
-    from paramserver.admin import status, zones
+    from paramserver.admin import status
+    from paramserver.server.observe import zones
+    from paramserver.server.observe.verdict import OK, UNAVAILABLE
 
     until = time.monotonic() + values["wait"]
     committed: dict[int, int] | None = None
     while True:
-        answers, view = look(values["servers"], values["timeout"])
-        groups = serving(answers, view)
+        answers, view = look(values["servers"], values["timeout"], values["strict"])
+        verdict = verdict_of(answers, view)
         silent = [answer for answer in answers if isinstance(answer, status.UnreachableNode)]
         # Under load, followers always trail the leader slightly. So a follower counts as caught up if it has all
         # entries that were committed at the previous poll.
         before, committed = committed, commits(answers)
         bound = bound_to(answers, values["without"], before if before is not None else committed)
-        healthy = bool(status.reached(answers)) and all(groups.values()) and not bound
+        healthy = (verdict.level == OK if values["strict"] else verdict.level != UNAVAILABLE) and not bound
         if healthy or (time.monotonic() >= until and (before is not None or not bound)):
             break
         time.sleep(PAUSE_S)
     if values["json"]:
-        found = {"healthy": healthy, "groups": groups, "silent": [answer.address for answer in silent]}
+        found = {"healthy": healthy, "groups": verdict.serving, "silent": [answer.address for answer in silent]}
+        found |= {"level": verdict.level, "problems": verdict.problems}
         print(json.dumps({**found, "need_node": bound, "critical_zones": zones.critical_zones(answers)}))
     elif not values["quiet"]:
         # The list of groups is unknown if no node responded.
-        for group, node in groups.items() if status.reached(answers) else ():
+        for group, node in verdict.serving.items() if status.reached(answers) else ():
             print(f"group {group}: {f'served by node {node}' if node else 'NOT SERVED'}")
         for answer in silent:
             print(f"no response from {escape(answer.address)}: {escape(answer.cause)}")
         for group in bound:
             print(f"group {group} would stop without node {values['without']}")
-        for warning in zones.zone_warnings(answers):
-            print(f"warning: {escape(warning, 1000)}")
+        for problem in verdict.problems:
+            if not problem.startswith("no response"):
+                print(f"warning: {escape(problem, SENTENCE_MAX)}")
+        if status.reached(answers):
+            print(f"health {verdict.level}: {verdict.summary}")
     if healthy:
         return codes.OK
     return codes.CHECK_FAILED if status.reached(answers) else codes.UNREACHABLE
@@ -104,23 +111,17 @@ def look(servers: Sequence[str], timeout_s: float, blocks: bool = False) -> tupl
     return answers, None
 
 
-def serving(answers: Sequence[Answer], view: ClusterView | None) -> dict[int, int]:
-    """Map each group to the node of its serving leader, or to 0 if it has no such leader.
+def verdict_of(answers: Sequence[Answer], view: ClusterView | None) -> Verdict:
+    """Judge the result of `look`. A removed node is not expected to respond."""
+    from paramserver.admin.status import NodeSnapshot
+    from paramserver.server.observe.verdict import judge
 
-    The result covers every group that the metadata group (group 0) lists or that any node hosts.
-    """
-    from paramserver.admin import status
-
-    groups = {state.group for node in status.reached(answers) for state in node.groups} | {CATALOGUE_GROUP}
-    if view is not None:
-        groups |= {one.group for one in view.groups}
-    found = dict.fromkeys(sorted(groups), 0)
-    for group in found:
-        leader = status.leader_of(answers, group)
-        state = leader.group(group) if leader is not None else None
-        if leader is not None and state is not None and state.serving:
-            found[group] = leader.node
-    return found
+    if view is None:
+        return judge(answers)
+    removed = {one.address for one in view.nodes if one.state == "removed"}
+    removed -= {one.address for one in view.nodes if one.state != "removed"}
+    expected = [one for one in answers if isinstance(one, NodeSnapshot) or one.address not in removed]
+    return judge(expected, [one.group for one in view.groups])
 
 
 def commits(answers: Sequence[Answer]) -> dict[int, int]:
@@ -138,7 +139,7 @@ def bound_to(answers: Sequence[Answer], node: int | None, committed: Mapping[int
     """
     from paramserver.admin import status
 
-    up = {one.node for one in status.reached(answers)} - {node}
+    up = {one.node for one in status.reached(answers) if not one.disk_problem} - {node}
     found = []
     for state in leading(answers):
         voters = [member for member in state.members if member.role != "learner"]

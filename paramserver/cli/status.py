@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import shutil
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -21,17 +22,18 @@ if TYPE_CHECKING:
     from paramserver.admin.requests import ClusterView
     from paramserver.admin.status import (
         Answer,
-        BlockSnapshot,
         GroupSnapshot,
         NodeSnapshot,
         RankSnapshot,
         UnreachableNode,
     )
+    from paramserver.server.observe.verdict import Verdict
 
 DESCRIPTION = "Show the cluster's health, models, runs and tables, followed by its nodes, groups and load."
 EPILOG = "example:\n  paramserver status --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103\n"
 FLAGS = (
     flags.SERVERS,
+    Flag("--all", "also print the groups, replicas and load on a terminal; a pipe or file always receives them"),
     Flag("--blocks", "also print the version and digest of every block on every replica"),
     Flag("--json", "print one JSON object"),
     Flag("--timeout", "how long to wait for each node", flags.number(0.05, 600), 2.0, "SECONDS"),
@@ -55,9 +57,12 @@ def run(values: flags.Values, problems: list[str]) -> int:
         print(json.dumps(as_json(answers, view) | {"runs": stored}))
     elif status.reached(answers):
         width = terminal_width()
-        shown = lines(answers, blocks=values["blocks"], view=view, width=width, stored=stored)
+        brief = sys.stdout.isatty() and not values["all"] and not values["blocks"]
+        shown = lines(answers, blocks=values["blocks"], view=view, width=width, stored=stored, brief=brief)
         if sys.stdout.isatty():  # in a pipe or file, keep each message on one line for grep
             shown = [part for line in shown for part in wrapped(line, width)]
+            if len(shown) >= shutil.get_terminal_size().lines:  # Repeat the verdict, which has scrolled away.
+                shown += ["", *shown[: shown.index("")]]
         print("\n".join(shown))
     if not status.reached(answers):
         raise unanswered(answers)
@@ -67,6 +72,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
 def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[str, Any]:
     """Return the object that --json prints. It has these keys:
 
+    - `health`: the verdict with its problems, the lag of each node, and what limits training.
     - `placement`: the nodes, group members and replica moves that the metadata group's leader reports, or null if that
       group has no leader.
     - `nodes`: the status of each node that responded.
@@ -80,6 +86,7 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
     from paramserver.admin.stopped_groups import stopped
 
     return {
+        "health": asdict(health.verdict_of(answers, view)),
         "placement": asdict(view) if view is not None else None,
         "nodes": [asdict(node) for node in status.reached(answers)],
         "unreachable": [asdict(answer) for answer in answers if isinstance(answer, status.UnreachableNode)],
@@ -97,6 +104,7 @@ def lines(
     view: ClusterView | None = None,
     width: int | None = None,
     stored: Sequence[dict[str, Any]] = (),
+    brief: bool = False,
 ) -> list[str]:
     """Format the status and the `stored` runs. Tables are at most `width` columns wide; messages are not wrapped."""
     from paramserver.admin import status
@@ -106,7 +114,10 @@ def lines(
     internal = [row for row in models if "@" in row[0] or row[0] in run_names]
     own = [row for row in models if "@" not in row[0] and row[0] not in run_names]
     node_head = ("node", "address", "state", "incarnation", "version", "kernels")
-    out = _health(answers, view, models)
+    verdict = health.verdict_of(answers, view)
+    out = [f"health {verdict.level}: {verdict.summary}", *stops(answers)]
+    out += [f"! {escape(one, SENTENCE_MAX)}" for one in verdict.problems]
+    out += [verdict.bottleneck] if verdict.bottleneck else []
     if own or not stored:
         out += ["", *(table(("model", *MODEL_HEAD), own, width) if own else ["no models yet"])]
     out += runs.overview(stored, width)
@@ -114,6 +125,9 @@ def lines(
     out += ["", f"cluster {escape(nodes[0].cluster)}" if nodes else "cluster unknown"]
     out += [f"protocol {escape(one)}" for one in sorted({node.protocol for node in nodes})] + [""]
     out += table(node_head, [*(_node(answer, view) for answer in answers), *_removed(answers, view)], width)
+    out += _paces(nodes, verdict, width)
+    if brief:
+        return [*out, "", *(underway(view) if view else ()), "paramserver status --all shows groups, replicas and load"]
     out += _loads(nodes, width)
     leaders = status.leaders(answers)
     out += _members(nodes, leaders, view, width)
@@ -130,34 +144,15 @@ def lines(
     return out + _blocks(nodes, width) if blocks else out
 
 
-def _health(answers: Sequence[Answer], view: ClusterView | None, models: Sequence[tuple[str, ...]]) -> list[str]:
-    """Return the verdict, followed by one line per problem. Only UNAVAILABLE makes `paramserver health` fail."""
-    from paramserver.admin import status, zones
-
-    nodes = status.reached(answers)
-    problems = stops(answers) + [f"! {escape(one, SENTENCE_MAX)}" for one in zones.zone_warnings(answers)]
-    problems += [
-        f"! node {node.node}, group {group.group}: "
-        f"{escape(group.problem.removeprefix(f'group {group.group}: '), SENTENCE_MAX)}"
+def _paces(nodes: Sequence[NodeSnapshot], verdict: Verdict, width: int | None) -> list[str]:
+    """Format how far each node is behind its leaders, and how busy its disk and CPU are."""
+    rows = [
+        (str(node.node), f"{verdict.lag_seconds.get(node.node, 0):.1f} s", f"{node.pace.disk_busy:.0%}",
+         f"{node.pace.cpu_cores:.1f}")
         for node in nodes
-        for group in node.groups
-        if group.problem
-    ]
-    problems += [
-        f"! node {node.node}: {escape(alarm, SENTENCE_MAX)}"
-        for node in nodes
-        for alarm in node.alarms
-        # An alarm may repeat a group's problem, which was listed above. Skip such alarms.
-        if not any(group.problem and group.problem in alarm for group in node.groups)
-    ]
-    removed = {one.address for one in view.nodes if one.state == "removed"} if view is not None else ()
-    silent = [one for one in answers if isinstance(one, status.UnreachableNode) and one.address not in removed]
-    problems += [f"! no response from {escape(one.address)}: {escape(one.cause)}" for one in silent]
-    problems += [f"! model {row[0]}: the replicas' digests {row[-1]}" for row in models if "DIFFER" in row[-1]]
-    unserved = [group for group, node in health.serving(answers, view).items() if not node]
-    verdict = "UNAVAILABLE" if unserved else "WARNING" if problems else "OK"
-    groups = f"groups without a working leader: {_listed(unserved)}" if unserved else "every group has a working leader"
-    return [f"health {verdict}: {len(nodes)} of {len(nodes) + len(silent)} nodes respond; {groups}", *problems]
+        if node.pace
+    ]  # fmt: skip
+    return ["", *table(("node", "behind", "disk busy", "CPU cores"), rows, width)] if rows else []
 
 
 def _loads(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
@@ -226,8 +221,8 @@ def _node(answer: NodeSnapshot | UnreachableNode, view: ClusterView | None = Non
     )
     if damaged:
         state += f", {damaged} unhealthy replica{'s' if damaged > 1 else ''}"
-    if answer.disk_full:
-        state += ", DISK FULL"
+    if answer.disk_problem:
+        state += f", DISK {answer.disk_problem.upper()}"
     if known is not None and known.node_uuid == answer.node_uuid and known.state in ("draining", "no leaders"):
         state += f", {escape(known.state)}"
     build = escape(answer.version), escape(answer.kernels)
@@ -250,6 +245,8 @@ def _group(node: NodeSnapshot, group: GroupSnapshot) -> tuple[str, ...]:
 
 
 def _models(nodes: Sequence[NodeSnapshot]) -> list[tuple[str, ...]]:
+    from paramserver.server.observe.verdict import compare_digests
+
     # Every replica of the metadata group lists the models. Use the replica with the highest applied index.
     telling = [node for node in nodes if node.models]
     if not telling:
@@ -273,7 +270,7 @@ def _models(nodes: Sequence[NodeSnapshot]) -> list[tuple[str, ...]]:
         versions = sorted({block.version for block in blocks})
         shown = "" if not versions else str(versions[-1]) if len(versions) == 1 else f"{versions[0]}..{versions[-1]}"
         row = (escape(model.name), str(model.model), str(model.generation), "open" if model.open else "uninitialized")
-        rows.append((*row, str(model.parameters), str(model.view), ranks, shards, shown, _digests(blocks)))
+        rows.append((*row, str(model.parameters), str(model.view), ranks, shards, shown, compare_digests(blocks)))
     return rows
 
 
@@ -285,18 +282,6 @@ def _ranks(ranks: Sequence[RankSnapshot]) -> str:
         last = f"-{numbers[-1]}" if len(numbers) > 1 else ""
         out.append(f"{numbers[0]}{last}:{'held' if held else 'free'}")
     return " ".join(out)
-
-
-def _digests(blocks: Sequence[BlockSnapshot]) -> str:
-    """Describe whether the replicas' digests (checksums) of each block of weights match at equal versions."""
-    seen: dict[tuple[int, int], set[str]] = {}
-    for block in blocks:
-        if block.digest:
-            seen.setdefault((block.block, block.version), set()).add(block.digest)
-    odd = sorted({block for (block, _), digests in seen.items() if len(digests) > 1})
-    if odd:
-        return f"DIFFER in block{'s' * (len(odd) > 1)} {', '.join(map(str, odd))}"
-    return "equal" if seen else ""
 
 
 def _blocks(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:

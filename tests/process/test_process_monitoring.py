@@ -191,12 +191,14 @@ def test_health_and_readiness_follow_the_quorum(cluster: Cluster) -> None:
     """
     code, output = health(cluster, "--wait", "60")
     assert (code, output.count("served by node")) == (0, 4)
+    assert health(cluster, "--strict", "--wait", "60")[0] == 0
     cluster.kill(3)
     await_readiness(cluster, 200, "^ready\n$")
     cluster.wait_for(lambda: "node 3 is disconnected" in get(cluster, 1, "/state")[1], "the page to report node 3")
     await_state(cluster, 1, ["", "", "silent"])
     code, output = health(cluster, "--wait", "60")
     assert (code, "no response from" in output) == (0, True), output
+    assert health(cluster, "--strict", "--quiet") == (1, "")
     cluster.kill(2)
     await_readiness(cluster, 503, r"group \d has no active leader")
     assert get(cluster, 1, "/healthz") == (200, "alive\n")

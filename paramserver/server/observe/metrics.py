@@ -40,6 +40,13 @@ GAUGES = {
     "push_streams": ("push_streams", "Streams on which workers push gradients."),
     "pulls": ("pulls", "Pulls in progress."),
 }
+PEER_GAUGES = {
+    "connected": "1 if the given node is connected to this node.",
+    "lag_seconds": "Age of the oldest entry that a leader on this node has committed and the given node lacks.",
+    "lag_bytes": "Bytes by which the given node lags behind the leaders on this node.",
+    "left_behind": "1 if training no longer waits for the given node.",
+    "limiting": "1 if training waited for the given node in the last seconds.",
+}
 OUTCOMES = ("taken", "duplicate", "repeated")
 
 
@@ -102,6 +109,7 @@ class Metrics:
     def _families(self, status: pb.NodeStatus) -> Iterator[Metric]:
         yield from self._process.collect()
         yield from _node(status, self._gauges())
+        yield from _pace(status.pace)
         yield from _counts(self._counters())
         yield _gauge("cluster_nodes", "Nodes in the cluster, including those that are down.", len(self._nodes))
         yield from _groups(status.groups, self._leaderships, self._groups)
@@ -206,9 +214,17 @@ def _node(status: pb.NodeStatus, gauges: Mapping[str, float]) -> Iterator[Metric
     text = "1 if this node is a cluster member, 0 if it awaits admission or was removed."
     yield _gauge("serving", text, status.state == "serving")
     yield _gauge("alarms", "Active alarms. `paramserver status` prints them.", len(status.alarms))
+    yield _gauge("groups_suspended", "Groups that reject writes here because replicas diverged.", len(status.suspended))
     for key, (name, text) in GAUGES.items():
         if key in gauges:
             yield _gauge(name, text, gauges[key])
+
+
+def _pace(pace: pb.NodePace) -> Iterator[Metric]:
+    yield _gauge("disk_busy_ratio", "Share of the last seconds in which log writes were pending.", pace.disk_busy)
+    yield _gauge("disk_stalled", "1 if log writes have not completed for several seconds.", pace.disk_stalled)
+    for name, text in PEER_GAUGES.items():
+        yield _gauge(f"peer_{name}", text, {str(one.node): getattr(one, name) for one in pace.peers}, ["node"])
 
 
 def _counts(counters: Mapping[str, int]) -> Iterator[Metric]:
@@ -283,7 +299,7 @@ def _rounds(models: Iterable[ModelRecord]) -> Iterator[Metric]:
 def _groups(groups: Iterable[pb.GroupState], leaderships: Mapping[int, int], every: Iterable[int]) -> Iterator[Metric]:
     leads = dict.fromkeys(map(str, every), False)
     known, applied, replicas = {}, {}, {}
-    terms, sizes, entries = {}, {}, {}
+    terms, sizes, entries, voters = {}, {}, {}, {}
     for state in groups:
         group = str(state.group)
         leads[group] = state.role == "leader" and state.serving
@@ -293,10 +309,12 @@ def _groups(groups: Iterable[pb.GroupState], leaderships: Mapping[int, int], eve
         entries[group] = max(0, state.last_index - state.first_index + 1)
         applied[group] = max(0, state.commit_index - state.applied_index)
         if state.role == "leader":
+            voters[group] = sum(member.role in (pb.VOTER, pb.INCOMING) for member in state.members)
             for member in state.members:
                 replicas[group, str(member.node)] = max(0, state.last_index - member.match_index)
     yield _gauge("group_leading", "1 if this node is the group's active leader.", leads, ["group"])
     yield _gauge("group_led", "1 if this node's replica is running and knows a leader.", known, ["group"])
+    yield _gauge("group_voters", "Voting replicas of a group that this node leads.", voters, ["group"])
     yield _gauge("group_term", "The group's Raft term or Paxos ballot.", terms, ["group"])
     yield _gauge("group_state_bytes", "Memory used by the replica's state.", sizes, ["group"])
     yield _gauge("group_log_entries", "Log entries not yet compacted into a snapshot.", entries, ["group"])

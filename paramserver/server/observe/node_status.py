@@ -174,6 +174,14 @@ class NodeSnapshot:
     def group(self, group: int) -> GroupSnapshot | None:
         return next((one for one in self.groups if one.group == group), None)
 
+    def peer(self, node: int) -> PeerSnapshot:
+        """Return what this node reports about another one. Without a report, that node is assumed to keep up."""
+        return next((one for one in (self.pace.peers if self.pace else ()) if one.node == node), PeerSnapshot(node))
+
+    @property
+    def disk_problem(self) -> str:
+        return "full" if self.disk_full else "stalled" if self.pace and self.pace.disk_stalled else ""
+
 
 @dataclass(frozen=True, slots=True)
 class UnreachableNode:

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import asdict
 from typing import Any
 
 from paramserver.common.errors import Refusal
 from paramserver.server.catalogue.state import NodeState
 from paramserver.server.observe.history import INTERVAL_S, INTERVALS, add_commits
 from paramserver.server.observe.model_summary import summaries
+from paramserver.server.observe.node_status import UnreachableNode, read_node
+from paramserver.server.observe.verdict import judge
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.node_client import STATUS
 from paramserver.server.rpc.unary_client import UnaryClient
@@ -58,7 +61,12 @@ class Picture:
         places = dict(sorted(self._groups.addresses.items()))
         found = await asyncio.gather(*(self._ask(node, address) for node, address in places.items()))
         answers = [one for one in found if one is not None]
+        statuses = [
+            UnreachableNode(address, f"node {me} cannot reach it", node) if answer is None else read_node(answer)
+            for (node, address), answer in zip(places.items(), found, strict=True)
+        ]
         return {
+            "health": asdict(judge(statuses, self._groups.layout)),
             "cluster": next((one.cluster.hex() for one in answers), ""),
             "node": me,
             "nodes": [
@@ -88,6 +96,8 @@ class Picture:
         told: dict[str, Any] = {"node": node, "address": address, "state": placed}
         if answer is None:
             return {**told, "state": "silent"}
+        if answer.HasField("pace"):
+            told |= {"disk_busy": answer.pace.disk_busy, "cpu_cores": answer.pace.cpu_cores}
         return {
             **told,
             "state": placed if answer.state == "serving" else answer.state,

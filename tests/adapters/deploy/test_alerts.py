@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
+from paramserver.server.observe.verdict import LAG_S_MAX
 from tests.adapters.deploy.daemons import DEPLOY
 
 UP, DOWN, GONE = "1x40", "1x4 0x35", "1x4 stale"
@@ -101,4 +102,30 @@ def test_a_running_job_without_a_recent_version_fires_an_alert(stored_at, active
     test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}
     rules = [str(DEPLOY / "prometheus" / "alerts.yml")]
     (tmp_path / "test.yml").write_text(yaml.dump({"rule_files": rules, "tests": [test]}))
+    promtool("test", "rules", str(tmp_path / "test.yml"))
+
+
+@pytest.mark.parametrize(
+    ("metrics", "alert"),
+    [
+        ({"group_voters": 1, "cluster_nodes": 3}, "TooFewReplicas"),
+        ({"group_voters": 2, "cluster_nodes": 2}, ""),
+        ({"peer_lag_seconds": LAG_S_MAX, "peer_limiting": 1, "peer_connected": 1, "peer_left_behind": 0}, ""),
+        ({"peer_lag_seconds": LAG_S_MAX + 1}, "NodeBehind"),
+        ({"peer_left_behind": 1}, "NodeBehind"),
+        ({"peer_connected": 0}, "NodeBehind"),
+        ({"disk_stalled": 1}, "DiskStalled"),
+        ({"groups_suspended": 1}, "WritesSuspended"),
+    ],
+)
+def test_alerts_agree_with_the_verdict_of_status(metrics: dict[str, int], alert: str, tmp_path: Path) -> None:
+    names = {f'paramserver_{name}{{job="paramserver"}}': value for name, value in metrics.items()}
+    names |= {f'up{{job="paramserver",instance="{node}"}}': 1 for node in (1, 2, 3)}
+    firing = [{"labels": f'{{alertname="Paramserver{alert}"}}', "value": 1}] if alert else []
+    check = {"expr": 'max by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "5m", "exp_samples": firing}
+    inputs = [{"series": name, "values": f"{value}x40"} for name, value in names.items()]
+    test = {"interval": "15s", "input_series": inputs, "promql_expr_test": [check]}
+    (tmp_path / "test.yml").write_text(
+        yaml.dump({"rule_files": [str(DEPLOY / "prometheus" / "alerts.yml")], "tests": [test]})
+    )
     promtool("test", "rules", str(tmp_path / "test.yml"))

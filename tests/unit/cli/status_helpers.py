@@ -1,10 +1,14 @@
 """Sample status snapshots of a healthy node with one group and one model."""
 
-from paramserver.admin.status import (
+from dataclasses import replace
+
+from paramserver.server.observe.node_status import (
     BlockSnapshot,
     GroupSnapshot,
+    MemberSnapshot,
     ModelSnapshot,
     NodeSnapshot,
+    PaceSnapshot,
     RankSnapshot,
     ShardSnapshot,
 )
@@ -26,3 +30,16 @@ GROUP = GroupSnapshot(
 )
 MODEL = ModelSnapshot(1, 1, "dig\nits", True, 100, 2, (RankSnapshot(0, 1, True, 5),), (ShardSnapshot(1, 0, 1),))
 NODE = NodeSnapshot(1, "127.0.0.1:1", "cafe", "00", 2, "0.1.0", "fsync", (GROUP,), (MODEL,), ())
+
+
+def healthy_nodes(nodes: int = 3, voters: int = 3, groups: int = 2) -> list[NodeSnapshot]:
+    """Return the statuses of a cluster whose first `voters` nodes hold all groups. Node 1 leads them."""
+    members = tuple(MemberSnapshot(node, node, "voter", 9) for node in range(1, voters + 1))
+
+    def replicas(node: int) -> tuple[GroupSnapshot, ...]:
+        state = replace(
+            GROUP, replica=node, members=members, serving=node == 1, role="leader" if node == 1 else "follower"
+        )
+        return tuple(replace(state, group=group) for group in range(groups) if node <= voters)
+
+    return [replace(NODE, node=node, groups=replicas(node), pace=PaceSnapshot()) for node in range(1, nodes + 1)]

@@ -8,7 +8,7 @@ import pytest
 
 from paramserver.admin.status import Answer, MemberSnapshot, UnreachableNode
 from paramserver.cli import codes, entry, health
-from tests.unit.cli.status_helpers import GROUP, NODE
+from tests.unit.cli.status_helpers import GROUP, NODE, healthy_nodes
 
 
 def cluster(match: dict[int, int], *, commit: int = 100, joint: bool = False) -> list[Answer]:
@@ -27,12 +27,12 @@ def cluster(match: dict[int, int], *, commit: int = 100, joint: bool = False) ->
 def test_group_is_healthy_only_if_its_leader_is_serving() -> None:
     """Group 1 counts as served by node 1 until that leader reports that it is not serving."""
     responses = cluster({1: 100, 2: 100})
-    assert health.serving(responses, None) == {0: 0, 1: 1}, "no node hosts group 0 here"
+    assert health.verdict_of(responses, None).serving == {0: 0, 1: 1}, "no node hosts group 0 here"
     not_serving = [
         replace(response, groups=(replace(response.groups[0], serving=False),))  # type: ignore[union-attr]
         for response in responses[:2]
     ]
-    assert health.serving(not_serving, None)[1] == 0
+    assert health.verdict_of(not_serving, None).serving[1] == 0
 
 
 def test_node_can_stop_only_if_an_up_to_date_majority_remains() -> None:
@@ -57,3 +57,14 @@ def test_groups_are_not_reported_when_no_server_responds(
     monkeypatch.setattr(health, "look", lambda *_: (responses, None))
     assert entry.dispatch(["health", "--servers", "a:1"]) == codes.UNREACHABLE
     assert capsys.readouterr().out == "no response from a:1: UNAUTHENTICATED: no access token was sent\n"
+
+
+@pytest.mark.parametrize(("full", "plain", "strict"), [((), 0, 0), ((3,), 0, 1), ((1,), 1, 1), ((2, 3), 1, 1)], ids=str)
+def test_health_fails_without_writes_and_strict_fails_on_a_warning(
+    full: tuple[int, ...], plain: int, strict: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Node 1 leads, and the listed nodes have full disks. Node 2 may stop only if no disk is full."""
+    responses = [replace(node, disk_full=node.node in full) for node in healthy_nodes()]
+    monkeypatch.setattr(health, "look", lambda *_: (responses, None))
+    for flags, code in (((), plain), (("--strict",), strict), (("--without", "2"), strict)):
+        assert entry.dispatch(["health", "--servers", "a:1", *flags]) == code

@@ -1,6 +1,7 @@
 """Tests the tables and JSON output of `paramserver status`."""
 
 import json
+import sys
 from dataclasses import replace
 
 import pytest
@@ -15,10 +16,11 @@ from paramserver.admin.status import (
     leader_of,
     leaders,
 )
+from paramserver.cli import entry, health
 from paramserver.cli import status as command
 from paramserver.text import columns
 from tests.unit.cli.scripted_admin import move, node
-from tests.unit.cli.status_helpers import GROUP, MODEL, NODE
+from tests.unit.cli.status_helpers import GROUP, MODEL, NODE, healthy_nodes
 
 FOLLOWER = replace(NODE, node=2, groups=(replace(GROUP, replica=2, role="follower"),))
 
@@ -183,3 +185,23 @@ def test_models_and_runs_precede_the_groups_and_internal_models_follow_them() ->
     first = [line.split()[0] for line in shown if line]
     assert first[:6] == ["health", "model", "digits", "run", "gpt", "cluster"]
     assert first[-3:] == ["internal", "gpt", "gpt@7"]
+
+
+def test_the_verdict_stays_visible_on_a_terminal(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """With twelve data groups, the summary fits 24 lines, and --all repeats the verdict. A pipe gets every replica."""
+    monkeypatch.setattr(health, "look", lambda *_, **__: (healthy_nodes(groups=13), None))
+    monkeypatch.setenv("LINES", "24")
+    monkeypatch.setenv("COLUMNS", "100")
+
+    def shown(*flags: str) -> list[str]:
+        assert entry.dispatch(["status", "--servers", "a:1", *flags]) == 0
+        return capsys.readouterr().out.splitlines()
+
+    piped = shown()
+    assert sum("follower" in line for line in piped) == 26
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert len(shown()) < 24
+    assert shown()[0] == piped[0] == f"health OK: 3 of 3 {SERVED}"
+    assert shown("--all") == [*piped, "", piped[0]]

@@ -57,7 +57,7 @@ def full_scrape() -> str:
     state.members.add(node=1)
 
     async def status(_: pb.StatusRequest) -> pb.NodeStatus:
-        return pb.NodeStatus(node=1, state="serving", groups=[state])
+        return pb.NodeStatus(node=1, state="serving", groups=[state], pace=pb.NodePace(peers=[pb.PeerPace(node=2)]))
 
     steps.applied_late(8, 0, 1)
     collector = metrics([shard(7, "mine"), asynchronous_shard(8, "async", (1,))], load, steps)

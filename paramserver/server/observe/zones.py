@@ -5,20 +5,19 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from paramserver.admin import status
-from paramserver.admin.status import Answer
+from paramserver.server.observe.node_status import Answer, leaders, reached
 
 
 def critical_zones(answers: Sequence[Answer]) -> dict[str, list[int]]:
     """Map each zone to the groups that would stop if it failed. The result is empty if there is only one zone."""
-    nodes = status.reached(answers)
+    nodes = reached(answers)
     zones = {node.node: node.zone for node in nodes}
-    leaders = status.leaders(answers)
+    leading = leaders(answers)
     found: dict[str, list[int]] = {}
     for node in nodes if len(set(zones.values())) > 1 else ():
         for state in node.groups:
             voters = [member.node for member in state.members if member.role in ("voter", "incoming")]
-            if leaders.get(state.group) != node.node or len(voters) < 3:
+            if leading.get(state.group) != node.node or len(voters) < 3:
                 continue
             for zone, count in Counter(zones.get(voter, "") for voter in voters).items():
                 if zone and len(voters) - count <= len(voters) // 2:

@@ -1,0 +1,101 @@
+"""The verdict that `status`, `health` and the monitoring page share."""
+
+from dataclasses import replace
+
+import pytest
+
+from paramserver.server.observe.node_status import MemberSnapshot, PaceSnapshot, PeerSnapshot, UnreachableNode
+from paramserver.server.observe.verdict import judge
+from tests.unit.cli.status_helpers import healthy_nodes
+
+FRAGILE = "groups 0 1 may stop if one more server fails: "
+
+
+def seeing(node, *peers):
+    return replace(node, pace=replace(node.pace, peers=peers))
+
+
+def with_replicas(node, **changes):
+    return replace(node, groups=tuple(replace(state, **changes) for state in node.groups))
+
+
+@pytest.mark.parametrize(("nodes", "voters"), [(1, 1), (2, 1), (2, 2), (3, 3), (4, 3)])
+def test_a_redundant_or_deliberately_small_cluster_is_ok(nodes, voters):
+    assert judge(healthy_nodes(nodes, voters)).level == "OK"
+
+
+@pytest.mark.parametrize("voters", [1, 2])
+def test_a_cluster_that_grew_to_three_nodes_needs_a_rebalance(voters):
+    verdict = judge(healthy_nodes(3, voters))
+    assert verdict.level == "WARNING"
+    assert verdict.problems == [f"{FRAGILE}only {voters} of 3 replicas; run paramserver rebalance"]
+
+
+@pytest.mark.parametrize(
+    ("peer", "cause"),
+    [
+        (PeerSnapshot(3, lag_seconds=8, limiting=True), ""),
+        (PeerSnapshot(3, lag_seconds=16), "is far behind"),
+        (PeerSnapshot(3, lag_seconds=2, left_behind=True), "is far behind"),
+        (PeerSnapshot(3, connected=False), "is not connected to the leader"),
+    ],
+)
+def test_only_harmful_lag_is_a_warning(peer, cause):
+    """The leader reports on node 3. A group of five voters could lose a server in each case."""
+    leader, second, third = healthy_nodes()
+    verdict = judge([seeing(leader, peer), seeing(second, PeerSnapshot(3)), third])
+    assert verdict.problems == ([f"{FRAGILE}node 3 {cause}"] if cause else [])
+    assert verdict.lag_seconds == {3: peer.lag_seconds}
+    leader, *others = healthy_nodes(5, 5)
+    assert judge([seeing(leader, peer), *others]).level == "OK"
+
+
+@pytest.mark.parametrize("change", [{"replica": 70_000}, {"forgetful": True}, {"distrusted": "wrong"}, None])
+def test_a_responding_node_without_an_intact_replica_gives_no_redundancy(change):
+    *others, third = healthy_nodes()
+    third = with_replicas(third, **change) if change else replace(third, groups=())
+    assert judge([*others, third]).problems == [f"{FRAGILE}node 3 has no intact replica"]
+
+
+def test_a_joint_configuration_needs_redundancy_among_its_old_voters_too():
+    leader, second, _, fourth = healthy_nodes(4, 4)
+    roles = enumerate(("voter", "voter", "outgoing", "incoming"), 1)
+    leader = with_replicas(leader, members=tuple(MemberSnapshot(node, node, role, 9) for node, role in roles))
+    assert judge([leader, second, fourth]).problems == [f"{FRAGILE}node 3 does not respond"]
+
+
+@pytest.mark.parametrize(("commit", "level"), [(500, "OK"), (5000, "WARNING")])
+def test_older_servers_are_judged_by_entries(commit, level):
+    """Servers of 0.7.0 report no pace, and report a busy disk as stalled."""
+    nodes = [replace(with_replicas(node, storage_stalled=True), pace=None) for node in healthy_nodes()]
+    nodes[:2] = [with_replicas(node, commit_index=commit, flushed_index=commit) for node in nodes[:2]]
+    assert judge(nodes).level == level
+
+
+def test_a_group_with_a_leader_is_unavailable_if_it_cannot_commit():
+    leader, *others = healthy_nodes()
+    assert judge([replace(leader, suspended=(1,)), *others]).summary.endswith("cannot commit writes: 1")
+    stalled = [replace(node, pace=PaceSnapshot(disk_stalled=True)) for node in others]
+    assert judge([leader, *stalled]).level == "UNAVAILABLE"
+    silent = [UnreachableNode(f"h:{node}", "timed out", node) for node in (2, 3)]
+    assert judge([leader, *silent]).level == "WARNING", "only the caller is cut off"
+    assert judge([seeing(leader, PeerSnapshot(2, False), PeerSnapshot(3, False)), *silent]).level == "UNAVAILABLE"
+
+
+@pytest.mark.parametrize(
+    ("peer", "pace", "expected"),
+    [
+        ({"limiting": True}, {"disk_busy": 0.6}, "the disk of node 3 (60% busy)"),
+        ({"limiting": True}, {"cpu_cores": 1.2}, "the CPU of node 3 (1.2 cores)"),
+        ({"limiting": True}, {}, "node 3, which reports no busy disk or CPU: check its network"),
+        ({"left_behind": True}, {"disk_busy": 1}, "the disk of node 2 (70% busy)"),
+        ({}, {"disk_busy": 1}, "the disk of node 3 (100% busy)"),
+    ],
+)
+def test_the_bottleneck_is_named_while_workers_are_connected(peer, pace, expected):
+    leader, second, third = healthy_nodes()
+    leader = seeing(leader, PeerSnapshot(3, **peer))
+    others = replace(second, pace=PaceSnapshot(disk_busy=0.7)), replace(third, pace=PaceSnapshot(**pace))
+    assert judge([leader, *others]).bottleneck == ""
+    training = replace(leader, gauges={"push_streams": 1})
+    assert judge([training, *others]).bottleneck == f"training is limited by {expected}"
