@@ -258,7 +258,7 @@ def run_command(command: Command, words: list[str]) -> int:
         allow_abbrev=False,
     )
     known = module.FLAGS
-    if flags.SERVERS in known:
+    if any(flag.name == flags.SERVERS.name for flag in known):
         known += flags.TLS
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise gRPC logs every connection attempt
     flags.add(parser, known)

@@ -45,6 +45,8 @@ class StorageVerb(Verb):
     @staticmethod
     def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, ...]:
         alone = parsed.storage or os.environ.get("PARAMSERVER_STORAGE", "") not in ("", "servers")
+        if alone and not (parsed.servers or os.environ.get(SERVERS.environment)):  # No certificate will be used.
+            return tuple(one._replace(environment="") if one in flags.TLS else one for one in known)
         return tuple(SERVERS if one == OPTIONAL_SERVERS and not alone else one for one in known)
 
 
