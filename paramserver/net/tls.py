@@ -12,16 +12,19 @@ import contextlib
 import logging
 import os
 import ssl
+import sys
 import threading
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import TypeAlias
+from types import ModuleType
+from typing import Any, TypeAlias
 
 from paramserver.common.errors import WireError
 
 log = logging.getLogger("paramserver")
+_loading_ssl = threading.Lock()
 
 CA, CERT, KEY = ENVIRONMENT = ("PARAMSERVER_TLS_CA", "PARAMSERVER_TLS_CERT", "PARAMSERVER_TLS_KEY")
 ACCESS_TOKEN = "PARAMSERVER_ACCESS_TOKEN"
@@ -223,7 +226,7 @@ class Certificates:
 
     def _context(self, protocol: int) -> ssl.SSLContext:
         """Build a client or server context from the files on disk."""
-        context = ssl.SSLContext(protocol)
+        context = new_context(protocol)
         context.verify_mode = ssl.CERT_REQUIRED
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # Trust an intermediate CA, as gRPC does.
         ca, cert, key = self._paths
@@ -238,6 +241,26 @@ class Certificates:
         if protocol == ssl.PROTOCOL_TLS_SERVER:
             context.num_tickets = 0  # TLS sessions are never resumed.
         return context
+
+
+def new_context(protocol: int) -> ssl.SSLContext:
+    """Return a context of the standard library, which trusts no CA yet."""
+    context: ssl.SSLContext = _unpatched_ssl().SSLContext(protocol)
+    return context
+
+
+@lru_cache(maxsize=1)
+def _unpatched_ssl() -> ModuleType:
+    """Load a private copy of `ssl`, because packages such as truststore make the shared one trust the machine's CAs.
+
+    The original class is not enough: its methods look up `SSLContext` in the patched module. Both copies share their
+    exceptions, which the C module defines.
+    """
+    spec: Any = ssl.__spec__
+    with _loading_ssl:
+        copy = sys.modules["_paramserver_ssl"] = ModuleType("_paramserver_ssl")  # `enum` looks the module up by name.
+        exec(spec.loader.get_code("ssl"), vars(copy))
+    return copy
 
 
 def _pem(path: str) -> bytes:

@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 
 from paramserver.net.channels import open_channel
-from paramserver.net.tls import REASONS, Certificates, reason_of
+from paramserver.net.tls import REASONS, Certificates, new_context, reason_of
 
 EXPLAIN_S = 2.0
 ANSWER_S = 0.5
@@ -97,7 +97,7 @@ def _say_so(address: str) -> None:
 
 
 def _is_tls(connection: socket.socket) -> bool:
-    anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    anybody = new_context(ssl.PROTOCOL_TLS_CLIENT)
     anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
     try:
         anybody.wrap_socket(connection).close()

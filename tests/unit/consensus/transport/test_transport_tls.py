@@ -224,8 +224,8 @@ def test_records_need_no_python_call_each(tls_directory, monkeypatch):
         real = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *arguments: calls.append(name) or real(*arguments))
 
-    count(ssl.SSLObject, "read")
-    count(ssl.SSLObject, "write")
+    count(type(server.tls), "read")
+    count(type(client.tls), "write")
     count(tls_direct._without_gil, "BIO_read")
     client.sendall(b"small")
     assert (server.recv(100), calls) == (b"small", [])
