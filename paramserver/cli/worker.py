@@ -242,6 +242,7 @@ def tell(result: TrainResult, stream: TextIO, *, as_json: bool) -> None:
             "classes": [
                 {
                     "class": one.label,
+                    **({"name": result.evaluation.names[one.label]} if result.evaluation.names else {}),
                     "precision": _rounded(one.precision),
                     "recall": _rounded(one.recall),
                     "images": one.images,
@@ -267,8 +268,15 @@ def tell(result: TrainResult, stream: TextIO, *, as_json: bool) -> None:
 
 def evaluation_lines(evaluation: Evaluation) -> list[str]:
     """Format the evaluation on the held-out images. An undefined precision or recall is shown as a dash."""
+    names = dict(enumerate(map(escape, evaluation.names)))
     rows = [
-        (str(one.label), _share(one.precision), _share(one.recall), str(one.images), str(one.taken))
+        (
+            names.get(one.label, str(one.label)),
+            _share(one.precision),
+            _share(one.recall),
+            str(one.images),
+            str(one.taken),
+        )
         for one in evaluation.classes
     ]
     lines = listing(("class", "precision", "recall", "images", "predicted"), rows)
@@ -353,6 +361,8 @@ class EventReporter:
                     f"rank {event.rank} of {event.ranks} acquired: {event.parameters} parameters, {event.steps} "
                     f"steps{again}"
                 )
+                if event.warning:
+                    self._shown.event(f"warning: {escape(event.warning, 1000)}", strong=True)
                 if event.first_step >= event.steps:
                     servers = self._config.servers.split(",")
                     told = finished(self._config.model_name, event.first_step, event.steps, servers)

@@ -26,6 +26,7 @@ class Bundled:
         known = sources.load(data, classes=classes, bad_rows="skip")
         self._image = known.image
         self._classes = known.classes
+        self._names = known.class_names
         self._range = known.source_range or (0, known.pixel_max)
         self._mean, self._deviation = known.mean, known.deviation
 
@@ -34,15 +35,15 @@ class Bundled:
         held = arrays(weights)
         network = self._network(held)
 
-        def predict(inputs: Any) -> list[dict[str, float]]:
+        def predict(inputs: Any) -> list[dict[str, Any]]:
             images = self._images(inputs)
-            found = []
+            found: list[dict[str, Any]] = []
             for first in range(0, len(images), IMAGES_AT_ONCE):
                 logits = network.logits(held, images[first : first + IMAGES_AT_ONCE])
                 shares = np.exp(logits - logits.max(axis=1, keepdims=True))
                 shares /= shares.sum(axis=1, keepdims=True)
                 found += [{"class": int(one.argmax()), "probability": round(float(one.max()), 6)} for one in shares]
-            return found
+            return [one | {"name": self._names[one["class"]]} for one in found] if self._names else found
 
         return predict
 

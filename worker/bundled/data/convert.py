@@ -11,10 +11,12 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
+from unicodedata import normalize
 
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.common.listing import listed
 from paramserver.worker.bundled.data.checks import CLASSES_MAX, PIXEL_MAX, OnBadRows, bad_rows_at, checked
 from paramserver.worker.bundled.data.dataset import BadRows, Dataset, Images
 from paramserver.worker.bundled.data.digits import split_order
@@ -31,6 +33,8 @@ Images that do not fit are reported as bad rows.
 """
 _LUMA = (0.299, 0.587, 0.114)
 """The RGB weights for grayscale from ITU-R BT.601, which Pillow's mode L also uses."""
+_MISSING = frozenset({"", "NA", "N/A", "n/a", "#N/A", "<NA>", "NaN", "nan", "NULL", "null", "\\N"})
+"""The ways in which R, pandas, spreadsheets and databases write a missing value."""
 
 Array = npt.NDArray[Any]
 Range = tuple[float, float]
@@ -90,6 +94,8 @@ def assemble(name: str, parts: list[Rows], *, classes: int, bad_rows: OnBadRows)
         known = (labels >= 0) & (labels < classes) & (labels == np.floor(labels))
         in_range = (least >= low) & (most <= high)
         unknown = "whose label is not a training class" if names else f"with a label outside 0 to {classes - 1}"
+        if names:
+            unknown += f" ({_unknown_labels(part.labels[~known], names)})"
         for good, why in ((known, unknown), (in_range, f"with a pixel outside {low:g} to {high:g}")):
             bad += bad_rows_at(part.file, [part.places[row] for row in np.flatnonzero(~good).tolist()], why)
         keep = known & in_range
@@ -100,7 +106,7 @@ def assemble(name: str, parts: list[Rows], *, classes: int, bad_rows: OnBadRows)
         notes.append(f"no labelled test data, so 1 in {HELD_OUT_EVERY} images is held out")
     data = checked(name, found[0], found[1], bad, classes=classes, bad_rows=bad_rows)
     noted = f"{name} ({'; '.join(dict.fromkeys(notes))})" if notes else name
-    return replace(data, name=noted, source_range=(low, high))
+    return replace(data, name=noted, source_range=(low, high), class_names=tuple(names))
 
 
 def _split(images: Images) -> list[Images]:
@@ -110,7 +116,11 @@ def _split(images: Images) -> list[Images]:
 
 
 def _class_names(name: str, part: Rows) -> list[str]:
-    """Return the sorted class names if most labels are words, and otherwise an empty list."""
+    """Return the sorted class names if most labels are words, and otherwise an empty list.
+
+    Of several spellings of a name, only the most frequent is a class. The names of directories are deliberate, so they
+    may differ only in case, or look like a missing value.
+    """
     labels = part.labels
     if labels.dtype.kind != "U":
         return []
@@ -118,7 +128,11 @@ def _class_names(name: str, part: Rows) -> list[str]:
     words = sum(int(count) for one, count in zip(values.tolist(), counts, strict=True) if math.isnan(number(one)))
     if 2 * words < len(labels) and not part.named:
         return []
-    names = [one for one in values.tolist() if one]
+    spellings: dict[str, str] = {}
+    for one in values[np.argsort(-counts, kind="stable")].tolist():
+        if part.named or one not in _MISSING:
+            spellings.setdefault(normalize("NFC", one) if part.named else _folded(one), one)
+    names = sorted(spellings.values())
     if not 2 <= len(names) <= CLASSES_MAX:
         raise InvalidArgument(
             f"data {name}: found {len(names)} class names, expected 2 to {CLASSES_MAX}", "check the labels"
@@ -126,11 +140,25 @@ def _class_names(name: str, part: Rows) -> list[str]:
     return names
 
 
+def _folded(label: str) -> str:
+    """Return what all spellings of a label share. Single letters keep their case, as in data sets of handwriting."""
+    label = normalize("NFC", label)
+    return normalize("NFKC", label).casefold() if len(label) > 1 else label
+
+
+def _unknown_labels(labels: Array, names: list[str]) -> str:
+    similar = {_folded(one): f" is another spelling of {one!r}" for one in names}
+    found = map(str, np.unique(labels).tolist())
+    return listed(
+        f"{one!r:.40}{' means a missing value' if one in _MISSING else similar.get(_folded(one), '')}" for one in found
+    )
+
+
 def _numbered(labels: Array, names: list[str]) -> Array:
     """Return the labels as float64, with NaN for an unrecognized label."""
     if names:
-        numbers = {one: label for label, one in enumerate(names)}
-        return np.array([numbers.get(str(one), math.nan) for one in labels.tolist()], np.float64)
+        numbers = {normalize("NFC", one): label for label, one in enumerate(names)}
+        return np.array([numbers.get(normalize("NFC", str(one)), math.nan) for one in labels.tolist()], np.float64)
     if labels.dtype.kind == "U":
         return np.array([number(one) for one in labels.tolist()], np.float64)
     return labels.astype(np.float64)

@@ -70,6 +70,8 @@ class Dataset:
     bad_rows: tuple[BadRows, ...] = ()
     source_range: tuple[float, float] | None = None
     """If the pixels were rescaled, the original values that became 0 and `pixel_max`."""
+    class_names: tuple[str, ...] = ()
+    """The name of each class. It is empty if the labels are numbers."""
 
     @property
     def image(self) -> tuple[int, int]:

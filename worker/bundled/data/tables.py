@@ -122,8 +122,11 @@ def _named_columns(path: Path, header: list[str]) -> _Columns:
         for column, name in enumerate(names)
         if not _INDEX_NAME.fullmatch(name) and (match := _PIXEL_NAME.fullmatch(name))
     }
-    if not matches:
-        raise InvalidArgument(f"data {path}: the header names no pixel columns", "name them pixel0, pixel1, ...")
+    if len(matches) < _COLUMNS_MIN:
+        raise InvalidArgument(
+            f"data {path}: the bundled networks classify only images, but the header has no pixel0, pixel1, ...",
+            "for a table of other features, write your own training loop (docs/guide/quickstart.md)",
+        )
     prefix = Counter(match["prefix"] for match in matches.values()).most_common(1)[0][0]
     places = {
         column: (int(match["first"]), int(match["second"] or 0))

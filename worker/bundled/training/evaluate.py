@@ -41,6 +41,8 @@ class Evaluation:
     loss: float
     accuracy: float
     classes: tuple[ClassFigures, ...]
+    names: tuple[str, ...] = ()
+    """The name of each class, if the data set has names."""
 
 
 def evaluate(
@@ -50,6 +52,7 @@ def evaluate(
     labels: npt.NDArray[np.int64],
     *,
     classes: int,
+    names: tuple[str, ...] = (),
     xp: Any = np,
     prepare: Callable[[Array], Array] = lambda images: images,
 ) -> Evaluation:
@@ -68,7 +71,7 @@ def evaluate(
         taken = logits.argmax(axis=1)
         host = np.asarray(taken if xp is np else xp.asnumpy(taken), dtype=np.int64)
         counts += np.bincount(some * classes + host, minlength=classes * classes).reshape(classes, classes)
-    return Evaluation(loss / len(labels), float(np.trace(counts)) / len(labels), figures(counts))
+    return Evaluation(loss / len(labels), float(np.trace(counts)) / len(labels), figures(counts), names)
 
 
 def figures(counts: npt.NDArray[np.int64]) -> tuple[ClassFigures, ...]:

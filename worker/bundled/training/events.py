@@ -27,6 +27,7 @@ class DataLoaded:
     classes: int
     digest: str
     bad_rows: tuple[str, ...] = ()
+    class_names: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +50,7 @@ class Started:
     """The worker has acquired its rank.
 
     `first_step` is the step at which it starts, which is above 0 after a restart (S7 restarted-rank). `parameters` is
-    the number of float32 values in the model.
+    the number of float32 values in the model. `warning` is set if the model was first trained on other data.
     """
 
     time_s: float
@@ -59,6 +60,7 @@ class Started:
     steps: int
     parameters: int
     pid: int
+    warning: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,7 @@ from paramserver.worker.api.link import Link
 from paramserver.worker.api.model import Model
 from paramserver.worker.bundled.data.batches import ImageBatch
 from paramserver.worker.bundled.data.prefetch import Prefetch
+from paramserver.worker.bundled.training import provenance
 from paramserver.worker.bundled.training.config import EVALUATE_EVERY_MIN, TrainConfig
 from paramserver.worker.bundled.training.evaluate import Evaluation, evaluate
 from paramserver.worker.bundled.training.events import (
@@ -107,18 +108,18 @@ class _Run:
         if path is None and (rank := config.rank) is not None:
             path = lambda cluster: default_path(cluster, config.model_name, rank)  # noqa: E731
         data = self._data
-        self._emit(
-            DataLoaded(
-                time_s=time.monotonic(),
-                name=data.name,
-                training=len(data.training),
-                held_out=len(data.held_out),
-                image=data.image,
-                classes=data.classes,
-                digest=data.digest(),
-                bad_rows=tuple(map(str, data.bad_rows)),
-            )
+        loaded = DataLoaded(
+            time_s=time.monotonic(),
+            name=data.name,
+            training=len(data.training),
+            held_out=len(data.held_out),
+            image=data.image,
+            classes=data.classes,
+            digest=data.digest(),
+            bad_rows=tuple(map(str, data.bad_rows)),
+            class_names=data.class_names,
         )
+        self._emit(loaded)
         with connect(
             config.servers, timeout=config.connect_timeout_s, session_file=path, transport=config.transport
         ) as client:
@@ -135,7 +136,7 @@ class _Run:
             while True:
                 with self._open(client) as model:
                     try:
-                        return self._train(client, model)
+                        return self._train(client, model, loaded)
                     except RankTaken:
                         # This worker stalled until its lease expired, and another worker took its rank. Unless the
                         # configuration requires a specific rank, join again.
@@ -165,8 +166,9 @@ class _Run:
 
         return _Patience(self, 0).calls(attempt)
 
-    def _train(self, client: Client, model: Model) -> TrainResult:
+    def _train(self, client: Client, model: Model, loaded: DataLoaded) -> TrainResult:
         config = replace(self._config, rank=model.rank)
+        warning = _Patience(self, model.step).calls(lambda: provenance.compare(model, config.data, loaded, ATTEMPT_S))
         began = time.monotonic()
         first_step = model.step
         self._emit(
@@ -178,6 +180,7 @@ class _Run:
                 steps=config.steps,
                 parameters=model.spec.parameters,
                 pid=os.getpid(),
+                warning=warning,
             )
         )
         link = Link(model, self._device)
@@ -241,6 +244,7 @@ class _Run:
                 data.held_out.pixels,
                 data.held_out.labels,
                 classes=data.classes,
+                names=data.class_names,
                 xp=device.xp,
                 prepare=lambda pixels: device.from_host(data.prepared(pixels)),
             )

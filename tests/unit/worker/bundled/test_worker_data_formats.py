@@ -250,3 +250,32 @@ def test_normalization_needs_less_memory_than_the_images() -> None:
         tracemalloc.stop()
     assert peak < images.pixels.nbytes
     assert data.mean == np.float32(int(images.pixels.sum(dtype=np.int64)) / images.pixels.size / 255)
+
+
+def with_labels(path: Path, labels: list[str]) -> Path:
+    rows = [[label, *row[1:]] for label, row in zip(labels, TABLE[1:], strict=True)]
+    (file := path / "pets.csv").write_text(text([TABLE[0], *rows]), encoding="utf-8")
+    return file
+
+
+@pytest.mark.parametrize(
+    ("label", "why"), [("Cat", "another spelling of 'cat'"), ("\uff43at", "spelling of 'cat'"), ("NA", "missing value")]
+)
+def test_a_misspelled_or_missing_label_is_a_bad_row(tmp_path: Path, label: str, why: str) -> None:
+    file = with_labels(tmp_path, [label, "dog", *["cat", "dog"] * 9])
+    with pytest.raises(InvalidArgument, match=f"{why}.*line 2"):
+        load(file)
+    assert load(file, "skip").class_names == ("cat", "dog")
+
+
+def test_unicode_forms_are_one_class_and_single_letters_keep_their_case(tmp_path: Path) -> None:
+    data = load(with_labels(tmp_path, ["A", "a", "b\xe4r", "b\xe4r", "ba\u0308r"] * 4))
+    assert data.class_names == ("A", "a", "b\xe4r")
+    assert np.bincount([*data.training.labels, *data.held_out.labels]).tolist() == [4, 4, 12]
+
+
+@pytest.mark.parametrize("last", ["petal_width", "od280/od315"])
+def test_a_table_of_features_is_rejected_because_it_has_no_images(tmp_path: Path, last: str) -> None:
+    (file := tmp_path / "iris.csv").write_text(f"length,width,height,{last},class\n" + "5.1,3.5,1.4,0.2,1\n" * 9)
+    with pytest.raises(InvalidArgument, match="classify only images"):
+        load(file)
