@@ -10,7 +10,7 @@ import json
 import math
 import sys
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -58,7 +58,7 @@ FLAGS = (
     Flag("--transport", "auto sends tensors over separate data connections; grpc always uses gRPC [auto]",
          flags.choice("auto", "grpc"), metavar="NAME"),
     PROTOCOL,
-    Flag("--accuracy-min", "minimum held-out accuracy; 0.75 by default with --tables",
+    Flag("--accuracy-min", "minimum held-out accuracy; 0.75 by default with --tables, and 0.6 with asp or ssp",
          flags.number(0, 1), 0.95, "FRACTION"),
     Flag("--timeout", "time limit for each of the two runs", flags.number(1, 3600), 300.0, "SECONDS"),
     Flag("--folder", "keep logs, records and server data in this new or empty directory", flags.path, None, "DIR"),
@@ -186,6 +186,9 @@ def options_of(values: flags.Values, problems: list[str]) -> DemoOptions:
         worker_flags=(f"--transport={values['transport']}",) if values["transport"] else (),
         **_shared_options(values),
     )
+    if options.mode != "bsp" and "accuracy_min" not in values.given:
+        # The accuracy depends on how stale the last pushes are, and thus on the machine's load. Guessing gives 0.1.
+        options = replace(options, accuracy_min=0.6)
     problems += options.validate()
     return options
 

@@ -51,7 +51,9 @@ def run_demo_command(*more: str) -> DemoRun:
         return outcomes[-1]
 
     args = ["demo", "--json", "--steps", str(OPTIONS.steps), "--margin", str(OPTIONS.margin)]
-    args += ["--accuracy-min", str(OPTIONS.accuracy_min), "--timeout", str(OPTIONS.timeout_s), *more]
+    args += ["--timeout", str(OPTIONS.timeout_s), *more]
+    if "--mode" not in more:  # The asynchronous demos run with the threshold that users get.
+        args += ["--accuracy-min", str(OPTIONS.accuracy_min)]
     out, err = io.StringIO(), io.StringIO()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(demo, "run_demo", keep)
@@ -105,8 +107,7 @@ def test_bf16_demo_is_bit_identical_to_its_fault_free_run(demo_run: DemoRun) -> 
 @pytest.mark.parametrize("mode", ["asp", pytest.param("ssp", marks=pytest.mark.long)])
 def test_the_asynchronous_demo_counts_every_push(mode: str) -> None:
     """The final version equals the number of pushes. The verdict detects a flipped bit and a wrong push count."""
-    # The final accuracy depends on how stale the last pushes are, and thus on the machine's load. Guessing gives 0.1.
-    demo_run = run_demo_command("--mode", mode, "--accuracy-min", "0.6")
+    demo_run = run_demo_command("--mode", mode)
     assert demo_run.code == 0, demo_run.stderr
     assert list(json.loads(demo_run.stdout.splitlines()[-1])) == KEYS
     assert demo_run.outcome is not None
