@@ -28,6 +28,8 @@ POLL_S = 0.1
 NODES_MAX = 1024
 ASK_TIMEOUT_S = 15.0
 """The time limit for one request to the leader of the metadata group."""
+START_TIMEOUT_S = 60.0
+"""How long to wait for a new server to start, unless --timeout is given."""
 SERVERS = flags.SERVERS
 JSON = Flag("--json", "print the result as one JSON object, and progress to standard error")
 DRY_RUN = Flag("--dry-run", "print the steps and each group's quorum without changing anything")
@@ -89,7 +91,7 @@ def change(values: flags.Values, request: Any, done: Callable[[ClusterView], boo
     planned: PlannedChange | None = None
     try:
         for one in request if isinstance(request, list) else [request]:
-            planned = joined(planned, admin.change(one, dry_run=values["dry_run"]))
+            planned = joined(planned, send(admin, one, values, stream))
         assert planned is not None
         tell(planned, stream, dry_run=values["dry_run"])
         finished = values["dry_run"] or values["no_wait"] or wait(admin, done, deadline, stream)
@@ -109,6 +111,23 @@ def change(values: flags.Values, request: Any, done: Callable[[ClusterView], boo
             code=codes.LATER,
         )
     return codes.OK
+
+
+def send(admin: Admin, request: Any, values: flags.Values, stream: TextIO) -> PlannedChange:
+    """Request one change. If it admits a server that does not respond yet, wait for that server to start."""
+    from paramserver.admin.requests import RequestRejected
+    from paramserver.common.conditions import Condition
+
+    deadline = time.monotonic() + (values["timeout"] if "timeout" in values.given else START_TIMEOUT_S)
+    said: set[str] = set()
+    while True:
+        try:
+            return admin.change(request, dry_run=values["dry_run"])
+        except RequestRejected as error:
+            if values["dry_run"] or not Condition.NOT_STARTED.matches(error.cause) or time.monotonic() > deadline:
+                raise
+            once(f"waiting: {error.cause}", said, stream)
+        time.sleep(POLL_S)
 
 
 def joined(first: PlannedChange | None, second: PlannedChange) -> PlannedChange:

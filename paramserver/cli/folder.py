@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeVar
 
-from paramserver.cli import codes
+from paramserver.cli import codes, flags
 from paramserver.cli.codes import CommandError
 from paramserver.cli.text import escape
 
@@ -25,6 +25,20 @@ LOOKS_MAX = 3
 """The maximum number of attempts to read a log. An intact log can look corrupt while a server is writing it."""
 HINT_RUNNING = "the running server is changing the log: try again, or stop the server first"
 HINT = "a node cannot rejoin without its log: replace it as described in docs/operate/disks.md"
+DATA_DIR_FLAGS = (
+    flags.Flag("DATA_DIR", "a server's data directory", flags.path),
+    flags.Flag("--data-dir", "the same as DATA_DIR", flags.path, metavar="DIR"),
+)
+
+
+def data_dir(values: flags.Values, problems: list[str]) -> str:
+    """Return the directory that `DATA_DIR_FLAGS` name. Append a problem unless exactly one of them was given."""
+    given: list[str] = list(values.set_ones(flag.key for flag in DATA_DIR_FLAGS).values())
+    if len(given) > 1:
+        problems.append("DATA_DIR and --data-dir: choose one")
+    elif not given and not any(one.startswith(("DATA_DIR", "--data-dir")) for one in problems):
+        problems.append("DATA_DIR is missing: a server's data directory")
+    return given[0] if given else ""
 
 
 class DataFolder:

@@ -132,7 +132,8 @@ LIST = Verb(
     _list,
 )
 ADD = Verb(
-    "Admit a server that was started with --join. It holds no data until paramserver rebalance moves replicas to it.",
+    "Admit a server that was started with --join. It holds no data until paramserver rebalance moves replicas to it.\n"
+    "If the server does not respond yet, the command waits for a minute, or for --timeout if you pass it.",
     f"example:\n  paramserver node add 4=127.0.0.1:7104 {SOME}\n",
     (
         Flag("NODE", "the node's number and address: 4=host:port", node_at, metavar="N=HOST:PORT", required=True),

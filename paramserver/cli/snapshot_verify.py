@@ -11,7 +11,7 @@ from dataclasses import asdict
 
 from paramserver.cli import codes, flags
 from paramserver.cli.flags import Flag
-from paramserver.cli.folder import DataFolder
+from paramserver.cli.folder import DATA_DIR_FLAGS, DataFolder, data_dir
 from paramserver.cli.text import escape, listing
 
 DESCRIPTION = (
@@ -19,13 +19,14 @@ DESCRIPTION = (
 )
 EPILOG = "example:\n  paramserver snapshot verify data/1\n"
 FLAGS = (
-    Flag("DATA_DIR", "a server's data directory", flags.path, required=True),
+    *DATA_DIR_FLAGS,
     Flag("--json", "print one JSON object instead of a table"),
 )
 IN_USE = "a server is using this directory, so files may appear or disappear during the check"
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
+    path = data_dir(values, problems)
     flags.raise_problems(problems, "snapshot verify")
     from paramserver.consensus.storage.inspection import (
         ProblemLocation,
@@ -34,7 +35,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         recorded_snapshots,
     )
 
-    folder = DataFolder(values["DATA_DIR"])
+    folder = DataFolder(path)
 
     def read() -> list[SnapshotInfo | ProblemLocation]:
         recorded = recorded_snapshots(folder.filesystem, folder.wal)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from paramserver.cli import codes, flags, output
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
-from paramserver.cli.folder import IN_USE, LOOKS_MAX, DataFolder
+from paramserver.cli.folder import DATA_DIR_FLAGS, IN_USE, LOOKS_MAX, DataFolder, data_dir
 from paramserver.cli.text import escape
 
 if TYPE_CHECKING:
@@ -26,18 +26,19 @@ HEAD = "head"
 DESCRIPTION = "Print the records of a node's write-ahead log in replay order. The command is read-only."
 EPILOG = "example:\n  paramserver wal dump data/1 --group 1\n"
 FLAGS = (
-    Flag("DATA_DIR", "a server's data directory", flags.path, required=True),
+    *DATA_DIR_FLAGS,
     Flag("--group", "print only this group's records", flags.integer(0, GROUP_MAX), metavar="GROUP"),
     Flag("--json", "print one JSON object per line"),
 )
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
+    path = data_dir(values, problems)
     flags.raise_problems(problems, "wal dump")
     from paramserver.consensus.storage.errors import StorageError
     from paramserver.consensus.storage.inspection import ProblemLocation, dump_log
 
-    folder = DataFolder(values["DATA_DIR"])
+    folder = DataFolder(path)
     group, bad, shown = values["group"], 0, 0
     seen: set[int] = set()
     """The groups that have records in the log."""

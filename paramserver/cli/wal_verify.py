@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from paramserver.cli import codes, flags
 from paramserver.cli.flags import Flag
-from paramserver.cli.folder import IN_USE, DataFolder
+from paramserver.cli.folder import DATA_DIR_FLAGS, IN_USE, DataFolder, data_dir
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
 if TYPE_CHECKING:
@@ -26,16 +26,17 @@ Exits with 1 if the log is corrupt. A torn tail (an incomplete last write) is no
 acknowledged. Corruption that an earlier start already handled is shown as a note.
 """
 FLAGS = (
-    Flag("DATA_DIR", "a server's data directory", flags.path, required=True),
+    *DATA_DIR_FLAGS,
     Flag("--json", "print one JSON object instead of tables"),
 )
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
+    path = data_dir(values, problems)
     flags.raise_problems(problems, "wal verify")
     from paramserver.consensus.storage.inspection import inspect_log
 
-    folder = DataFolder(values["DATA_DIR"])
+    folder = DataFolder(path)
     owner, trouble = folder.identity()
     found = folder.look(lambda: inspect_log(folder.filesystem, folder.wal, owner), lambda found: not found.damage)
     if values["json"]:

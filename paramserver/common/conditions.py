@@ -19,6 +19,7 @@ class Condition(enum.Enum):
     NO_REPLACE = "(needs|received) replace"
     NO_REBALANCE = "^kind"
     NODE_SILENT = "respond"
+    NOT_STARTED = "no server responds at"
     ONE_SIDED_TLS = "plain text|uses TLS"
     UNTRUSTED_PEER = r"\bCA\b|certificate|handshake"
     """The last two describe failed connections, whose text may also come from OpenSSL or gRPC."""

@@ -137,3 +137,16 @@ def test_long_list_of_config_problems_is_truncated(capsys: pytest.CaptureFixture
     lines = capsys.readouterr().err.splitlines()
     assert len(lines) == 12
     assert lines[-2] == "paramserver: and 490 more problems"
+
+
+@pytest.mark.parametrize("command", ["wal verify", "wal dump", "snapshot verify"])
+def test_the_data_directory_is_an_argument_or_a_flag(
+    command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for words, problem in (
+        (f"--data-dir {tmp_path}", "is not a data directory"),
+        (f"{tmp_path} --data-dir {tmp_path}", "choose one"),
+        ("", "DATA_DIR is missing"),
+    ):
+        assert entry.run(f"{command} {words}".split()) == 2
+        assert problem in capsys.readouterr().err

@@ -29,6 +29,7 @@ def messages():
         (Condition.CHANGES_GONE, "not since step", 1),
         (Condition.RANKS_DISAGREE, "the ranks disagree on", 1),
         (Condition.OLDER_SERVER, "may lack: it runs an older version", 2),
+        (Condition.NOT_STARTED, "no server responds at", 1),
         (Condition.NODE_SILENT, "not respond, so the replicas cannot be placed", 1),
     ],
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
@@ -197,3 +198,14 @@ def test_invalid_flags_send_no_request(
     assert command("node", *args) == codes.USAGE
     assert problem in capsys.readouterr().err
     assert (admin.changes, admin.asked) == ([], 0)
+
+
+def test_add_waits_for_a_server_that_is_starting(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+    """The command repeats its request until the server responds or --timeout has passed. A dry run does not wait."""
+    admin.answer = RequestRejected("no server responds at h:4: connection refused", code="FAILED_PRECONDITION")
+    admin.views = (replace(HEALTHY, nodes=(*HEALTHY.nodes, node(4))),)
+    assert (command("node", "add", "4=h:4", "--dry-run"), len(admin.changes)) == (codes.REFUSED, 1)
+    with patch.object(admin, "change", side_effect=[admin.answer, admin.answer, PLANNED]):
+        assert command("node", "add", "4=h:4") == codes.OK
+    assert capsys.readouterr().out.count("waiting: no server responds at h:4") == 1
+    assert command("node", "add", "4=h:4", "--timeout", "0.1") == codes.REFUSED
