@@ -12,6 +12,8 @@ STATE_BYTES_MAX = 1 << 20
 GATHER_BYTES_MAX = 64 << 10
 """The maximum size of one rank's value in a `gather()` call."""
 KEY_BYTES_MAX = 256
+TRACKED_KEY = "tracked"
+"""The key of the state from `track()`. When a model with N ranks gets another number, the key becomes `tracked/N`."""
 RUN_KEY = "run"
 """The key of the records that identify a training run. A user who loads a checkpoint intends to continue it in another
 run, so checkpoints omit these records.

@@ -21,6 +21,7 @@ from paramserver.processes.child import Child
 from paramserver.serving.replica import LoadedVersions
 from paramserver.worker.api import model_changes
 from paramserver.worker.checkpoint import files
+from paramserver.worker.checkpoint.contents import PartialStep
 from paramserver.worker.tables.names import shared_name
 from tests.compat.archives import unpack
 
@@ -116,6 +117,9 @@ def test_a_new_model_has_had_its_scripts_changes(client):
         (Change(fresh=["low"], name="no shop"), {}, "has had Change.remove=.*, but the script now has"),
         ([Change(fresh=["low"])] * 2, {}, "listed twice"),
         (None, {"tables": ["user", "city"]}, "pass change="),
+        (None, {"ranks": 2}, r"pass change=paramserver.Change\(ranks=2\)"),
+        (Change(fresh=["low"]), {"ranks": 2}, r"pass change=paramserver.Change\(ranks=2\)"),
+        (Change(ranks=3), {"ranks": 2}, "but opens model .* with ranks=2"),
     ],
 )
 def test_a_doubtful_change_is_rejected_by_name(client, change, options, cause):
@@ -126,6 +130,57 @@ def test_a_doubtful_change_is_rejected_by_name(client, change, options, cause):
         opened(client, name, change, **options)
     assert "delete" not in str(error.value)
     assert day(client, name) == {"low": 4, "top": 3}
+
+
+def test_more_and_fewer_ranks_continue_like_an_unchanged_model(client):
+    """All ranks push the same gradient, so its mean does not depend on their number. Every script runs twice."""
+
+    def run(name, ranks, change=None):
+        options = {"optimizer": paramserver.adam(0.5), "ranks": ranks}
+        models = [opened(client, name, change, rank=rank, **options) for rank in range(ranks)]
+        for at in () if models[0].step else (3, 5, 7):
+            models[0].set_learning_rate(1 / at, from_step=at)
+        with ThreadPoolExecutor(ranks) as pool:
+            weights = list(pool.map(step, models))[-1]
+        found = models[-1].step, weights["top"].tolist(), models[0].tables["user"].lookup([1]).tolist()
+        for model in models:
+            model.close()
+        return found
+
+    name, unchanged, changes = next(NAMES), next(NAMES), []
+    for change in (Change(ranks=2), Change(ranks=4), Change(ranks=1), Change(ranks=2, name="two again")):
+        changes.append(change)
+        for _ in range(2):
+            assert run(name, change.ranks, changes) == run(unchanged, 1)
+    with pytest.raises(SpecMismatch, match="ranks=4, name="):
+        run(name, 4, changes[:2])
+    history = client.describe(name).spec.history
+    assert [one.settings for one in history] == [(), ("ranks=4",), ("ranks=1",), ("ranks=2",)]
+
+
+def test_new_ranks_finish_a_partly_applied_step(client, tmp_path):
+    """Of two blocks, only the first has had step 1."""
+    options = {"sizes": {"low": 1024, "top": 2}, "block_bytes": 4096, "optimizer": paramserver.adam(0.5)}
+    saved, path = [], tmp_path / "saved.npz"
+    with opened(client, name := next(NAMES), **options) as model:
+        for _ in range(2):
+            expected = {key: one.tolist() for key, one in step(model).items()}
+            client.save(name, path := path.with_stem(str(model.step)))
+            saved.append(files.read(path))
+    old, new = saved
+    slots = tuple(np.concatenate([one[:1024], other[1024:]]) for one, other in zip(new.slots, old.slots, strict=True))
+    half = {"slots": slots, "scalars": np.stack([new.scalars[0], old.scalars[1]])}
+    files.write(path := tmp_path / "half.npz", replace(old, unfinished=PartialStep(((0, 1),), new.weights), **half))
+    client.load(path)
+    models = [opened(client, name, Change(ranks=2), ranks=2, rank=rank, **options) for rank in range(2)]
+    with ThreadPoolExecutor(2) as pool:
+        assert [{key: one.tolist() for key, one in own.items()} for own in pool.map(step, models)] == [expected] * 2
+
+
+def test_an_asynchronous_model_keeps_its_ranks(client):
+    opened(client, name := next(NAMES), mode=paramserver.ssp(1), ranks=1).close()
+    with pytest.raises(InvalidArgument, match="has the mode SSP"):
+        opened(client, name, Change(ranks=2), mode=paramserver.ssp(1), ranks=2)
 
 
 def test_a_model_without_a_record_loses_nothing_on_a_guess(client, tmp_path, caplog):

@@ -44,7 +44,7 @@ def spec_of(names):
 
 
 class Editor(SimulatedChanger):
-    """Edits rows and renames tables, and compares all rows with a dictionary after each operation."""
+    """Edits rows, renames tables, changes the ranks, and compares all rows with a dictionary after each operation."""
 
     def _die(self):
         pass
@@ -69,7 +69,8 @@ class Editor(SimulatedChanger):
             place, kind = places(model.spec.tables)[name], source.choice(("write", "write", "delete", "change"))
             if kind == "change":
                 new = f"{source.choice('amz')}{counts['change']}"
-                plan = Plan(model.spec, spec_of({*rows, new} - {name}), declared(Change({name: new}, name=new)))
+                asked = replace(spec_of({*rows, new} - {name}), ranks=1 + (model.spec.ranks % 3))
+                plan = Plan(model.spec, asked, declared(Change({name: new}, name=new, ranks=asked.ranks)))
                 try:
                     await apply_change(
                         editor, partial(Saver, **parts, catalogue=catalogue, replicas=None), model, plan, {}, {}

@@ -28,7 +28,7 @@ from paramserver.model.history import Declared, Entry
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.versions import SEPARATOR, part_name
-from paramserver.worker.checkpoint.change import adopted, differs
+from paramserver.worker.checkpoint.change import adopted, suggested
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
@@ -164,8 +164,8 @@ class ModelCreator:
                 if not found.open and not (holder := await self._removed(found)):
                     continue
                 hint = f"{mismatch.hint}; {start_over(asked.name, self._servers)}"
-                if differs(found.spec, asked):
-                    hint = f"to change it and keep its training, pass change=paramserver.Change(); or {mismatch.hint}"
+                if change := suggested(found.spec, asked):
+                    hint = f"to change it and keep its training, pass change=paramserver.{change}; or {mismatch.hint}"
                 if not found.open:
                     hint = f"{holder}; open the model with its own spec, or choose another name"
                 raise SpecMismatch(mismatch.cause, hint, found=found.spec, asked=asked) from None

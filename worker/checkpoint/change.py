@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from paramserver.common.listing import listed
 from paramserver.model.history import Declared, Entry
-from paramserver.model.spec import ModelSpec
+from paramserver.model.spec import Mode, ModelSpec
 from paramserver.numerics.optimizers import Replace, sgd
 from paramserver.numerics.tables.spec import ROWS_MAX, TableSpec
 from paramserver.worker.errors import InvalidArgument
@@ -33,12 +33,14 @@ class Change:
         remove: The tables, tensors or submodules whose stored values may be deleted.
         fresh: The tensors or submodules that start from the script's values, without optimizer state.
         name: Identifies the change in place of its other arguments. To repeat a change, give it a new name.
+        ranks: The new number of ranks of a synchronous model. `name` then has a default, such as `"8 ranks"`.
     """
 
     rename: Mapping[str, str] = field(default_factory=dict)
     remove: Collection[str] = ()
     fresh: Collection[str] = ()
     name: str = ""
+    ranks: int | None = None
 
     def __post_init__(self) -> None:
         if isinstance(self.remove, str) or isinstance(self.fresh, str) or not isinstance(self.rename, Mapping):
@@ -46,6 +48,14 @@ class Change:
         names = (self.name, *self.rename, *self.rename.values(), *self.remove, *self.fresh)
         if not all(isinstance(one, str) for one in names):
             raise InvalidArgument(repr(self), "expected every name to be a string")
+        if self.ranks is not None and (type(self.ranks) is not int or self.ranks < 1):
+            raise InvalidArgument(repr(self), "expected ranks to be a positive integer")
+
+
+class _Resize(Declared):
+    """A change with `ranks`. The model records it like any named change, in the format that release 0.7.0 reads."""
+
+    ranks: int
 
 
 def declared(given: Change | Sequence[Change] | None) -> tuple[Declared, ...]:
@@ -57,10 +67,30 @@ def declared(given: Change | Sequence[Change] | None) -> tuple[Declared, ...]:
     for one in changes:
         remove, fresh = (tuple(sorted(set(names))) for names in (one.remove, one.fresh))
         own = Declared(one.name, tuple(sorted(one.rename.items())), remove, fresh)
+        if one.ranks:
+            own = _Resize(one.name or f"{one.ranks} ranks", *own[1:])
+            own.ranks = one.ranks
         if any(own) and (own.name or own) in found:
             raise InvalidArgument(f"change: {own} is listed twice", "give the later one its own name=")
         found[own.name or own] = own
     return tuple(found.values())
+
+
+def reject_ranks(given: Change | Sequence[Change] | None, adapter: str) -> None:
+    """Raise InvalidArgument if a change has `ranks`, for an adapter that could not resume afterwards."""
+    if any(isinstance(one, _Resize) for one in declared(given)):
+        cause = f"{adapter} does not support Change(ranks=), because it cannot convert its position in the data"
+        raise InvalidArgument(cause, "keep the number of workers, or start a new model from the trained weights")
+
+
+def suggested(found: ModelSpec, asked: ModelSpec) -> str | None:
+    """Return the change that a script with a different spec lacks, or None if no change can give it that spec."""
+    if found.ranks == asked.ranks:
+        return "Change()" if differs(found, asked) else None
+    had = {one.name for entry in found.history or () for one in entry.changes}
+    name = f", name='change {len(had) + 1}'" * (f"{asked.ranks} ranks" in had)
+    possible = found.mode is Mode.FIXED and _comparable(replace(found, ranks=asked.ranks), asked)
+    return f"Change(ranks={asked.ranks}{name})" if possible else None
 
 
 def adopted(found: ModelSpec, asked: ModelSpec) -> ModelSpec:
@@ -117,13 +147,21 @@ def planned(found: ModelSpec, asked: ModelSpec, changes: Sequence[Declared]) -> 
             if found.tables and differs(found, asked) and not any((plan := Plan(found, asked, ())).entry[2:]):
                 return plan
         return None
+    if sizes := [one.ranks for one in pending(found, changes) if isinstance(one, _Resize)]:
+        if found.mode is not Mode.FIXED:
+            cause = f"Change(ranks=) needs a synchronous model with fixed ranks, but {found.name!r} has the mode"
+            raise InvalidArgument(f"{cause} {found.mode.name}", "keep ranks=, or start a new model from its weights")
+        if sizes[-1] != asked.ranks:
+            cause = f"the script has Change(ranks={sizes[-1]}), but opens model {found.name!r} with ranks={asked.ranks}"
+            raise InvalidArgument(cause, "start as many workers as the change declares")
+    resized = replace(found, ranks=asked.ranks) if sizes else found
     shared = {one.name for one in asked.tables if one.shared}
     due = (
         differs(found, asked)
         or any(is_unnamed(one) and one.name in shared for one in found.tables)
         or any(one.name or (any(one) and found.history is not None) for one in pending(found, changes))
     )
-    return Plan(found, asked, changes) if due and _comparable(found, asked) else None
+    return Plan(found, asked, changes) if due and _comparable(resized, asked) else None
 
 
 def warn_not_reset(model: str, names: Collection[str]) -> None:
@@ -277,5 +315,5 @@ class Plan:
             tuple((source, name) for name, source in sources.items() if name != source),
             (*(one for one in self._old if one not in sources.values()), *(one for one in had if one not in shapes)),
             tuple(one for one in shapes if one in had and one not in self.kept),
-            tuple(settings),
+            (*settings, *[f"ranks={self.spec.ranks}"] * (self.spec.ranks != self._found.ranks)),
         )

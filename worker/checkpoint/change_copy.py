@@ -18,12 +18,14 @@ from typing import Any
 import numpy as np
 
 from paramserver.model import clocks
+from paramserver.model.companions import EPOCHS
 from paramserver.model.grouped_update import first_scalars
 from paramserver.model.layout import Layout
 from paramserver.numerics.tables.keys import member_numbers
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT
+from paramserver.wire.records import TRACKED_KEY, Record
 from paramserver.worker.checkpoint.change import Plan, warn_not_reset
 from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
 from paramserver.worker.checkpoint.load import Loader
@@ -31,7 +33,7 @@ from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.checkpoint.shared_state import has_shared_state, read_with_shared_state
 from paramserver.worker.checkpoint.tables import SavedTable, spooled
 from paramserver.worker.cluster.catalogue import Catalogue, Description
-from paramserver.worker.cluster.companions import delete_companions
+from paramserver.worker.cluster.companions import delete_companions, delete_constants
 from paramserver.worker.device.arrays import array_of
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
 from paramserver.worker.tables.edits import POLL_S, RowEditor
@@ -42,7 +44,10 @@ log = logging.getLogger("paramserver")
 
 def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
     """Return the changed checkpoint. `initial` has the values of new and reset tensors."""
-    if saved.unfinished is not None:
+    resized = plan.spec.ranks != saved.spec.ranks
+    same_blocks = (plan.spec.tensors, plan.spec.block_bytes) == (saved.spec.tensors, saved.spec.block_bytes)
+    # The old number of workers may no longer be available, so the new workers finish a partly applied step.
+    if saved.unfinished is not None and not (resized and same_blocks and not plan.entry.reset):
         cause = f"model {saved.spec.name!r} was stopped in the middle of a step"
         raise FailedPrecondition(cause, "run the previous script for one more step, and then change the model")
     old = Layout(saved.spec)
@@ -70,10 +75,20 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
         step=step,
         weights=flats[0],
         slots=tuple(flats[1:]),
-        scalars=_scalars(plan, old, rows, new, ticks),
+        scalars=saved.scalars if saved.unfinished else _scalars(plan, old, rows, new, ticks),
+        records=_inherited(saved) if resized else saved.records,
         tables=tables,
         part_clocks=(ticks,) if ticks and tables else (),
     )
+
+
+def _inherited(saved: Checkpoint) -> tuple[Record, ...]:
+    """Return the records for another number of ranks, which all resume from the newest tracked state of rank 0."""
+    records = {one.key: one for one in saved.records if not one.rank}
+    if (tracked := records.get(TRACKED_KEY)) is None:
+        return tuple(records.values())
+    others = (one for key, one in records.items() if not key.startswith(TRACKED_KEY))
+    return (*others, replace(tracked, key=f"{TRACKED_KEY}/{saved.spec.ranks}"))
 
 
 def _scalars(plan: Plan, old: Layout, rows: Sequence[tuple[float, ...]], new: Layout, ticks: clocks.Clocks) -> Any:
@@ -175,6 +190,8 @@ async def apply_change(
     else:
         saved = await saver().run_model(found, None, lambda _done, _total: None)
     changed = await asyncio.to_thread(_rearranged, plan, saved, initial)
+    if changed.spec.ranks != found.spec.ranks:  # The new ranks repeat the collective calls that began their epoch.
+        await delete_constants(catalogue, found.spec.name, new_saver().lowest_version, force=True, kinds=[EPOCHS])
 
     async def open_(model: Description, epoch: int) -> Description:
         added = {

@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 
 from paramserver.common.names import composed
-from paramserver.model.companions import INTERNAL, Companion, companion, internal
+from paramserver.model.companions import INTERNAL, Companion, Internal, companion, internal
 from paramserver.model.spec import SMALL_MODEL_BYTES, Mode, NonFinite, Reduction, optimizer_fields, usual_block_bytes
 from paramserver.numerics.optimizers import Replace, sgd
 from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary
@@ -67,14 +67,19 @@ async def delete_companions(catalogue: Catalogue, model: Description, *, keep_ow
 
 
 async def delete_constants(
-    catalogue: Catalogue, owner: str, version: Callable[[Description], Awaitable[int]], *, force: bool
+    catalogue: Catalogue,
+    owner: str,
+    version: Callable[[Description], Awaitable[int]],
+    *,
+    force: bool,
+    kinds: Iterable[Internal] = INTERNAL,
 ) -> None:
     """Delete the owner's constant internal models, such as `NAME.buffers`. `version` returns a model's version.
 
     A user's own model may have such a name. A model is therefore deleted only if it has the optimizer that the adapters
     use for these models, and has never made a step. A model that a starting worker holds is kept, except with `force`.
     """
-    names = {composed(f"{owner}.{kind.suffix}"): kind for kind in INTERNAL if kind.constant}
+    names = {composed(f"{owner}.{kind.suffix}"): kind for kind in kinds if kind.constant}
     for one in await catalogue.models():
         if (kind := names.get(composed(one.name))) is not None:
             with contextlib.suppress(NotFound, FailedPrecondition):

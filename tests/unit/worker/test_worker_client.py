@@ -189,8 +189,8 @@ def test_open_without_initial_values_waits_for_another_client() -> None:
 
 
 def test_another_spec_under_the_same_name_is_a_mismatch() -> None:
-    """Reopening a model with another rank count or optimizer raises SpecMismatch with a hint to delete
-    the model.
+    """Reopening a model with another rank count or optimizer raises SpecMismatch with a hint to change or
+    delete the model.
     """
     cluster = FakeCluster()
     with client_of(cluster) as client:
@@ -198,9 +198,9 @@ def test_another_spec_under_the_same_name_is_a_mismatch() -> None:
         with pytest.raises(
             errors.SpecMismatch, match=r"another spec.*to start over: paramserver model delete .*--servers"
         ):
-            model_of(client, ranks=2)
-        with pytest.raises(errors.SpecMismatch):
             model_of(client, optimizer=paramserver.adam())
+        with pytest.raises(errors.SpecMismatch, match=r"Change\(ranks=2\)"):
+            model_of(client, ranks=2)
 
 
 def test_omitted_block_size_defaults_to_the_existing_model() -> None:

@@ -38,6 +38,7 @@ from paramserver.worker.adapters.pytorch.optimizer.state.server_state import Ser
 from paramserver.worker.adapters.pytorch.optimizer.state_dicts import STAMP
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.run_identity import DATA, RunIdentity
+from paramserver.worker.checkpoint.change import reject_ranks
 from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.environment import local_rank_from_environment, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition
@@ -97,6 +98,7 @@ class ParamServerStrategy(ParallelStrategy):
         if isinstance(mode := options.get("mode"), Asynchronous):
             hint = "Lightning's collective calls need all ranks at one step; use DistributedOptimizer in a plain loop"
             raise checks.unsupported(f"mode={mode}", hint)
+        reject_ranks(options.get("change"), "the Lightning strategy")
         self._name, self._timeout, self._options = name, timeout, options
         self._servers = servers
         self._rank, self._ranks = rank_from_environment(None, None)

@@ -39,6 +39,7 @@ from paramserver.worker.adapters.transformers.progress import TrainerProgress
 from paramserver.worker.adapters.versions import release
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.run_identity import DATA, RunIdentity
+from paramserver.worker.checkpoint.change import reject_ranks
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 log = logging.getLogger("paramserver")
@@ -114,6 +115,7 @@ class Trainer(transformers.Trainer):
         self._options = dict(optimizer_options or {})
         if reserved := sorted(self._options.keys() & {"max_grad_norm", "mode", "name", "rank", "ranks", "servers"}):
             raise InvalidArgument(f"optimizer_options contains {reserved[0]!r}, which the Trainer sets", "remove it")
+        reject_ranks(self._options.get("change"), "the Trainer")
         self.name = name or re.sub(r"[^A-Za-z0-9_.-]", "_", Path(args.output_dir).absolute().name)
         self._servers = servers
         self._distributed: DistributedOptimizer | None = None

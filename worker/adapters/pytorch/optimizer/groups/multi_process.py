@@ -43,6 +43,7 @@ from paramserver.worker.adapters.pytorch.optimizer.weights import frozen, loadin
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.run_identity import RunIdentity
+from paramserver.worker.checkpoint.change import reject_ranks
 from paramserver.worker.environment import RANK, RANKS, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.worker.push.gradients import Norms
@@ -164,6 +165,7 @@ class MultiProcess(Participant):
         clients, models = list[Client](), list[Model]()
         if "tables" in options or options.pop("initial_rows", None):
             raise InvalidArgument("a process group cannot train embedding tables", "make each process a rank")
+        reject_ranks(options.get("change"), "a process group")
 
         def connect() -> list[str]:
             connection = OptimizerClient(servers, timeout, self.settings.TIMEOUT_S)

@@ -55,6 +55,12 @@ class OptimizerState:
     def names(self) -> str:
         return ", ".join(self.objects) or "the random state"
 
+    @property
+    def of_one_rank(self) -> list[str]:
+        """The objects, such as generators, that could give all ranks the same data if they had the state of rank 0."""
+        sources = {name: one.target for name, one in self.objects.items() if one.is_source and not one.is_counters}
+        return [name for name, target in sources.items() if not (is_loader(target) or torch.is_tensor(target))]
+
     def devices(self) -> list[str]:
         """Return the distinct devices of the parameters, in parameter order."""
         return list(map(str, dict.fromkeys(one.device for group in self._groups for one in group["params"])))
@@ -81,16 +87,16 @@ class OptimizerState:
             "buffers": {name: self._weights.tensor(name) for name in changed},
         }
 
-    def load(self, state: Mapping[str, Any], *, sources: bool, buffers: bool) -> None:
+    def load(self, state: Mapping[str, Any], *, sources: bool, buffers: bool, resized: bool) -> None:
         """Restore the state that `capture` returned, skipping objects that are not tracked yet.
 
         `sources` selects whether to restore the sources of batches, such as data loaders. `buffers` selects whether to
-        restore the module's buffers.
+        restore the module's buffers. `resized` skips the objects in `of_one_rank`.
         """
         # Load a copy, because an object or a scheduler may keep and modify the values it gets.
         objects, groups = plain_data.copy((state["objects"], state.get("groups", ())))
         for name, value in objects.items():
-            one = self.objects.get(name)
+            one = None if resized and name in self.of_one_rank else self.objects.get(name)
             if one is not None and (sources or one.is_counters or not one.is_source):
                 one.set(State(value, state.get("kept", {}).get(name)))
         for group, values in zip(self._groups, groups, strict=False):

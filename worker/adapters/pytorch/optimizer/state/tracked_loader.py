@@ -11,6 +11,7 @@ import torch
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, Pass
 from paramserver.worker.adapters.pytorch.resume.objects import State
 from paramserver.worker.adapters.pytorch.resume.records import LoaderRecord
+from paramserver.worker.adapters.pytorch.resume.resizing import resized
 from paramserver.worker.adapters.pytorch.resume.workers import is_torchdata
 from paramserver.worker.errors import FailedPrecondition
 
@@ -31,6 +32,7 @@ class TrackedLoader(LoaderState):
         """Patch the loader so that its iterators call `fetch(self, batches)`, which must call `next`."""
         super().__init__(name, loader, brief=True)
         self._fetch = fetch
+        self._generators = self.sources.get()["random"]
         self.carries = False
         """Whether any step has accumulated gradients across the end of a pass."""
         self.counts_from_0 = False
@@ -53,6 +55,20 @@ class TrackedLoader(LoaderState):
         if state.values is not None:
             facts = state.values if "pass" in state.values else _converted(state.values)
             self.carries = facts["carries"]
+            super().set(State(None, facts))
+
+    def resize(self, before: int, ranks: int, rank: int) -> None:
+        """Convert the position that `set` has restored. Rank 0 stored it while the model had `before` ranks."""
+        if self._stored is not None:
+            self.setup["ranks"] = ranks
+            facts = resized(self, State(None, {"length": None, **self._stored.facts}), before, rank).facts
+            # With the generators of rank 0, all ranks of a loader without shards would draw the same batches.
+            facts["shuffling"]["random"] = self._generators
+            if facts["pass"]:
+                origin = facts["pass"]["origin"]
+                # A loader that seeks has stored only the current state of its samplers.
+                begun = origin if "shuffling" in self._stored.facts["pass"]["origin"] else facts
+                origin |= {"created": {}, "first": {}, "shuffling": begun["shuffling"] | {"random": self._generators}}
             super().set(State(None, facts))
 
     def _iterate(self) -> Pass:

@@ -27,7 +27,7 @@ import torch
 
 from paramserver.common.checksum import digest
 from paramserver.model.spec import Mode
-from paramserver.wire.records import STATE_BYTES_MAX, Record
+from paramserver.wire.records import STATE_BYTES_MAX, TRACKED_KEY, Record
 from paramserver.worker.adapters.pytorch.optimizer import collectives
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState
@@ -50,7 +50,7 @@ from paramserver.worker.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")
 
-KEY = "tracked"
+KEY = TRACKED_KEY
 _ONE_STEP = (
     "call track() first on the optimizer that steps last and at most once per iteration, and loop over its "
     "model.steps() or a tracked loader, or call begin_step()"
@@ -109,6 +109,8 @@ class Tracker:
         """
         self._resumed: dict[str, Any] | None = None
         """The restored record. It is kept until its step has been computed."""
+        self._old_ranks = 0
+        """The earlier number of ranks, if that record precedes a `Change(ranks=)`."""
         self._moves: dict[str, str] = {}
         """Maps each device that the module used before the restart to the device that it uses now."""
         self._style = LoopStyle.UNMARKED
@@ -173,6 +175,10 @@ class Tracker:
             _, index = self._steps.get_record(step, "", 0, self._timeout)
             newest = max((one for one in index if one.key == KEY), key=lambda one: one.step, default=None)
             return None if newest is None else self._get(step, newest.rank), own
+        if own is None and step and model.spec.history:
+            for one in self._steps.get_record(step, "", 0, self._timeout)[1]:
+                if one.key.startswith(f"{KEY}/"):
+                    own = self._steps.get_record(step, one.key, 0, self._timeout)[0]
         return own, own
 
     def _resumable(self, record: Record | None, own: Record | None) -> tuple[int, dict[str, Any]] | None:
@@ -192,6 +198,12 @@ class Tracker:
         if not step and not (state.get("followers") and state["objects"].keys() == self.state.objects.keys()):
             return None
         self.state.check_names(state, model.name)
+        self._old_ranks = int(record.key.partition("/")[2] or 0)
+        if self._old_ranks and not model.rank:
+            names = ", ".join(["the random state", *self.state.of_one_rank])
+            log.warning(
+                "model %r had %d ranks, so %s will start from the beginning", model.name, self._old_ranks, names
+            )
         if record is not own:
             mine = {} if own is None else self._decode(own.value)
             kept = {name: one for name, one in state["objects"].items() if not self.state.objects[name].is_source}
@@ -248,17 +260,20 @@ class Tracker:
             self._load(state, sources=True)
             if state["previous"] is not None:
                 self._load(self._decode(state["previous"]), sources=True)
+            for loader in self._loaders if self._old_ranks else ():
+                loader.resize(self._old_ranks, self.model.spec.ranks, self.model.rank or 0)
             self._restored = self._digest()
         self._previous = self._sources()
 
     def _load(self, state: Mapping[str, Any], *, sources: bool) -> None:
-        self.state.load(state, sources=sources, buffers=not self._current.computing)
+        options = {"sources": sources, "buffers": not self._current.computing, "resized": bool(self._old_ranks)}
+        self.state.load(state, **options)
         for follower in self.followers:
             if (part := follower.find(state)) is not None:
-                follower.state.load(part, sources=sources, buffers=not self._current.computing)
+                follower.state.load(part, **options)
         if sources:
             self._epoch = state["epoch"]
-        if state["random"] is not None:
+        if state["random"] is not None and not self._old_ranks:
             set_random_state(state["random"], self._moves)
 
     # --- the beginning of a step
