@@ -58,6 +58,7 @@ from paramserver.server.observe.metrics import Metrics
 from paramserver.server.observe.process import resident_bytes, version
 from paramserver.server.observe.steps import StepFigures
 from paramserver.server.observe.watchers import Watchers
+from paramserver.server.recovery import RecoveryMeter
 from paramserver.server.rpc.admin import ServerInfo, StatusSources
 from paramserver.server.rpc.admission import Admission
 from paramserver.server.rpc.calls import MethodHandlers
@@ -102,7 +103,10 @@ class Node:
         injection: Injection | None = None,
         sockets: SocketSecurity | None = None,
         tokens: Tokens | None = None,
+        *,
+        recovery: RecoveryMeter,
     ) -> None:
+        self._recovery = recovery
         sockets = sockets or SocketSecurity(None)
         self._certificates = sockets.certificates
         tokens = tokens or Tokens()
@@ -225,6 +229,7 @@ class Node:
                     alarms=self._alarm_lines,
                     gauges=self._gauges,
                     disk_full=self._writer.full,
+                    recovered_bytes=recovery.total,
                     add_page_fields=lambda status: self._contribution.add(status),
                 ),
             ),
@@ -275,6 +280,7 @@ class Node:
             await self._watchers.start()
         if self._certificates is not None:
             self._tasks.append(self._wall.follow(self._peer_addresses, self._open_channel))
+        self._recovery.starting = False
         await self._server.start()
         if not self._parts.waiting:
             self._transport.start()

@@ -31,6 +31,7 @@ from paramserver.server.disk import Disk, UnusableDirectory, filesystem_for
 from paramserver.server.fault_injection.control import Injection
 from paramserver.server.growth import Growth
 from paramserver.server.node import Node
+from paramserver.server.recovery import RecoveryMeter
 from paramserver.server.security import handshakes
 from paramserver.server.security.credentials import credentials
 from paramserver.server.security.gate import Gate
@@ -52,6 +53,8 @@ CALLS_MAX = 8192
 gRPC's limit, and nodes can always reach each other.
 """
 HELPERS = 6
+QUIET_START_S = 1.0
+"""If opening the data directory takes longer than this, the server responds to calls with its progress."""
 IDLE_MS = 600_000
 """A connection is closed after this long without a call."""
 
@@ -152,15 +155,25 @@ async def _serve(config: NodeConfig) -> int:
         raise CannotStart(str(error)) from None
     tokens = Tokens(trust_s=config.token_trust_ms / 1000)
     gate = Gate(tokens, secured=certificates is not None, tell=sockets.tell)
-    server = grpc.aio.server(options=arguments, maximum_concurrent_rpcs=CALLS_MAX, interceptors=(gate,))
+    recovery = RecoveryMeter(config.node)
+    server = grpc.aio.server(options=arguments, maximum_concurrent_rpcs=CALLS_MAX, interceptors=(recovery, gate))
     bind(server, config.bind, shown)
     injection = _injection(config)
     if injection is not None:
         injection.watch(loop)
-    disk = Disk.open(config, None if injection is None else injection.filesystem(filesystem_for(config)))
+    filesystem = filesystem_for(config) if injection is None else injection.filesystem(filesystem_for(config))
+    opening = loop.run_in_executor(None, Disk.open, config, recovery.around(filesystem))
+    await asyncio.wait([opening], timeout=QUIET_START_S)
+    if not opening.done():
+        await server.start()
+    try:
+        disk = await opening
+    except BaseException:
+        await server.stop(None)
+        raise
     give_back_free_memory()
     try:
-        node = Node(config, disk, server, transport_options, loop, injection, sockets, tokens)
+        node = Node(config, disk, server, transport_options, loop, injection, sockets, tokens, recovery=recovery)
         try:
             await node.start(stop)
             await node.serve(stop)

@@ -4417,6 +4417,7 @@ class NodeStatus(google.protobuf.message.Message):
     KERNELS_FIELD_NUMBER: builtins.int
     AWAITED_FIELD_NUMBER: builtins.int
     MEMORY_CAPACITY_FIELD_NUMBER: builtins.int
+    RECOVERED_BYTES_FIELD_NUMBER: builtins.int
     CAN_REBALANCE_FIELD_NUMBER: builtins.int
     PACE_FIELD_NUMBER: builtins.int
     SUSPENDED_FIELD_NUMBER: builtins.int
@@ -4440,6 +4441,8 @@ class NodeStatus(google.protobuf.message.Message):
     """"numpy", or the instruction set of the C extension. Older servers leave this empty."""
     memory_capacity: builtins.int
     """The memory in bytes that the machine and the server's cgroup allow, or 0 if it is unknown."""
+    recovered_bytes: builtins.int
+    """The bytes that this process has read or received to recover its replicas. Normal training does not change it."""
     can_rebalance: builtins.bool
     """Older servers report false."""
     @property
@@ -4507,12 +4510,13 @@ class NodeStatus(google.protobuf.message.Message):
         kernels: builtins.str = ...,
         awaited: collections.abc.Iterable[global___AwaitedRanks] | None = ...,
         memory_capacity: builtins.int = ...,
+        recovered_bytes: builtins.int = ...,
         can_rebalance: builtins.bool = ...,
         pace: global___NodePace | None = ...,
         suspended: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["pace", b"pace"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "recovered_bytes", b"recovered_bytes", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
 

@@ -7,6 +7,9 @@ from typing import NamedTuple
 
 from paramserver.v1 import paramserver_pb2 as pb
 
+RECOVERED_BYTES = "recovered_bytes"
+"""The `field` of the error that a starting server returns instead of its status. `version` then holds that count."""
+
 
 class AwaitedStep(NamedTuple):
     name: str

@@ -48,6 +48,7 @@ from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster, Discovery, WatchStreams
 from paramserver.worker.cluster.file_limit import check_descriptors
 from paramserver.worker.cluster.network import ClusterNetwork
+from paramserver.worker.cluster.recovery import RecoveryWatch
 from paramserver.worker.cluster.routing import Route, Routes
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.calls import SPAWN_HINT, Calls, forked_after_connecting
@@ -99,7 +100,8 @@ def connect(
             others. If None, the client reads `PARAMSERVER_SERVERS`, and `PARAMSERVER_SESSION` for `session_file`.
             `paramserver launch` sets both.
         name: The client's name in status output and errors. The default is the host name and process ID.
-        timeout: Seconds, for this call and as the default of later calls. The default is 30, and the maximum one day.
+        timeout: Seconds, for this call and as the default of later calls. The maximum is one day. If you pass none, a
+            call fails only after 30 s in which neither the call nor a recovery of the servers has progressed.
         session_file: A file that stores the session, so that a restarted program regains its rank immediately. Pass a
             path, or a function that maps the hexadecimal cluster ID to a path. If the cluster was recreated since the
             file was written, `connect` raises an error for a path, and starts a new session for a function. If None,
@@ -185,6 +187,7 @@ class Client(ClientLocks, ModelAdmin):
         self._servers = servers
         terminal.install()
         self._calls = Calls(timeout)
+        self._calls.recovery = RecoveryWatch(self._watched)
         self._lock = threading.Lock()
         self._models: list[Model] = []
         self._loads = set()
@@ -206,10 +209,17 @@ class Client(ClientLocks, ModelAdmin):
     # --- opening
 
     def _start_open(self, session_file: SessionPlace) -> Future[None]:
-        return self._calls.start(self._open(session_file), self.timeout + CLOSE_TIMEOUT_S, "connect")
+        budget = self._calls.budget(None, "connect")
+        if budget.renews:
+            return self._calls.start_step(self._open(session_file, budget), budget, "connect", str)
+        return self._calls.start(self._open(session_file, budget), self.timeout + CLOSE_TIMEOUT_S, "connect")
 
-    async def _open(self, session_file: SessionPlace) -> None:
-        budget = Budget(self.timeout, "connect")
+    def _watched(self) -> tuple[Network, Collection[str], Collection[int]]:
+        if not hasattr(self, "_cluster"):
+            return self._network, self._servers, (0,)
+        return self._network, list(self.nodes.values()), list(self._cluster.groups)
+
+    async def _open(self, session_file: SessionPlace, budget: Budget) -> None:
         if session_file is not None and not callable(session_file):
             await run_in_thread(partial(sessions.checked_place, session_file))
         try:
@@ -264,8 +274,8 @@ class Client(ClientLocks, ModelAdmin):
 
     @property
     def timeout(self) -> float:
-        """The default timeout of every call, in seconds. You can assign to it."""
-        return self._calls.timeout_s
+        """The default timeout of every call, in seconds. A value that you assign limits a call's total time."""
+        return float(self._calls.timeout_s)
 
     @timeout.setter
     def timeout(self, seconds: float) -> None:

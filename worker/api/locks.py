@@ -168,7 +168,7 @@ class _Lock:
         self._claim = None
         self._give_up(claim)
         with contextlib.suppress(Closed):
-            wait_s = min(claim.lease_s, CLOSE_TIMEOUT_S if lost else self._calls.timeout_s)
+            wait_s = min(claim.lease_s, CLOSE_TIMEOUT_S if lost else float(self._calls.timeout_s))
             return self._calls.start(claim.release(), wait_s, f"releasing lock {self.name!r}"), lost
         return None, lost
 

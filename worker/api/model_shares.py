@@ -78,5 +78,4 @@ class Shares:
         return f"storing the ranks' shared state in {self.model.name!r}"
 
     def _budget(self, timeout: float | None) -> Budget:
-        default = self._handle.calls.timeout_s if self._timeout is None else self._timeout
-        return Budget(default if timeout is None else timeout, self._what)
+        return self._handle.calls.budget(self._timeout if timeout is None else timeout, self._what)

@@ -533,10 +533,7 @@ class ModelSteps:
         return lambda: engine.begin(step, taken.kind, taken.gradient, target, empty, control=control)
 
     def _step_budget(self, timeout: float | None) -> Budget:
-        return Budget(
-            self._handle.calls.timeout_s if timeout is None else timeout,
-            f"step {self._handle.engine.step} of {self._handle.name!r}",
-        )
+        return self._handle.calls.budget(timeout, f"step {self._handle.engine.step} of {self._handle.name!r}")
 
     def _ready(self, step: int | None) -> int:
         """Return the step that may be pushed now. Raises FailedPrecondition if the handle cannot push."""

@@ -18,7 +18,7 @@ from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.within import within
 from paramserver.worker.errors import Closed, Forked
 from paramserver.worker.transport.refusals import to_error
-from paramserver.worker.transport.retry import Budget
+from paramserver.worker.transport.retry import Budget, Recovery
 
 T = TypeVar("T")
 
@@ -47,6 +47,7 @@ class Calls:
             if (other := reference()) and not other.closed and not other.own_process:
                 raise Forked("this process was forked while a client was open, so it cannot connect", SPAWN_HINT)
         self.timeout_s = timeout_s
+        self.recovery: Recovery | None = None
         self.thread = LoopThread("paramserver-client")
         self.closed: bool = False
         self._pid = os.getpid()
@@ -73,6 +74,12 @@ class Calls:
             interpreter_exit.block_if_exiting()
             raise Closed("the client is closed", "connect() again")
 
+    def budget(self, timeout_s: float | None, what: str) -> Budget:
+        """Return the deadline of a call. If `timeout_s` is None, the client's timeout applies."""
+        budget = Budget(self.timeout_s if timeout_s is None else timeout_s, what)
+        budget.recovery = self.recovery
+        return budget
+
     def start(
         self, work: Coroutine[Any, Any, T], timeout_s: float | None, what: str, why: Callable[[], str] = lambda: ""
     ) -> Future[T]:
@@ -81,7 +88,7 @@ class Calls:
         The error message includes `what`, the name of the call, and `why()`, the cause of the delay.
         """
         try:
-            budget = Budget(self.timeout_s if timeout_s is None else timeout_s, what)
+            budget = self.budget(timeout_s, what)
         except BaseException:
             work.close()
             raise

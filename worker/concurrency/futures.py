@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.event_loop import LoopTask, outcome
 from paramserver.worker.errors import Cancelled, FailedPrecondition, ParameterServerError
-from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Budget
+from paramserver.worker.transport.retry import Budget
 
 T = TypeVar("T")
 
@@ -56,10 +56,14 @@ class Future(Generic[T]):
         self._check()
         if not self._job.done():
             self._refuse_in_callbacks()
-        own_s = min(self._budget.remaining_s + GRACE_S, TIMEOUT_S_MAX)
-        budget = Budget(own_s if timeout is None else timeout, self._what)
+        budget = self._budget if timeout is None else Budget(timeout, self._what)
         try:
-            return outcome(self._job, budget.remaining_s)
+            while True:
+                try:
+                    return outcome(self._job, budget.remaining_s + (GRACE_S if timeout is None else 0))
+                except TimeoutError:
+                    if budget.expired or self._job.done():  # Otherwise, progress has moved the deadline.
+                        raise
         except concurrent.futures.CancelledError:
             interpreter_exit.block_if_exiting()
             raise Cancelled(f"{self._what} was cancelled", "the client was closed while it ran") from None

@@ -3,18 +3,32 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Hashable
 from typing import Any, TypeVar
 
-from paramserver.worker.transport.retry import Budget
+from paramserver.worker.transport.retry import TRANSFERRED, Budget
 
 T = TypeVar("T")
 
 
 async def within(budget: Budget, work: Coroutine[Any, Any, T], why: Callable[[], str]) -> T:
     """Return the result of `work`. If `budget` expires first, raise DeadlineExceeded with `why()` as the cause."""
+    loop, blocks = asyncio.get_running_loop(), set[Hashable]()
+    TRANSFERRED.set(blocks)
+
+    def look() -> None:
+        nonlocal timer
+        if budget.continues(len(blocks), why):
+            timer = loop.call_later(budget.pause_s, look)
+        else:
+            limit.reschedule(loop.time())
+
+    timer = loop.call_later(budget.pause_s, look) if budget.renews else None
     try:
-        async with asyncio.timeout(budget.remaining_s):
+        async with asyncio.timeout(None if budget.renews else budget.remaining_s) as limit:
             return await work
     except TimeoutError:
         raise budget.exceeded(why()) from None
+    finally:
+        if timer is not None:
+            timer.cancel()

@@ -39,7 +39,7 @@ from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error, transient
-from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Backoff, BackoffOptions
+from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Backoff, BackoffOptions, note_transfer
 from paramserver.worker.types.consistency import ANY, Consistency
 
 ATTEMPT_TIMEOUT_S = 5.0
@@ -314,6 +314,7 @@ class Puller:
                     outstanding -= arrived
                     self._replicas.count_arrived(address, arrived)
                     self._arrived(arrived)
+                    note_transfer((frame.block, want.part))
         finally:
             self._replicas.count_arrived(address, outstanding)
 

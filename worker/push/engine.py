@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, TypeVar
@@ -53,7 +53,7 @@ from paramserver.worker.tables.lanes import LaneRowReader
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error
-from paramserver.worker.transport.retry import Budget
+from paramserver.worker.transport.retry import TRANSFERRED, Budget
 from paramserver.worker.types.consistency import ANY, NEWEST, Consistency
 
 T = TypeVar("T")
@@ -92,6 +92,7 @@ class StepInFlight:
     ready: set[int] | None = None
     local: LocalStep | None = None
     waiters: int = 0
+    pulled: set[Hashable] = field(default_factory=set)
     version: int = field(init=False)
 
     def __post_init__(self) -> None:
@@ -100,6 +101,10 @@ class StepInFlight:
     @property
     def unacknowledged(self) -> tuple[int, ...]:
         return tuple(block for part in self.parts.values() for block in part.unacknowledged)
+
+    @property
+    def progress(self) -> int:
+        return len(self.pulled) + sum(part.progress for part in self.parts.values())
 
     @property
     def duplicates(self) -> int:
@@ -408,7 +413,10 @@ class Engine:
         for pusher in self._pushers.values():
             pusher.resume()
         try:
-            done, _ = await asyncio.wait([flight.done], timeout=budget.remaining_s)
+            while True:
+                done, _ = await asyncio.wait([flight.done], timeout=budget.pause_s)
+                if done or not budget.continues(flight.progress, self.why):
+                    break
         finally:
             flight.waiters -= 1
             if not flight.waiters and not flight.done.done():
@@ -470,6 +478,7 @@ class Engine:
 
     async def _fetch_nearby(self, flight: StepInFlight, group: int, tensors: Target) -> None:
         part = flight.parts[group]
+        TRANSFERRED.set(flight.pulled)
         # Ignore errors here. The blocks then remain missing, so `_fetch` pulls them again and reports any error.
         with contextlib.suppress(ParameterServerError):
             await self._puller.pull(PullTarget(version=flight.version), tensors.flat, part.without_weights)
@@ -537,6 +546,7 @@ class Engine:
     async def _fetch(self, flight: StepInFlight, missing: Collection[int] | None) -> None:
         """Pull the `missing` blocks, which were acknowledged without weights. If `missing` is None, pull all blocks."""
         tensors = flight.tensors
+        TRANSFERRED.set(flight.pulled)
         try:
             if flight.local is not None and missing is not None:
                 missing = await flight.local.restore(missing)

@@ -103,6 +103,7 @@ class GroupStep:
         """The number of blocks that the servers had already updated when this push arrived."""
         self._cursor = 0
         """The position in `_blocks` of the next block to send."""
+        self._furthest = 0
         self._control = control or StepControl(layout)
         self._released: tuple[int, float] | None = None
         """The (view, norm) of the last RELEASE frame that the current stream sent. A leader may hold gradient sums
@@ -113,7 +114,13 @@ class GroupStep:
 
     def rewind(self) -> None:
         """Restart at the lowest unacknowledged block. Call this for a new stream or after a RESEND response."""
+        self._furthest = max(self._furthest, self._cursor)
         self._cursor, self._released = 0, None
+
+    @property
+    def progress(self) -> int:
+        """A number that grows when a block is first sent, and when it is acknowledged."""
+        return max(self._furthest, self._cursor) + len(self._blocks) - len(self._unacknowledged)
 
     @property
     def release_due(self) -> bool:

@@ -40,7 +40,7 @@ from paramserver.worker.tables.lookup import RowReader
 from paramserver.worker.tables.missing_rows import check_rows_loaded
 from paramserver.worker.transport.network import Network, PushMethod
 from paramserver.worker.transport.refusals import LeaseGone, to_error
-from paramserver.worker.transport.retry import Backoff, BackoffOptions
+from paramserver.worker.transport.retry import Backoff, BackoffOptions, note_transfer
 
 Initial: TypeAlias = "Mapping[str, Any] | Callable[[], Mapping[str, Any]]"
 """Values by tensor name, or a function that returns them. The function is called only if this client must send them."""
@@ -280,6 +280,11 @@ class Sender:
         here = below(shard.numbers, blocks.stop)[len(below(shard.numbers, blocks.start)) :]
         if not here:
             return
+
+        def acknowledged(block: int) -> None:
+            note_transfer(("stored", block, self._part))
+            self._told(4 * layout.block_elements(block))
+
         ahead = self._pushers.get(shard.group)
         pusher = ahead or self._pusher(network, routes, shard.group)
         pusher.submit(
@@ -292,7 +297,7 @@ class Sender:
                 weights=None,
                 part=self._part,
                 scalars=self._scalars,
-                acknowledged=lambda block: self._told(4 * layout.block_elements(block)),
+                acknowledged=acknowledged,
             )
         )
         if ahead is None:

@@ -20,6 +20,7 @@ from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.cluster.catalogue import Description, ShardLocation
 from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.shares.share import Share
+from paramserver.worker.transport.retry import DefaultTimeout
 
 log = logging.getLogger("paramserver")
 
@@ -37,9 +38,8 @@ class Connections:
         """
         self.group = group
         self._client, self._owned = servers if isinstance(servers, Client) else None, False
-        self._addresses, self._cluster, self.timeout_s = group.decide(
-            lambda: (list(self.client.nodes.values()), self.client.cluster, self.client.timeout)
-        )
+        self._addresses, self._cluster, seconds, default = group.decide(lambda: _settings(self.client))
+        self.timeout_s = DefaultTimeout(seconds) if default else seconds
         self._reachable = {0: True}
 
     @property
@@ -82,6 +82,11 @@ class Connections:
     def close(self) -> None:
         if self._owned:
             self.client.close()
+
+
+def _settings(client: Client) -> tuple[list[str], str, float, bool]:
+    default = isinstance(client._calls.timeout_s, DefaultTimeout)
+    return list(client.nodes.values()), client.cluster, client.timeout, default
 
 
 def _plain(model: Description) -> dict[str, Any]:

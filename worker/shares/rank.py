@@ -142,6 +142,7 @@ class SharedRank:
             self._work = self._task(run())
 
         if self._engine is not None:
+            budget.recovery = self._connections.client._calls.recovery
             self._connections.client._calls.thread.call_soon(begin)
 
     def _task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:

@@ -13,37 +13,102 @@ the servers.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
+from contextvars import ContextVar
 from dataclasses import dataclass
+from typing import Protocol
 
 from paramserver.worker.errors import DeadlineExceeded, InvalidArgument
+
+log = logging.getLogger("paramserver")
 
 JITTER = random.Random()
 """A private generator, so that retries do not change the random numbers that a training script draws."""
 os.register_at_fork(after_in_child=JITTER.seed)
 
-TIMEOUT_S = 30.0
+
+class DefaultTimeout(float):
+    """A timeout that the user did not choose. It limits the time without progress, and not the total time."""
+
+
+TIMEOUT_S = DefaultTimeout(30.0)
 """The default timeout of a call."""
 TIMEOUT_S_MAX = 86_400.0
 """A longer timeout is rejected as a mistake. To wait longer, repeat the call in a loop."""
 CLOSE_TIMEOUT_S = 2.0
 """How long closing a client waits for the cluster to release its ranks. After that, their leases simply expire."""
+LOOK_S, LOOKS_TO_LOG, LOOKS_BETWEEN_LOGS = 3.0, 3, 10
+"""How often a waiting call checks for progress, and after how many checks it first logs and logs again."""
+
+TRANSFERRED: ContextVar[set[Hashable]] = ContextVar("transferred")
+"""The blocks that the current call has transferred. A repeated transfer does not count as progress."""
+
+
+def note_transfer(block: Hashable) -> None:
+    TRANSFERRED.get(set()).add(block)
+
+
+class Recovery(Protocol):
+    """The time at which a recovery of the servers last progressed, and a description of that progress."""
+
+    progress_s: float
+    text: str
+
+    def ask(self, interval_s: float) -> None:
+        """Query the servers in the background, at most once per interval."""
 
 
 class Budget:
-    """The deadline of one API call, on the monotonic clock."""
+    """The deadline of one API call, on the monotonic clock. Progress renews a `DefaultTimeout`."""
 
-    __slots__ = ("_clock", "_deadline_s", "_what", "timeout_s")
+    __slots__ = ("_began_s", "_clock", "_done", "_log_s", "_progress_s", "_what", "recovery", "renews", "timeout_s")
 
     def __init__(self, timeout_s: float, what: str, clock: Callable[[], float] = time.monotonic) -> None:
         check_timeout(timeout_s, what)
         self.timeout_s = timeout_s
         self._what = what
         self._clock = clock
-        self._deadline_s = clock() + timeout_s
+        self.renews = isinstance(timeout_s, DefaultTimeout)
+        self.recovery: Recovery | None = None
+        self._began_s = self._progress_s = self._log_s = clock()
+        self._done = 0
+
+    @property
+    def _deadline_s(self) -> float:
+        if self.renews and self.recovery is not None:
+            return max(self._progress_s, self.recovery.progress_s) + self.timeout_s
+        return self._progress_s + self.timeout_s
+
+    @property
+    def _interval_s(self) -> float:
+        return min(LOOK_S, self.timeout_s / 10)
+
+    @property
+    def pause_s(self) -> float:
+        """How long to wait before calling `continues`."""
+        return self.part(self._interval_s) if self.renews else self.remaining_s
+
+    def continues(self, done: int, why: Callable[[], str]) -> bool:
+        """Check for progress, and return whether to keep waiting. `done` counts the call's own finished work."""
+        if not self.renews:
+            return False
+        now_s, text = self._clock(), ""
+        waited_s = now_s - self._began_s
+        if done != self._done:
+            self._done, self._progress_s = done, now_s
+            text = f"slow, but progressing: {why() or 'transferring blocks'}" if waited_s >= self.timeout_s else ""
+        elif self.recovery is not None:
+            self.recovery.ask(self._interval_s)
+            if now_s - self.recovery.progress_s < 2 * self._interval_s:
+                text = f"waiting for the servers to recover: {self.recovery.text}"
+        if text and now_s >= self._log_s and waited_s >= LOOKS_TO_LOG * self._interval_s:
+            self._log_s = now_s + LOOKS_BETWEEN_LOGS * self._interval_s
+            log.warning("after %.0f s, %s is %s", waited_s, self._what, text)
+        return not self.expired
 
     @property
     def remaining_s(self) -> float:
@@ -58,7 +123,8 @@ class Budget:
         return min(longest_s, self.remaining_s)
 
     def exceeded(self, why: str = "") -> DeadlineExceeded:
-        return DeadlineExceeded(f"{self._what} was not done within {self.timeout_s:g} s", _HINT, why=why)
+        since = " of its last progress" * (self._deadline_s > self._began_s + self.timeout_s)
+        return DeadlineExceeded(f"{self._what} was not done within {self.timeout_s:g} s{since}", _HINT, why=why)
 
     def check(self, why: str = "") -> None:
         """Raise DeadlineExceeded once the budget is used up."""

@@ -60,6 +60,7 @@ class StatusSources:
     gauges: Callable[[], Mapping[str, float]] = dict
     disk_full: Callable[[], bool] = lambda: False
     pace: Callable[[], pb.NodePace | None] = lambda: None
+    recovered_bytes: Callable[[], int] = int
     add_page_fields: Callable[[pb.NodeStatus], None] = lambda _: None
     """Adds the monitoring page's extra fields to a status, if the request asks for them."""
 
@@ -139,6 +140,7 @@ class AdminService:
             protocol=me.protocol,
             memory_capacity=me.memory_capacity,
             can_rebalance=True,
+            recovered_bytes=self._sources.recovered_bytes(),
             pace=self._sources.pace(),
             suspended=[leader.group for leader in self._leaders() if leader.suspended],
         )

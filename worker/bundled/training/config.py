@@ -26,6 +26,7 @@ from paramserver.worker.bundled.data.dataset import Dataset
 from paramserver.worker.bundled.training.mixed import Mixed
 from paramserver.worker.bundled.training.network import NETWORKS, NeuralNetwork, build
 from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.transport.retry import TIMEOUT_S
 
 PRECISIONS = ("fp32", "mixed")
 MODES = {"bsp": Mode.FIXED, "asp": Mode.ASP, "ssp": Mode.SSP}
@@ -89,7 +90,7 @@ class TrainConfig:
     """The session file. None selects a file for this cluster, model and rank in the user's state directory."""
     evaluate_every: int | None = None
     """The number of steps between evaluations. None means one epoch, but at least EVALUATE_EVERY_MIN steps."""
-    connect_timeout_s: float = 30.0
+    connect_timeout_s: float = TIMEOUT_S
     patience_s: float = 3600.0
     """How long to wait without progress before the run ends with DeadlineExceeded."""
 

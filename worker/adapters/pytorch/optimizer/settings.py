@@ -19,8 +19,9 @@ from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
+from paramserver.worker.transport.retry import DefaultTimeout
 
-RESTART_TIMEOUT_S = 600.0
+RESTART_TIMEOUT_S = DefaultTimeout(600.0)
 """The default timeout for a `torch.optim` optimizer. It is long because a step may wait for a worker to restart."""
 
 

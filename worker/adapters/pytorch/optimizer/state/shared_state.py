@@ -218,13 +218,13 @@ class SharedState:
         Ranks whose states differ in size create different stores. Without the check, they would wait for each other
         until the timeout.
         """
-        deadline = time.monotonic() + (self._client.timeout if self._timeout is None else self._timeout)
+        budget = self._client._calls.budget(self._timeout, "storing the ranks' shared state")
         while True:
             try:
                 with self.explaining():
                     return shares.wait(_LOOK_S)
             except DeadlineExceeded:
-                if time.monotonic() > deadline:
+                if budget.expired:
                     raise
             own = self._store
             rivals = own is not None and any(one.first == own.first and one != own for one in self._stores())

@@ -87,9 +87,9 @@ def replace_once(client: Client, model: Model, load: Callable[[], Description], 
     loader = min(held, default=model.rank) if model.spec.mode is Mode.ELASTIC else 0
     if described.model == current.model and model.rank == loader:
         described = load()
-    deadline = time.monotonic() + (client.timeout if timeout is None else timeout)
+    budget = client._calls.budget(timeout, "loading weights")
     while described.model == current.model:
-        if time.monotonic() > deadline:
+        if budget.expired:
             raise different(
                 f"rank {model.rank} changed its parameters before the first step, but rank {loader} did not"
             )

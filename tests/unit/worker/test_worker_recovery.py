@@ -1,0 +1,65 @@
+"""What renews a default timeout, and what does not."""
+
+import pytest
+
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.cluster.recovery import RecoveryWatch
+from paramserver.worker.transport.retry import TIMEOUT_S, Budget
+
+
+def node(recovered=0, **replica):
+    return pb.NodeStatus(node=1, recovered_bytes=recovered, groups=[pb.GroupState(group=0, **replica)])
+
+
+def leader(applied, last):
+    return node(role="leader", serving=True, applied_index=applied, last_index=last, flushed_index=last)
+
+
+def waited_s(statuses, timeout=TIMEOUT_S, done=lambda _: 0):
+    """Return when a call gives up, or None if it still waits after ten minutes."""
+    now_s = 0
+    watch, budget = RecoveryWatch(None, lambda: now_s), Budget(timeout, "step", lambda: now_s)
+    watch.ask = lambda _: watch.compare(dict(zip("abc", statuses(now_s), strict=False)), [0])
+    budget.recovery = watch
+    for _ in range(200):
+        now_s += budget.pause_s
+        if not budget.continues(done(now_s := int(now_s)), str):
+            return now_s
+    return None
+
+
+PROGRESS = {
+    "reading its log": lambda t: [pb.NodeStatus(recovered_bytes=t)],
+    "loading snapshots": lambda t: [node(t)],
+    "a is catching up": lambda t: [node(applied_index=t)],
+    "b is catching up": lambda t: [leader(5, 9000), node(flushed_index=t)],
+}
+NO_PROGRESS = {
+    "no response": lambda t: [],
+    "a hung start": lambda t: [pb.NodeStatus(recovered_bytes=7)],
+    "another job and a slow follower": lambda t: [leader(t, t + 9), node(t, flushed_index=t)],
+    "elections": lambda t: [node(term=t, flushed_index=t, applied_index=t)],
+    "a leader without a quorum": lambda t: [leader(5, 9 + t)],
+}
+
+
+@pytest.mark.parametrize("case", PROGRESS)
+def test_a_recovery_renews_only_the_default_timeout(case, caplog):
+    assert waited_s(PROGRESS[case]) is None
+    assert case in caplog.text
+    assert waited_s(lambda t: PROGRESS[case](min(t, 90))) == 120
+    assert waited_s(PROGRESS[case], 30.0) == 30
+
+
+@pytest.mark.parametrize("case", NO_PROGRESS)
+def test_the_default_timeout_expires_without_a_recovery(case):
+    assert waited_s(NO_PROGRESS[case]) == 30
+
+
+def test_a_server_that_crashes_during_every_start_ends_the_wait():
+    assert waited_s(lambda t: [pb.NodeStatus(recovered_bytes=t % 30)]) == 147
+
+
+def test_the_blocks_of_a_step_renew_the_default_timeout(caplog):
+    assert waited_s(lambda _: [], done=lambda t: min(t, 90)) == 120
+    assert "slow, but progressing" in caplog.text
