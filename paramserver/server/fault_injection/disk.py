@@ -87,10 +87,10 @@ class FaultyFile:
     def size(self) -> int:
         return self._file.size()
 
-    def preallocate(self, length: int) -> None:
+    def preallocate(self, length: int, *, fill: bool = True) -> None:
         self._faults.before_write()
         self._grow_to(length)
-        self._file.preallocate(length)
+        self._file.preallocate(length, fill=fill)
 
     def datasync(self) -> None:
         self._faults.before_sync(self._path)
@@ -141,6 +141,9 @@ class FaultyFileSystem:
             return 0
         volume = self._faults.volume
         return volume.free_bytes() if volume.capacity_bytes else self._filesystem.free_bytes(path)
+
+    def tree_bytes(self, path: str) -> int:
+        return self._filesystem.tree_bytes(path)
 
     def boot_id(self) -> str:
         return self._filesystem.boot_id()
