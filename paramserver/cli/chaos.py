@@ -10,8 +10,9 @@ import textwrap
 from typing import TYPE_CHECKING
 
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
-from paramserver.lab.chaos.figures import distribution
+from paramserver.lab.chaos import overview
 from paramserver.lab.chaos.table import network_lines
+from paramserver.lab.chaos.targets import TARGETS, by_target
 
 if TYPE_CHECKING:
     from paramserver.lab.chaos.result import ChaosResult, FaultResult
@@ -22,6 +23,7 @@ import shlex
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -50,6 +52,19 @@ NETWORK = Flag("--network", "how partitions and rate limits are injected: namesp
                flags.choice("auto", "namespaces", "proxies"), "auto", "NAME")  # fmt: skip
 KEEP = Flag("--keep", "keep logs and server data even if all checks pass")
 JSON = Flag("--json", "print the result as one JSON object, and progress to standard error")
+SIZES = (
+    Flag("--model-mb", "also train a model with this many MB of weights, with AdamW and without a pause",
+         flags.integer(0, 100_000), None, "MB"),
+    Flag("--table-mb", "also train a full embedding table of this size", flags.integer(0, 100_000), None, "MB"),
+    Flag("--groups", "number of data groups (default one per server)", flags.integer(1, 256), None, "N"),
+    Flag("--disk-mb-per-s", "write rate of each server's disk; further servers get the last rate, and 0 is unlimited",
+         lambda text: tuple(map(flags.number(0, 100_000), text.split(","))), None, "RATE,..."),
+    Flag("--disk-mb", "capacity of each server's disk", flags.integer(0, 10**7), None, "MB"),
+)  # fmt: skip
+KINDS_HELP = "\nkinds of faults:\n" + "".join(
+    textwrap.fill(f"  {target}: {', '.join(kinds.split())}", 78, subsequent_indent="    ") + "\n"
+    for target, kinds in TARGETS.items()
+)
 
 
 # The summary for a terminal has one row per kind of fault, and its table fits in 80 columns. Files and pipes get the
@@ -65,17 +80,22 @@ def lines(result: ChaosResult) -> list[str]:
     verdict = f"{failed} check{'s' * (failed != 1)} failed" if failed else "Nothing was lost"
     out = [
         f"{verdict}: {summary.faults} fault{'s' * (summary.faults != 1)} in {result.seconds:.0f} s.",
+        *[overview.INCOMPLETE] * result.incomplete,
         f"  updates lost: {summary.lost}",
         f"  updates applied twice: {summary.duplicated}",
         f"  stale reads: {summary.stale_reads}",
         f"  faults that changed the weights: {summary.not_identical}",
         f"  faults after which training did not resume: {summary.hangs}",
+        *(f"  {label}: {value}" for label, value in overview.replication(result).items()),
+        "Most expensive faults:",
+        *(f"  {escape(line)}" for line in overview.most_expensive(result)),
         "",
     ]
-    kinds: dict[str, list[FaultResult]] = {}
-    for one in result.faults:
-        kinds.setdefault(one.kind, []).append(one)
-    out += listing(HEAD, [_row(kind, some) for kind, some in kinds.items()])
+    rows: list[tuple[str, ...]] = []
+    for target, kinds in by_target(one.kind for one in result.faults).items():
+        rows.append((target, "", "", "", ""))
+        rows += [_row(kind, [one for one in result.faults if one.kind == kind]) for kind in kinds]
+    out += listing(HEAD, rows)
     out += [part for line in network_lines(result) for part in textwrap.wrap(escape(line, None), 80)]
     out += [f"not run: {escape(kind)}: {escape(why, SENTENCE_MAX)}" for kind, why in result.skipped.items()]
     out += [f"failed: {escape(problem, SENTENCE_MAX)}" for problem in result.problems]
@@ -85,12 +105,12 @@ def lines(result: ChaosResult) -> list[str]:
 def _row(kind: str, some: list[FaultResult]) -> tuple[str, ...]:
     """Return the table row for one kind of fault. The stall times leave out faults with an inconclusive result."""
     valid = [one for one in some if one.valid]
-    stalls = distribution(one.stall_ms for one in valid if one.stall_ms is not None)
+    stalls = overview.stalls(one.stall_ms for one in valid)
     if any(one.lost or one.duplicated or one.stale_reads or one.hang or not one.bit_identical for one in valid):
         found = "FAILED"
     else:
         found = "inconclusive" if len(valid) < len(some) else "passed"
-    return escape(kind), str(len(some)), _ms(stalls.p50), _ms(stalls.max), found
+    return f"  {escape(kind)}", str(len(some)), _ms(stalls.p50), _ms(stalls.max), found
 
 
 def _ms(value: float | None) -> str:
@@ -127,7 +147,7 @@ def _plan(values: flags.Values, problems: list[str]) -> FaultPlan | None:
     try:
         plan = load(Path(values["plan"])) if values["plan"] else SUITES[values["suite"]]
         kinds = [kind.strip() for kind in (values["kinds"] or "").split(",") if kind.strip()]
-        plan = narrowed(plan, kinds, values["repetitions"])
+        plan = replace(narrowed(plan, kinds, values["repetitions"]), **values.set_ones(flag.key for flag in SIZES))
         away = skipped(plan)
         if len(away) == len(plan.faults):
             raise PlanError([f"{kind} cannot run: {why}" for kind, why in away.items()])
@@ -178,7 +198,7 @@ def _chaos(values: flags.Values, mode: str) -> int:
     print(shown, file=stream, flush=True)
     _close(result)
     if values["json"]:
-        print(json.dumps(to_json(result.summary)), flush=True)
+        print(json.dumps(to_json(result.summary) | {"incomplete": result.incomplete}), flush=True)
     if out is not None:
         # Write the files last, so that the user still sees the result if the disk is full.
         with paths.writing(out):
@@ -187,6 +207,8 @@ def _chaos(values: flags.Values, mode: str) -> int:
             missing = write(result, out / "chaos.html")
         if missing:
             print(missing, file=sys.stderr)
+    if result.incomplete:
+        raise KeyboardInterrupt
     return codes.OK if result.passed else codes.CHECK_FAILED
 
 
@@ -199,7 +221,7 @@ def _network(values: flags.Values, plan: FaultPlan) -> str:
     if values["network"] == "namespaces":
         raise CommandError(
             "--network namespaces: no fault of this plan can run on network namespaces",
-            "add a partition or rate_limit, and do not set `together` or `links` in the plan",
+            "add a partition or rate_limit, and do not limit the disks or set `together` or `links` in the plan",
         )
     return ""
 
@@ -238,7 +260,7 @@ def _hosts(network: str, nodes: int, tell: Callable[[str], None]) -> Iterator[Ho
 
 
 def _close(result: ChaosResult) -> None:
-    if not result.passed:
+    if result.problems:
         print(f"{len(result.problems)} checks failed", file=sys.stderr)
     if result.kept:
         print(f"logs and server data: {escape(result.kept, None)}", file=sys.stderr, flush=True)
@@ -249,9 +271,10 @@ def _close(result: ChaosResult) -> None:
 def _replay(values: flags.Values, mode: str, network: str) -> str:
     """Return the command line that repeats this run."""
     words = ["paramserver", "chaos", mode]
-    for name in ("suite", "plan", "kinds", "repetitions", "minutes", "protocol"):
+    for name in ("suite", "plan", "kinds", "repetitions", "minutes", "protocol", *(flag.key for flag in SIZES)):
         if name in values.given:
-            words += [f"--{name}", str(values[name])]
+            value = ",".join(f"{rate:g}" for rate in values[name]) if name == "disk_mb_per_s" else str(values[name])
+            words += [f"--{name.replace('_', '-')}", value]
     if network:
         words += ["--network", network]
     return shlex.join([*words, "--seed", str(values["seed"])])
@@ -265,11 +288,11 @@ RUN = Verb(
     "stale reads, and whether the weights are bit-identical to a run without faults.",
     "examples:\n  paramserver chaos run --suite quick --json\n  paramserver chaos run --kinds "
     "kill_leader,pause_leader --repetitions 10 --seed 7 --out results\n\nExits with 1 after a lost or duplicated "
-    "update, a stale read, differing weights, a hang, or an inconclusive fault.\n",
+    "update, a stale read, differing weights, a hang, or an inconclusive fault.\n" + KINDS_HELP,
     (
         Flag("--suite", "a built-in plan: slice (45 s), quick (a few minutes) or full (more than 500 faults)",
              flags.choice(*SUITE_NAMES), "quick", "NAME"),
-        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, NETWORK, OUT, KEEP, JSON,
+        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, *SIZES, NETWORK, OUT, KEEP, JSON,
     ),
     "chaos run",
     _run,
@@ -279,11 +302,11 @@ SOAK = Verb(
     "Inject a mix of faults into one cluster for a given time, and check the servers for memory and file descriptor "
     "leaks.",
     "example:\n  paramserver chaos soak --minutes 30 --json --out soak\n\nExits with 1 if a check of `chaos run` "
-    "fails or a leak is found.\n",
+    "fails or a leak is found.\n" + KINDS_HELP,
     (
         Flag("--minutes", "duration of the run", flags.number(0.1, 100_000), 30.0, "N"),
         Flag("--suite", "a built-in plan", flags.choice(*SUITE_NAMES), "soak", "NAME"),
-        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, OUT, KEEP, JSON,
+        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, *SIZES, OUT, KEEP, JSON,
     ),
     "chaos soak",
     _soak,

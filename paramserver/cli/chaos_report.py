@@ -1,50 +1,75 @@
-"""Implements `paramserver chaos report`, which converts the JSON result of a chaos run into one HTML page.
+"""Implements `paramserver chaos report`, which converts the JSON results of chaos runs into one HTML page.
 
-This module handles the two files and their errors. `paramserver.lab.chaos` parses the result and renders the page.
+This module handles the files and their errors. `paramserver.lab.chaos` parses the result and renders the page.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import sys
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from paramserver.cli import codes, flags, paths
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 
+if TYPE_CHECKING:
+    from paramserver.lab.chaos.result import ChaosResult
+
 DESCRIPTION = (
     "Render the result of `paramserver chaos run` as one HTML file, with tables and charts of throughput and stalls. "
-    "The charts need matplotlib: pip install 'paramserver[lab]'."
+    "Several results are compared side by side. The charts need matplotlib: pip install 'paramserver[lab]'."
 )
-EPILOG = "example:\n  paramserver chaos report results/chaos.json --html report.html\n"
+EPILOG = (
+    "examples:\n  paramserver chaos report results/chaos.json --html report.html\n"
+    "  paramserver chaos report raft/chaos.json paxos/chaos.json --html both.html\n"
+)
 FLAGS = (
-    Flag("RESULT", "the JSON file of a run", flags.path, required=True),
+    Flag("RESULT", "the JSON file of each run", flags.text_value, required=True, repeats=True),
     Flag("--html", "the HTML file to write", flags.path, metavar="FILE", required=True),
 )
 
 
-def run(values: flags.Values, problems: list[str]) -> int:
-    flags.raise_problems(problems, "chaos report")
+def _sources(joined: str) -> list[Path]:
+    """Split the arguments, which the parser joins with commas. An existing path keeps its own commas."""
+    found, parts = [], joined.split(",")
+    while parts:
+        names = [flags.path(",".join(parts[: at + 1]) or ".") for at in range(len(parts))]
+        last = max((at for at, name in enumerate(names) if os.path.exists(name)), default=0)
+        found.append(Path(names[last]))
+        del parts[: last + 1]
+    return found
+
+
+def _read(source: Path) -> ChaosResult:
     from paramserver.common.textfiles import TextFileError, read_text
-    from paramserver.lab.chaos.report.write import write
     from paramserver.lab.chaos.result import ResultError, from_json
 
-    source, target = Path(values["RESULT"]), Path(values["html"])
     try:
-        result = from_json(json.loads(read_text(source)))
+        return from_json(json.loads(read_text(source)))
     except TextFileError as error:
         raise CommandError(f"{source}: {error}", "pass the chaos.json of a run", code=codes.USAGE) from None
     except (ResultError, ValueError, RecursionError) as error:
         hint = "pass a chaos.json written by this version's `paramserver chaos run --out DIR`"
         raise CommandError(f"{source}: not a result of a chaos run: {error}", hint, code=codes.USAGE) from None
+
+
+def run(values: flags.Values, problems: list[str]) -> int:
+    flags.raise_problems(problems, "chaos report")
+    from paramserver.lab.chaos.report.comparison import comparison
+    from paramserver.lab.chaos.report.write import write
+
+    results, target = {str(source): _read(source) for source in _sources(values["RESULT"])}, Path(values["html"])
     with paths.writing(target):
-        if target.exists() and target.samefile(source):
+        if target.exists() and any(map(target.samefile, results)):
             raise CommandError(
                 f"--html {target}: would overwrite the input file", "choose another file", code=codes.USAGE
             )
-        missing = write(result, target)
-    if missing:
-        print(missing, file=sys.stderr)
+        if len(results) > 1:
+            target.write_text(comparison(results), encoding="utf-8")
+        elif missing := write(next(iter(results.values())), target):
+            print(missing, file=sys.stderr)
     print(target)
     return codes.OK

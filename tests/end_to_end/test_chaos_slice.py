@@ -49,6 +49,9 @@ def test_slice_suite_has_no_lost_updates_duplicates_or_hangs(tmp_path: Path) -> 
     )  # fmt: skip
     assert completed.returncode == 0, completed.stderr[-3000:]
     summary = json.loads(completed.stdout.splitlines()[-1])
+    assert summary.pop("incomplete") is False
+    for measured in ("elections_without_fault", "lag_without_fault_ms", "lag_ms", "redundancy_ms"):
+        assert summary.pop(measured) >= 0
     assert set(summary) == {
         "faults", "invalid", "lost", "duplicated", "stale_reads", "not_identical", "hangs", "stall_ms",
     }  # fmt: skip
@@ -84,6 +87,31 @@ def test_elastic_training_survives_worker_loss_and_join(tmp_path: Path, capsys: 
     summary = json.loads(out.splitlines()[-1])
     assert (summary["faults"], summary["invalid"], summary["hangs"]) == (2, 0, 0)
     assert {kind: summary["stall_ms"][kind]["n"] for kind in kinds} == dict.fromkeys(kinds, 1)
+    stall_ms = summary["stall_ms"]["kill_worker_for_good"]["max"]
+    assert stall_ms > 2000, "the survivor waits for the rest of a lease of 10 s"
+    assert f"training stalled for {stall_ms:.0f} ms" in err
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("protocol", ["raft", pytest.param("paxos", marks=pytest.mark.long)])
+def test_interrupted_run_with_a_large_model_keeps_its_results(tmp_path: Path, protocol: str) -> None:
+    """A model with a table trains on limited disks. Ctrl-C after the first fault leaves a checked, incomplete run."""
+    sizes = {"model_mb": 2, "table_mb": 1, "groups": 2, "disk_mb_per_s": [20, 20, 15], "digits_ranks": 1}
+    plan, out = tmp_path / "plan.json", tmp_path / "out"
+    plan.write_text(json.dumps({**PLAN, **SLOW_LOAD, **sizes, "faults": [{"kind": "kill_leader", "repetitions": 50}]}))
+    command = [*COMMAND[:-2], "--plan", str(plan), "--protocol", protocol, "--out", str(out)]
+    with subprocess.Popen(tied(command), stdout=subprocess.PIPE, text=True) as running:
+        assert running.stdout is not None
+        any("1/50 " in line for line in running.stdout)
+        running.send_signal(signal.SIGINT)
+        running.communicate()
+    result = from_json(json.loads((out / "chaos.json").read_text()))
+    assert (result.problems, result.verdict, running.returncode) == ((), "incomplete", 130)
+    assert result.faults[0].redundancy_ms
+    (large,) = (worker.steps_ms for worker in result.timeline.workers if worker.load == "large")
+    assert large[-1] - large[0] > 100 * (len(large) - 1), "no disk can write a step of 3 MB in less than 150 ms"
+    assert not (out / "stage-0").exists()
+    assert processes_using(tmp_path) == []
 
 
 @pytest.mark.timeout(180)

@@ -15,6 +15,7 @@ COMPUTED = {
     # Modules whose names are computed at run time, and the module that loads each one.
     "cli.launcher.hook.sitecustomize": "cli.launcher.standby",
     "lab.chaos.counter": "lab.chaos.load",
+    "lab.chaos.large": "lab.chaos.load",
     "lab.chaos.reader": "lab.chaos.load",
     "worker.adapters.pytorch.optimizer.collectives.backend": "worker.adapters.pytorch.optimizer.collectives",
 }

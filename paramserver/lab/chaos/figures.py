@@ -45,13 +45,19 @@ def around(times: Sequence[float], start_s: float, limit_s: float) -> list[float
 
 
 def stall_ms(
-    workers: Sequence[Sequence[float]], start_s: float, limit_s: float, *, until_s: float = math.inf
+    workers: Sequence[Sequence[float]],
+    start_s: float,
+    limit_s: float,
+    *,
+    until_s: float = math.inf,
+    usual_until_s: float = math.inf,
 ) -> float | None:
     """Return how long a fault stalled training, in milliseconds (the metric "F1 stall").
 
     A worker's stall is its longest gap between completed steps around the fault, minus its median gap. For example, a
     gap of 250 ms with a median of 10 ms is a stall of 240 ms. The result is the longest stall of any worker, or None if
-    a worker completed no step after the fault. Time after `until_s` belongs to the next fault and is ignored.
+    a worker completed no step after the fault. Time after `until_s` belongs to the next fault and is ignored. The
+    median covers the steps before `usual_until_s`.
     """
     worst = 0.0
     for times in workers:
@@ -61,7 +67,7 @@ def stall_ms(
         lengths = around(seen, start_s, limit_s)
         if not lengths:
             return None
-        worst = max(worst, max(lengths) - typical_s(times))
+        worst = max(worst, max(lengths) - typical_s(times[: bisect_left(times, usual_until_s)]))
     return worst * 1000.0 if workers else None
 
 

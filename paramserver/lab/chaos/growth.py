@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from paramserver.lab.chaos.figures import slope
@@ -33,7 +33,9 @@ class _Series:
 
 
 class Sampler:
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, also: Callable[[], object]) -> None:
+        """Start sampling. The thread calls `also` once per sample."""
+        self._also = also
         self._cluster = cluster
         self._series: dict[int, _Series] = {}
         """The series of each process id."""
@@ -48,6 +50,7 @@ class Sampler:
 
     def _run(self) -> None:
         while not self._ended.wait(SAMPLE_S):
+            self._also()
             for node, server in list(self._cluster.servers.items()):
                 pid = server.pid
                 bytes_now = resident_bytes(pid) if pid else 0

@@ -1,7 +1,8 @@
 """Runs the workloads of a chaos stage, and collects what they record.
 
 There are three workloads: training on handwritten digits, the counting model (see `counting`), and a process that
-checks linearizable reads (see `reader`). All observations come from the records that these processes write.
+checks linearizable reads (see `reader`). A plan can add a large model (see `large`). All observations come from the
+records that these processes write.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pathlib import Path
 
 from paramserver.lab.chaos import counting
 from paramserver.lab.chaos.lines import LineTail
-from paramserver.lab.chaos.observed import Digests, ErrorSeen, Observed, Read, Refusal, Worker
+from paramserver.lab.chaos.observed import LARGE, Digests, ErrorSeen, Observed, Read, Refusal, Worker
 from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.cluster import Cluster, WorkerOptions, record_file
 from paramserver.processes.child import Child
@@ -60,6 +61,8 @@ class Load:
             self._add(DIGITS, rank, process, record_file(self.cluster.folder, rank))
         for rank in range(counting.RANKS):
             self._add(COUNTING, rank, self._start_counting(rank), self._counted(rank))
+        if self.plan.large:
+            self._add(LARGE, 0, self._start_large(0), self._large_record)
         self.tell_nodes()
         self.reader = self.cluster.start_child(
             "reader",
@@ -76,7 +79,9 @@ class Load:
     def restart(self, load: str, rank: int) -> None:
         """Restart a killed worker with its previous session and record files, and the current server addresses."""
         found = self.find(load, rank)
-        found.process = self._start_digits(rank) if load == DIGITS else self._start_counting(rank)
+        found.process = {DIGITS: self._start_digits, COUNTING: self._start_counting, LARGE: self._start_large}[load](
+            rank
+        )
 
     def find(self, load: str, rank: int) -> _Rank:
         return next(one for one in self.ranks if (one.load, one.rank) == (load, rank))
@@ -108,6 +113,14 @@ class Load:
         line += ["--record", str(self._counted(rank)), "--pace-ms", str(self.plan.counting_pace_ms)]
         return self.cluster.start_child(f"counting {rank}", line, ONE_THREAD)
 
+    def _start_large(self, rank: int) -> Child:
+        arguments = self.cluster.endpoints, LARGE, self._large_record, self.plan.model_mb, self.plan.table_mb
+        return self.cluster.start_child(f"{LARGE} {rank}", [*_module("large"), *map(str, arguments)], ONE_THREAD)
+
+    @property
+    def _large_record(self) -> Path:
+        return self.cluster.folder / f"{LARGE}-0.record"
+
     def _add(self, load: str, rank: int, process: Child, record: Path) -> None:
         self.ranks.append(_Rank(load, rank, process, LineTail(record), self.seen.worker(load, rank)))
 
@@ -135,6 +148,8 @@ class Load:
                         )  # fmt: skip
                     case "push":
                         one.seen.pushed = max(one.seen.pushed, line["step"] + 1)
+                    case "differs":
+                        self.seen.differences.append((line["time"], line["what"]))
                     case "error":
                         one.seen.errors.append(ErrorSeen(line["time"], line["name"], line["cause"]))
         for line in self._reads.read() if self._reads is not None else ():
@@ -149,12 +164,15 @@ class Load:
                     self.seen.digests.append(Digests(line["time"], tuple(line["versions"]), tuple(line["digests"])))
         return self.seen
 
-    def await_steps(self, count: int, since_s: float, timeout_s: float) -> bool:
-        """Wait until every rank has completed `count` steps since `since_s`.
+    def await_steps(self, count: int, since_s: float, timeout_s: float, *, large: int = 1) -> bool:
+        """Wait until every rank has completed `count` steps since `since_s`, or `large` steps for the large model.
 
         Returns False on timeout. Raises ProcessError if a workload process exits unexpectedly.
         """
-        return self._await(lambda: all(one.seen.count(since_s) >= count for one in self.ranks), timeout_s)
+        return self._await(
+            lambda: all(one.seen.count(since_s) >= (large if one.load == LARGE else count) for one in self.ranks),
+            timeout_s,
+        )
 
     def await_reads(self, since_s: float, timeout_s: float) -> bool:
         """Wait like `await_steps` until the reader has recorded a read and the digests of the digits model."""
@@ -167,7 +185,7 @@ class Load:
         )
 
     def _await(self, condition: Callable[[], bool], timeout_s: float) -> bool:
-        patience = Patience(timeout_s)
+        patience = Patience(timeout_s + self.plan.extra_s)
         while True:
             self.check()
             self.look()

@@ -14,19 +14,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from paramserver.admin import status
-from paramserver.consensus.core.paxos.ballot import BALLOTS_PER_ROUND
-from paramserver.consensus.core.protocols import PAXOS
 from paramserver.lab.chaos.growth import Sampler
 from paramserver.lab.chaos.kinds import During, Need
 from paramserver.lab.chaos.load import COUNTING, DIGITS, Load
-from paramserver.lab.chaos.observed import Observed
+from paramserver.lab.chaos.observed import LARGE, Observed
 from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.replicas import Replicas
+from paramserver.lab.chaos.replication import Position, Replication
 from paramserver.lab.chaos.result import Growth
 from paramserver.lab.chaos.scene import Scene
 from paramserver.lab.chaos.schedule import Planned, StagePlan
 from paramserver.lab.chaos.verdict import DURING_STEPS_MIN, Struck
-from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.cluster import READY_TIMEOUT_S, Cluster, ServerOptions
 from paramserver.lab.hosts import Hosts
 from paramserver.processes.errors import ProcessError
 
@@ -53,6 +52,11 @@ class StageRun:
     final: list[str] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
     growth: tuple[Growth, ...] = ()
+    interrupted: bool = False
+    checked: bool = False
+    elections: int = 0
+    lag_ms: float = 0.0
+    """`elections` and `lag_ms` cover only the periods without a fault."""
 
     @property
     def proxied(self) -> bool:
@@ -65,6 +69,11 @@ class StageRun:
     @property
     def seams(self) -> bool:
         return Need.SEAMS in self.plan.needs
+
+
+def flags_of(plan: FaultPlan) -> tuple[str, ...]:
+    """Return the servers' flags. A large model causes enough snapshots at the default settings."""
+    return (() if plan.large else SERVER_FLAGS) + (("--groups", str(plan.groups)) if plan.groups else ())
 
 
 def run_stage(
@@ -83,11 +92,17 @@ def run_stage(
     """Run one stage and return its outcome.
 
     `faults` is usually `stage.faults`, but a soak (a long chaos run) passes a generator that yields faults until the
-    soak's time is up. `struck` is called after each fault. Process failures are recorded in the outcome, so only Ctrl-C
-    and bugs raise exceptions.
+    soak's time is up. `struck` is called after each fault. Process failures and Ctrl-C are recorded in the outcome, so
+    only bugs raise exceptions.
     """
     run = StageRun(stage, time.monotonic(), folder)
-    options = ServerOptions(flags=(*SERVER_FLAGS, *server_flags), environment=environment or {})
+    options = ServerOptions(
+        flags=(*flags_of(plan), *server_flags),
+        environment=environment or {},
+        disk_mb_per_s=plan.disk_mb_per_s,
+        disk_mb=plan.disk_mb,
+        ready_timeout_s=READY_TIMEOUT_S + plan.extra_s,
+    )
     joined = ", joined by proxies that emulate network faults" * run.proxied
     joined += ", each in its own network namespace" * run.namespaces
     tell(f"stage {stage.name}: starting {plan.nodes} servers{joined}")
@@ -100,10 +115,11 @@ def run_stage(
             tell("workers are training; faults begin in a few seconds")
             load = Load(cluster, plan, seed)
             run.seen = load.seen
-            sampler = Sampler(cluster)
+            nemesis = _Nemesis(plan, cluster, load, run, struck)
+            sampler = Sampler(cluster, nemesis.sample)
             try:
                 load.start()
-                _Nemesis(plan, cluster, load, run, struck).go(faults)
+                nemesis.go(faults)
             except ProcessError as error:
                 run.failed.append(f"{error.cause} ({error.hint})" if error.hint else error.cause)
             finally:
@@ -111,6 +127,8 @@ def run_stage(
                 load.stop()
     except ProcessError as error:
         run.failed.append(f"{error.cause} ({error.hint})" if error.hint else error.cause)
+    except KeyboardInterrupt:
+        run.interrupted = True
     run.ended_s = time.monotonic()
     return run
 
@@ -122,22 +140,24 @@ class _Nemesis:
         self._plan, self._cluster, self._load, self._run, self._told = plan, cluster, load, run, told
         self._replicas = Replicas(cluster, load)
         self._since_s = 0.0
-        """The start of the undisturbed period before the next fault. `_position` holds the sums of commit indexes and
-        terms at that time (see `_where`).
-        """
-        self._position = (0, 0)
+        """The start of the undisturbed period before the next fault. `_position` was sampled at that time."""
+        self._position = Position(0, {}, frozenset())
+        self._replication = Replication()
 
     def go(self, faults: Iterable[Planned]) -> None:
         margin = self._plan.margin
         try:
             if not self._load.await_steps(1, 0.0, FIRST_STEPS_S):
                 raise ProcessError(
-                    f"no step within {FIRST_STEPS_S:g} s of the start", f"logs are in {self._cluster.folder}"
+                    f"no step within {FIRST_STEPS_S + self._plan.extra_s:g} s of the start",
+                    f"logs are in {self._cluster.folder}",
                 )
-            Scene(self._cluster, self._load).await_whole(SETTLE_S)
+            self._scene().await_whole(SETTLE_S)
             self._mark()
             time.sleep(self._plan.baseline_s)
-            self._load.await_steps(margin, self._since_s, self._plan.hang_s)
+            if not self._load.await_steps(1, time.monotonic(), self._plan.hang_s):
+                raise ProcessError("training stopped before the first fault", f"logs are in {self._cluster.folder}")
+            self._load.await_steps(margin, self._since_s, self._plan.hang_s, large=3)
             for planned in faults:
                 if not self._strike(planned):
                     return
@@ -147,63 +167,64 @@ class _Nemesis:
 
     def _mark(self) -> None:
         self._since_s = time.monotonic()
-        self._position = self._where()
+        self._position = self.sample()
 
-    def _where(self) -> tuple[int, int]:
-        """Return two sums over all groups. The first adds up each group's highest commit index, and the second adds up
-        each group's highest term (or Paxos round).
-        """
-        nodes = status.reached(self._cluster.statuses(timeout_s=1.0))
-        commits: dict[int, int] = {}
-        terms: dict[int, int] = {}
-        for node in nodes:
-            for state in node.groups:
-                commits[state.group] = max(commits.get(state.group, 0), state.commit_index)
-                term = state.term // BALLOTS_PER_ROUND if node.protocol == PAXOS else state.term
-                terms[state.group] = max(terms.get(state.group, 0), term)
-        return sum(commits.values()), sum(terms.values())
+    def sample(self) -> Position:
+        """Query the servers. Any thread may call this."""
+        asked_s = time.monotonic()
+        return self._replication.add(status.ask_all(list(self._cluster.addresses.values()), timeout_s=1.0), asked_s)
+
+    def _end_undisturbed(self) -> Position:
+        """Record the elections and the lag since `_mark`."""
+        position = self.sample()
+        self._run.elections += self._position.elections_until(position)
+        self._run.lag_ms = max(self._run.lag_ms, self._replication.take_lag_ms())
+        return position
+
+    def _scene(self) -> Scene:
+        links = self._run.proxied or self._run.namespaces
+        return Scene(self._cluster, self._load, links=links, seams=self._run.seams, extra_s=self._plan.extra_s)
 
     def _strike(self, planned: Planned) -> bool:
         """Inject a fault, remove it, and wait until the cluster is healthy. Return False if the stage must end."""
-        kind = planned.kind
-        links = self._run.proxied or self._run.namespaces
-        scene = Scene(self._cluster, self._load, links=links, seams=self._run.seams)
+        kind, scene = planned.kind, self._scene()
         before_s, positions = self._since_s, [self._position]
         one = Struck(
             kind=kind.name, repetition=planned.repetition, during=kind.during, follower=kind.follower,
             parameters=dict(planned.draw.values), before_s=before_s, start_s=0.0, end_s=0.0, healed_s=0.0, until_s=0.0,
-            notes=scene.notes, acts=scene.acts,
+            notes=scene.notes, acts=scene.acts, workers=scene.workers,
         )  # fmt: skip
         try:
-            positions.append(self._where())
+            positions.append(self._end_undisturbed())
             injection = kind.inject(scene, planned.draw)
             one.start_s = time.monotonic()
             one.target = next(injection)
             one.start_s = scene.began_s or one.start_s
             self._hold(one, planned.hold_s)
-            positions.append(self._where())
+            positions.append(self.sample())
             one.end_s = time.monotonic()
             for _ in injection:
                 raise RuntimeError(f"{kind.name} yields twice")
             if not one.hang:
                 scene.await_whole(kind.recovers_s)
             self._mark()
-            one.healed_s = self._since_s
+            one.healed_s, one.lag_ms = self._since_s, self._replication.take_lag_ms()
             one.hang = one.hang or not self._load.await_steps(1, one.healed_s, self._plan.hang_s)
             if not one.hang:
                 self._rest(one, planned.rest_s)
                 one.unseen = self._replicas.look()
         except ProcessError as error:
+            one.lag_ms = max(one.lag_ms or 0.0, self._replication.take_lag_ms())
             one.problem = f"{error.cause} ({error.hint})" if error.hint else error.cause
             self._run.failed.append(f"{kind.name} {planned.repetition} ({one.target or 'not injected'}): {one.problem}")
         self._load.look()
-        positions += [self._where()] * (4 - len(positions))
+        positions += [self.sample()] * (4 - len(positions))
         one.until_s = time.monotonic()
         one.start_s = one.start_s or one.until_s
         one.end_s = one.end_s or one.until_s
         one.healed_s = one.healed_s or one.until_s
-        one.commits = tuple(commits for commits, _ in positions)  # type: ignore[assignment]
-        one.terms = tuple(terms for _, terms in positions)  # type: ignore[assignment]
+        one.commits = tuple(at.commits for at in positions)  # type: ignore[assignment]
+        one.terms = tuple(sum(at.terms.values()) for at in positions)  # type: ignore[assignment]
         self._run.struck.append(one)
         self._told(one, self._run)
         return not one.hang and (not one.problem or self._recovered(scene))
@@ -217,13 +238,17 @@ class _Nemesis:
             self._run.failed.append(f"stage aborted: {error.cause}")
             return False
         self._mark()
+        self._replication.take_lag_ms()  # This lag belongs to the failed fault.
         return self._load.await_steps(self._plan.margin, self._since_s, self._plan.hang_s)
 
     def _hold(self, one: Struck, hold_s: float) -> None:
         time.sleep(max(0.0, one.start_s + hold_s - time.monotonic()))
         if one.during is During.STEPS:
+            # The large model's second step lies entirely within the fault. A throttled link cannot carry such a step.
+            large = 0 if "mb_per_s" in one.parameters else 2
             one.hang = not all(
-                self._load.await_steps(count + 1, one.start_s, self._plan.hang_s) for count in range(DURING_STEPS_MIN)
+                self._load.await_steps(count + 1, one.start_s, self._plan.hang_s, large=min(count, large))
+                for count in range(DURING_STEPS_MIN)
             )
         else:
             self._load.check()
@@ -236,16 +261,18 @@ class _Nemesis:
 
     def _end(self) -> None:
         """Stop the workloads, and check that all replicas converge and contain every acknowledged update."""
+        self._end_undisturbed()
         self._load.stop()
-        scene = Scene(self._cluster, self._load)
+        scene = self._scene()
         scene.await_whole(SETTLE_S)
         scene.until(self._equal, "all replicas to be at one version", SETTLE_S)
         self._run.final += self._replicas.look()
+        self._run.checked = True
 
     def _equal(self) -> bool:
         answers = self._cluster.statuses(blocks=True)
         nodes = status.reached(answers)
-        models = {model.model for node in nodes for model in node.models if model.name in (DIGITS, COUNTING)}
+        models = {model.model for node in nodes for model in node.models if model.name in (DIGITS, COUNTING, LARGE)}
         for model in models:
             for copies in status.block_states(answers, model).values():
                 if len({copy.version for copy in copies.values()}) > 1:

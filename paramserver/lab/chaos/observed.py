@@ -8,6 +8,9 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 
+LARGE = "large"
+"""The workload whose steps can take seconds. A fault waits for fewer of its steps."""
+
 
 @dataclass(frozen=True, slots=True)
 class ErrorSeen:
@@ -109,6 +112,8 @@ class Observed:
     digests: list[Digests] = field(default_factory=list)
     replicas: list[Counted] = field(default_factory=list)
     """The checks of the counting model on individual replicas."""
+    differences: list[tuple[float, str]] = field(default_factory=list)
+    """The time and description of each wrong result of the large model."""
 
     def worker(self, load: str, rank: int) -> Worker:
         """Return the observations of a rank, and create them if they do not exist."""

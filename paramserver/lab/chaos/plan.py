@@ -24,10 +24,15 @@ class FaultPlan:
     """The settings of a chaos run. A run consists of stages, each of which has its own cluster.
 
     Attributes:
-        margin: The number of steps required before and after each fault.
+        margin: The number of steps required before and after each fault. The large model needs only one.
         baseline_s: How long the workloads run at the start of each stage, before the first fault.
         digits_ranks: The number of workers that train the digits model.
         links: True puts proxies between the servers in every stage. By default, only network faults use them.
+        model_mb: The size of the dense weights of an additional model, which trains without a pause (see `large`).
+        table_mb: The size of that model's embedding table.
+        groups: The number of data groups, or 0 for the servers' default.
+        disk_mb_per_s: The write rate of each server's disk, or 0 for no limit. Further servers get the last rate.
+        disk_mb: The capacity of each server's disk, or 0 for no limit.
 
     The `*_pace_ms` fields give each workload's pause between two operations.
     """
@@ -48,7 +53,27 @@ class FaultPlan:
     together: bool = False
     """Whether all kinds of faults run on one cluster. Otherwise, kinds with different requirements get separate stages.
     """
+    model_mb: int = 0
+    table_mb: int = 0
+    groups: int = 0
+    disk_mb_per_s: tuple[float, ...] = ()
+    disk_mb: int = 0
     faults: tuple[Entry, ...] = ()
+
+    @property
+    def large(self) -> bool:
+        return bool(self.model_mb or self.table_mb)
+
+    @property
+    def limits_disks(self) -> bool:
+        return any((*self.disk_mb_per_s, self.disk_mb))
+
+    @property
+    def extra_s(self) -> float:
+        """The extension of `hang_s` and other time limits, in which the slowest disk writes the large model's state 20
+        times. No disk is assumed to exceed 125 MB/s.
+        """
+        return 20 * (3 * self.model_mb + self.table_mb) / min([125.0, *filter(None, self.disk_mb_per_s)])
 
     def as_file(self) -> dict[str, Any]:
         """Return the plan in the structure of a plan file."""

@@ -172,6 +172,10 @@ class _Truth:
         return value
 
 
+def _rates(value: Any) -> tuple[float, ...]:
+    return tuple(map(_Number(0.0, 100_000.0), value if isinstance(value, list) else [value]))
+
+
 _FIELDS: Mapping[str, Any] = {
     "nodes": _Whole(3, 7),
     "margin": _Whole(1, 10_000),
@@ -185,6 +189,11 @@ _FIELDS: Mapping[str, Any] = {
     "hang_s": _Number(1.0, SECONDS_MAX),
     "links": _Truth(),
     "together": _Truth(),
+    "model_mb": _Whole(0, 100_000),
+    "table_mb": _Whole(0, 100_000),
+    "groups": _Whole(0, 256),
+    "disk_mb_per_s": _rates,
+    "disk_mb": _Whole(0, 10**7),
 }
 
 

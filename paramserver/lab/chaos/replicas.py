@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
+from itertools import count
 
 from paramserver.admin import status
 from paramserver.common.checksum import digest
@@ -66,14 +67,22 @@ class Replicas:
             return {}, [f"model {name}: {failed}"]
         found: dict[int, dict[int, tuple[int, counting.Array]]] = {}
         places, problems = self._places(model)
+        plan = self._load.plan
+        # A replica rejects the read while it lags, which is normal under a large load.
+        patience = Patience(CALL_S + plan.extra_s if plan.large else 0.0)
         for node, group in places:
-            for again in (False, True):
+            for again in count():
                 try:
-                    blocks = model.pull(node, group, CALL_S, min_version=least)
+                    blocks = model.pull(node, group, CALL_S + plan.extra_s, min_version=least)
                 except raw.Failed as failed:
-                    if again or failed.code not in ("FAILED_PRECONDITION", "UNAVAILABLE", "NOT_FOUND"):
+                    if (again and patience.over) or failed.code not in (
+                        "FAILED_PRECONDITION",
+                        "UNAVAILABLE",
+                        "NOT_FOUND",
+                    ):
                         problems.append(f"node {node} did not serve version {least} of {name}, group {group}: {failed}")
                         break
+                    time.sleep(POLL_S * min(again, 5))
                     model.describe()
                 else:
                     found.setdefault(node, {}).update(blocks)

@@ -65,7 +65,7 @@ class FaultResult:
     stall_ms: float | None
     """The longest stall of any worker while the fault was active (see `figures.stall_ms`)."""
     steps: Around
-    """The number of steps completed by the slowest worker of any workload."""
+    """The number of steps completed by the slowest worker, apart from the large model's worker."""
     commits: Around
     """The log entries committed by all groups together."""
     reads_unavailable_ms: float
@@ -84,6 +84,10 @@ class FaultResult:
     recovery_stall_ms: float | None = None
     """The longest stall after `end_ms`, while processes restart and replicas catch up."""
     notes: tuple[str, ...] = ()
+    lag_ms: float | None = None
+    """The largest lag of a running replica until `healed_ms` (see `replication`)."""
+    redundancy_ms: float | None = None
+    """The time from `end_ms` until all replicas had caught up."""
 
     @property
     def valid(self) -> bool:
@@ -154,6 +158,11 @@ class Stage:
     bit_identical: bool = True
     namespaces: bool = False
     """Whether each server had its own network namespace, in which the kernel carried out the network faults."""
+    checked: bool = True
+    """Whether the stage reached the final check of its replicas."""
+    elections: int | None = None
+    lag_ms: float | None = None
+    """`elections` and `lag_ms` cover only the periods without a fault."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -190,6 +199,10 @@ class Summary:
     hangs: int
     stall_ms: Mapping[str, Distribution]
     """The stalls of the valid faults, by kind."""
+    elections_without_fault: int | None = None
+    lag_without_fault_ms: float | None = None
+    lag_ms: float | None = None
+    redundancy_ms: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -223,11 +236,17 @@ class ChaosResult:
     growth: tuple[Growth, ...] = ()
     kept: str = ""
     """The directory with the logs and server data, or "" if they were removed."""
+    incomplete: bool = False
+    """Whether Ctrl-C ended the run early."""
     format: int = field(default=FORMAT)
 
     @property
     def passed(self) -> bool:
-        return not self.problems
+        return not self.problems and not self.incomplete
+
+    @property
+    def verdict(self) -> str:
+        return "failed" if self.problems else "incomplete" if self.incomplete else "passed"
 
 
 class ResultError(ValueError):

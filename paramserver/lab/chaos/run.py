@@ -1,8 +1,8 @@
 """Runs all stages of a chaos plan, checks them, and builds the `ChaosResult`.
 
 A failed run keeps its logs and server data in one directory, and its result includes the command that repeats it.
-Ctrl-C ends all child processes and removes the data, unless `keep` is set. Progress is reported line by line through
-the `tell` callback.
+Ctrl-C ends all child processes and gives an incomplete result, if any fault has finished. Progress is reported line by
+line through the `tell` callback.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from paramserver.lab import machine
-from paramserver.lab.chaos import counting, figures, reference, verdict
+from paramserver.lab.chaos import counting, reference, verdict
 from paramserver.lab.chaos.growth import unwatched
 from paramserver.lab.chaos.load import COUNTING, DIGITS, READS
-from paramserver.lab.chaos.nemesis import SERVER_FLAGS, StageRun, run_stage
+from paramserver.lab.chaos.nemesis import StageRun, flags_of, run_stage
+from paramserver.lab.chaos.observed import LARGE
 from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.result import (
     BIN_MS,
@@ -75,7 +76,7 @@ def run_chaos(options: ChaosOptions, tell: Tell) -> ChaosResult:
     except Exception:
         tell(f"logs and data: {folder}")
         raise
-    if result.passed and not options.keep:
+    if not result.kept:
         _remove(options, folder)
     return result
 
@@ -118,19 +119,28 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
                 hosts=options.hosts,
             )
         )
-    tell("repeating the training without faults, to compare the weights")
-    judged = [_judge(one, plan, options.seed, origin_s) for one in runs]
+        if runs[-1].interrupted:
+            break
+    incomplete = any(run.interrupted for run in runs)
+    if incomplete and not any(run.struck for run in runs):
+        raise KeyboardInterrupt
+    try:
+        tell("repeating the training without faults, to compare the weights")
+        judged = [_judge(one, plan, options.seed, origin_s) for one in runs]
+    except KeyboardInterrupt:
+        tell("the results need this comparison; press Ctrl-C again to discard them")
+        judged = [_judge(one, plan, options.seed, origin_s) for one in runs]
     faults_found = tuple(fault for faults, _ in judged for fault in faults)
     judged_stages = tuple(stage for _, stage in judged)
     growth = tuple(one for run in runs for one in run.growth) if options.minutes is not None else ()
     problems = verdict.problems(
         faults_found,
         judged_stages,
-        planned=len(faults_found) if options.minutes is not None else total,
+        planned=len(faults_found) if options.minutes is not None or incomplete else total,
         growth=growth,
         failed=[said for run in runs for said in run.failed],
     )
-    if options.minutes is not None:
+    if options.minutes is not None and not incomplete:
         problems = (*problems, *unwatched(growth, options.minutes))
     if not faults_found:
         problems = (*problems, "no fault was injected")
@@ -156,6 +166,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
         skipped=skipped(plan),
         growth=growth,
         kept=kept,
+        incomplete=incomplete,
     )
 
 
@@ -185,6 +196,7 @@ def _judge(run: StageRun, plan: FaultPlan, seed: int, origin_s: float) -> tuple[
     stale = verdict.stale_beyond(run.struck, run.seen)
     last_s = run.struck[-1].until_s if run.struck else run.begun_s
     different = verdict.differing([look for look in run.seen.digests if look.time_s >= last_s], bits)
+    different += [what for time_s, what in run.seen.differences if time_s >= last_s]
     final = list(run.final)
     final += [f"{lost} acknowledged updates are lost"] if lost else []
     final += [f"{duplicated} updates were applied twice"] if duplicated else []
@@ -204,11 +216,15 @@ def _judge(run: StageRun, plan: FaultPlan, seed: int, origin_s: float) -> tuple[
         duplicated=duplicated,
         stale_reads=stale,
         bit_identical=not different,
+        checked=run.checked,
+        elections=run.elections,
+        lag_ms=run.lag_ms,
     )
     return faults, stage
 
 
 def _loads(plan: FaultPlan, server_flags: Sequence[str]) -> dict[str, dict[str, object]]:
+    large = {"model_mb": plan.model_mb, "table_mb": plan.table_mb, "checked": "all weights and updated rows, per step"}
     return {
         DIGITS: {
             "ranks": plan.digits_ranks, "mode": "BSP", "model": "64-128-64-10 perceptron on handwritten digits, adam",
@@ -222,7 +238,9 @@ def _loads(plan: FaultPlan, server_flags: Sequence[str]) -> dict[str, dict[str, 
             "pace_ms": plan.reads_pace_ms, "each_node_pace_ms": plan.node_reads_pace_ms,
             "checked": "linearizable reads against what was acknowledged or read before each began",
         },
-        "servers": {"flags": " ".join((*SERVER_FLAGS, *server_flags))},
+        **({LARGE: large} if plan.large else {}),
+        **({"disks": {"mb_per_s": list(plan.disk_mb_per_s), "mb": plan.disk_mb}} if plan.limits_disks else {}),
+        "servers": {"flags": " ".join((*flags_of(plan), *server_flags))},
     }  # fmt: skip
 
 
@@ -253,7 +271,7 @@ def _timeline(runs: Sequence[StageRun], faults: Sequence[FaultResult], origin_s:
 
 def line_of(one: Struck, run: StageRun, number: int, total: int) -> str:
     """Return the progress line for a finished fault. The correctness checks follow at the end of the run."""
-    stall = figures.stall_ms([worker.times for worker in run.seen.workers], one.start_s, one.end_s)
+    stall = verdict.stall_ms(one, run.seen)
     if one.problem:
         came = f"FAILED: {one.problem.splitlines()[0]}"
     elif one.hang:

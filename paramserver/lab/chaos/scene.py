@@ -24,6 +24,8 @@ from paramserver.processes.patience import Patience
 T = TypeVar("T")
 BEHIND_MAX = 20
 """A replica counts as caught up if it lags by at most this many log entries."""
+BEHIND_S = 5.0
+"""A large model keeps many more entries in flight, so the entries of the last seconds may then be missing too."""
 POLL_S = 0.1
 ASK_S = 1.0
 CHANGE_S = 60.0
@@ -58,6 +60,15 @@ class Scene:
     notes: list[str] = field(default_factory=list)
     acts: list[float] = field(default_factory=list)
     """The times of a fault's repeated actions, such as the leadership transfers of `transfer_storm`."""
+    workers: list[list[float]] = field(default_factory=list)
+    """The completion times of the steps of workers that a fault started. They count for its stall."""
+    extra_s: float = 0.0
+    """The extension of time limits for a large model."""
+    _commits: dict[int, list[tuple[float, int]]] = field(default_factory=dict)
+
+    @property
+    def poll_s(self) -> float:
+        return POLL_S * (3 if self.extra_s else 1)
 
     # --- reports from faults
 
@@ -140,7 +151,7 @@ class Scene:
 
     def insist(self, **fields: Any) -> None:
         """Retry `wish` for up to CHANGE_S, because it may be rejected while a node recovers."""
-        patience = Patience(CHANGE_S)
+        patience = Patience(CHANGE_S + self.extra_s)
         while True:
             try:
                 self.wish(**fields)
@@ -161,7 +172,7 @@ class Scene:
         self.until(lambda: condition(self.view()), what)
 
     def until(self, condition: Callable[[], T | None], what: str, timeout_s: float = CHANGE_S) -> T:
-        return self.cluster.wait_for(condition, what, timeout_s, POLL_S)
+        return self.cluster.wait_for(condition, what, timeout_s + self.extra_s, self.poll_s)
 
     # --- recovery
 
@@ -191,7 +202,9 @@ class Scene:
         Raises DeadlinePassed on timeout. Raises Died immediately if a server has exited, because nothing would restart
         it.
         """
+        timeout_s += self.extra_s
         patience = Patience(timeout_s)
+        self._commits.clear()
         while True:
             if ended := self._ended():
                 raise Died(f"the cluster did not recover: {ended}", "see its log")
@@ -202,7 +215,7 @@ class Scene:
                 raise DeadlinePassed(
                     f"the cluster did not recover within {timeout_s:g} s: {missing}", "see the servers' logs"
                 )
-            time.sleep(POLL_S)
+            time.sleep(self.poll_s)
 
     def not_whole(self) -> str:
         """Return the first reason why the cluster is not healthy, or "" if it is."""
@@ -215,6 +228,9 @@ class Scene:
             return f"nodes {silent} do not respond"
         led = status.leaders(answers)
         groups = sorted({state.group for node in nodes for state in node.groups if not state.removed})
+        needed = {
+            one.group: self._needed(one) for node in nodes for one in node.groups if led.get(one.group) == node.node
+        }
         for group in groups:
             if group not in led:
                 halt = next((one for one in stopped(answers) if one.group == group), None)
@@ -235,9 +251,15 @@ class Scene:
                 ):
                     if wrong:
                         return f"group {group} on node {one.node}: {said}"
-                if state.applied_index + BEHIND_MAX < there.commit_index:
+                if state.applied_index + BEHIND_MAX < needed[group]:
                     return f"group {group} on node {one.node} is at {state.applied_index} of {there.commit_index}"
         return ""
+
+    def _needed(self, leader: status.GroupSnapshot) -> int:
+        """Return the commit index with which a group's replicas are compared. It is never older than this wait."""
+        seen, now_s = self._commits.setdefault(leader.group, []), time.monotonic()
+        seen.append((now_s, leader.commit_index))
+        return next(index for at_s, index in seen if now_s - at_s <= min(BEHIND_S, self.extra_s))
 
     def _ended(self) -> str:
         """Describe the first server that is not running, with its last log line. Return "" if all are running."""

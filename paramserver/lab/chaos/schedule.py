@@ -35,11 +35,12 @@ class StagePlan:
 def on_hosts(plan: FaultPlan) -> set[str]:
     """Return the plan's kinds of faults that run on network namespaces, if namespaces are available.
 
-    The result is empty if the plan runs all kinds on one cluster. That cluster must use loopback addresses, because
-    servers allow `--fault-injection` only on loopback.
+    The result is empty if the plan runs all kinds on one cluster, or limits the disks. Such a cluster must use
+    loopback addresses, because servers allow `--fault-injection` only on loopback.
     """
     kinds = all_kinds()
-    return {entry.kind for entry in plan.faults if kinds[entry.kind].on_hosts and not (plan.together or plan.links)}
+    loopback = plan.together or plan.links or plan.limits_disks
+    return {entry.kind for entry in plan.faults if kinds[entry.kind].on_hosts and not loopback}
 
 
 def drawn(plan: FaultPlan, seed: int, *, hosts: bool = False) -> tuple[StagePlan, ...]:
@@ -55,6 +56,8 @@ def drawn(plan: FaultPlan, seed: int, *, hosts: bool = False) -> tuple[StagePlan
         if kind.why_not:
             continue
         needs = everything if plan.together else kind.needs
+        if plan.limits_disks:
+            needs |= {Need.SEAMS}
         if plan.links is not None:
             needs = (needs | {Need.LINKS}) if plan.links or Need.LINKS in kind.needs else needs
         if hosts and kind.name in on_hosts(plan):

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from paramserver.lab.chaos import overview
 from paramserver.lab.chaos.figures import distribution
 from paramserver.lab.chaos.result import NO_ERROR, ChaosResult, FaultResult
+from paramserver.lab.chaos.targets import by_target
 from paramserver.lab.markup import markdown as text
 from paramserver.lab.markup import markdown_code as code
 
@@ -20,11 +22,17 @@ def markdown(result: ChaosResult) -> str:
     lines = [
         f"# Faults injected: {text(result.suite)}, seed {result.seed}",
         "",
+        f"Verdict: {result.verdict}." + f" {overview.INCOMPLETE}" * result.incomplete,
+        "",
+        f"Most expensive faults: {text('; '.join(overview.most_expensive(result)) or 'none measured')}.",
+        "",
         (
             f"{summary.faults} faults, {summary.invalid} invalid; {summary.lost} updates lost, {summary.duplicated} "
             f"applied twice, {summary.stale_reads} stale linearizable reads, {summary.not_identical} not "
             f"bit-identical, {summary.hangs} hangs. Times are in milliseconds; unavailable times are medians."
         ),
+        "",
+        *(f"- {label}: {value}" for label, value in overview.replication(result).items()),
         "",
         (
             f"{code(result.command)}: {text(result.machine.get('cores'))} cores of {text(result.machine.get('cpu'))}, "
@@ -34,11 +42,10 @@ def markdown(result: ChaosResult) -> str:
         _row(HEAD),
         _row(["---"] * len(HEAD)),
     ]
-    kinds: dict[str, list[FaultResult]] = {}
-    for one in result.faults:
-        if one.valid:
-            kinds.setdefault(one.kind, []).append(one)
-    lines += [_row(row(kind, some)) for kind, some in kinds.items()]
+    valid = [one for one in result.faults if one.valid]
+    for target, kinds in by_target(one.kind for one in valid).items():
+        lines.append(_row([f"**{target}**", *[""] * (len(HEAD) - 1)]))
+        lines += [_row(row(kind, [one for one in valid if one.kind == kind])) for kind in kinds]
     lines += [
         _row([text(kind), "0", f"not run: {text(why)}", *[""] * (len(HEAD) - 3)])
         for kind, why in result.skipped.items()
@@ -63,7 +70,7 @@ def network_lines(result: ChaosResult) -> list[str]:
 
 
 def row(kind: str, some: Sequence[FaultResult]) -> list[str]:
-    stalls = distribution(one.stall_ms for one in some if one.stall_ms is not None)
+    stalls = overview.stalls(one.stall_ms for one in some)
     reads = distribution(one.reads_unavailable_ms for one in some).p50
     writes = distribution(one.writes_unavailable_ms for one in some).p50
     errors = sorted({one.error for one in some if one.error != NO_ERROR})
@@ -74,7 +81,8 @@ def row(kind: str, some: Sequence[FaultResult]) -> list[str]:
         text(kind),
         str(len(some)),
         text(seen),
-        *(_ms(value) for value in (stalls.p50, stalls.p99, stalls.max, reads, writes)),
+        *("-" if value is None else _ms(value) for value in (stalls.p50, stalls.p99)),
+        *(_ms(value) for value in (stalls.max, reads, writes)),
         str(sum(one.lost for one in some)),
         str(sum(one.duplicated for one in some)),
         str(sum(one.stale_reads for one in some)),

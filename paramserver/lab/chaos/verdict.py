@@ -15,7 +15,7 @@ from typing import Any
 
 from paramserver.lab.chaos import figures
 from paramserver.lab.chaos.kinds import During
-from paramserver.lab.chaos.observed import Digests, Observed
+from paramserver.lab.chaos.observed import LARGE, Digests, Observed
 from paramserver.lab.chaos.result import NO_ERROR, Around, Distribution, FaultResult, Growth, Stage, Summary
 
 DURING_STEPS_MIN = 3
@@ -57,6 +57,8 @@ class Struck:
     """The replicas that could not be read after the fault."""
     notes: list[str] = field(default_factory=list)
     acts: list[float] = field(default_factory=list)
+    workers: list[list[float]] = field(default_factory=list)
+    lag_ms: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,6 +88,12 @@ def differing(looks: Iterable[Digests], reference: Reference) -> list[str]:
                     "weights differ from the run without faults"
                 )
     return found
+
+
+def stall_ms(one: Struck, observed: Observed) -> float | None:
+    """Return a fault's stall. Later steps do not change it, so its progress line and the report agree."""
+    workers = [*(worker.times for worker in observed.workers), *one.workers]
+    return None if one.hang else _rounded(figures.stall_ms(workers, one.start_s, one.end_s, usual_until_s=one.start_s))
 
 
 def judge(
@@ -176,6 +184,7 @@ def _judge(
     since_s: float,
 ) -> FaultResult:
     workers = [worker.times for worker in observed.workers]
+    ends = [(times, one.until_s) for times in workers] + [(times, times[-1]) for times in one.workers]
     reads = [read for read in observed.reads if one.start_s <= read.ended_s < one.until_s]
     looks = [look for look in observed.digests if one.start_s <= look.time_s < one.until_s]
     answered = [read.ended_s for read in observed.reads if read.node == 0]
@@ -197,6 +206,7 @@ def _judge(
         stalls = [figures.stall_ms(workers, at, limit) for at, limit in zip(one.acts, limits, strict=True)]
         parameters["stalls_ms"] = [round(stall, 2) for stall in stalls if stall is not None]
     different = differing((look for look in observed.digests if since_s <= look.time_s < one.until_s), reference)
+    different += [what for time_s, what in observed.differences if since_s <= time_s < one.until_s]
     stale = sum(read.stale for read in observed.reads if since_s <= read.ended_s < one.until_s)
     return FaultResult(
         kind=one.kind,
@@ -211,8 +221,12 @@ def _judge(
         invalid=_invalid(one, steps, reads=len(reads), looks=len(looks), margin=conditions.margin),
         error=errors[0] if errors else NO_ERROR,
         hang=one.hang,
-        stall_ms=None if one.hang else _rounded(figures.stall_ms(workers, one.start_s, one.end_s)),
-        recovery_stall_ms=_rounded(figures.stall_ms(workers, one.end_s, one.until_s, until_s=one.until_s)),
+        stall_ms=stall_ms(one, observed),
+        lag_ms=one.lag_ms,
+        redundancy_ms=None if one.hang or one.problem else _rounded((one.healed_s - one.end_s) * 1000),
+        recovery_stall_ms=_rounded(
+            figures.stall_ms(workers, one.end_s, one.until_s, until_s=one.until_s, usual_until_s=one.start_s)
+        ),
         steps=steps,
         commits=Around(
             before=one.commits[1] - one.commits[0],
@@ -224,10 +238,7 @@ def _judge(
         ),
         writes_unavailable_ms=round(
             max(
-                (
-                    figures.without_answer_ms(times, one.start_s, one.until_s, figures.WRITES_LEAST_S)
-                    for times in workers
-                ),
+                (figures.without_answer_ms(times, one.start_s, end_s, figures.WRITES_LEAST_S) for times, end_s in ends),
                 default=0.0,
             ),
             1,
@@ -265,7 +276,7 @@ def _invalid(one: Struck, steps: Around, *, reads: int, looks: int, margin: int)
 
 
 def _slowest(observed: Observed, start_s: float, end_s: float) -> int:
-    return min((worker.count(start_s, end_s) for worker in observed.workers), default=0)
+    return min((worker.count(start_s, end_s) for worker in observed.workers if worker.load != LARGE), default=0)
 
 
 def _slower(
@@ -294,6 +305,10 @@ def _rounded(value: float | None) -> float | None:
     return None if value is None else round(value, 2)
 
 
+def _largest(values: Iterable[float | None]) -> float | None:
+    return max((value for value in values if value is not None), default=None)
+
+
 # --- the whole run
 
 
@@ -313,6 +328,10 @@ def summary(faults: Sequence[FaultResult], stages: Sequence[Stage]) -> Summary:
         not_identical=sum(not one.bit_identical for one in faults) + sum(not stage.bit_identical for stage in stages),
         hangs=sum(one.hang for one in faults),
         stall_ms={kind: figures.distribution(values) for kind, values in sorted(stalls.items())},
+        elections_without_fault=sum(stage.elections or 0 for stage in stages),
+        lag_without_fault_ms=_largest(stage.lag_ms for stage in stages),
+        lag_ms=_largest([*(stage.lag_ms for stage in stages), *(one.lag_ms for one in faults)]),
+        redundancy_ms=_largest(one.redundancy_ms for one in faults),
     )
 
 

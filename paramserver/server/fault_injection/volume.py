@@ -5,13 +5,11 @@ The limits must hold from a server's first write, so they come from its environm
 
 from __future__ import annotations
 
-import contextlib
-import os
 import threading
 import time
 
 from paramserver.consensus.core.interface import Payload
-from paramserver.consensus.storage.filesystem import OsFile
+from paramserver.consensus.storage.filesystem import OsFile, OsFileSystem
 
 VARIABLE = "PARAMSERVER_INJECTED_VOLUME"
 """The environment variable that holds the arguments of `Volume` as a JSON object."""
@@ -30,12 +28,7 @@ class Volume:
 
     def free_bytes(self) -> int:
         """Return the capacity minus the sizes of all files in the directory."""
-        used = 0
-        for directory, _, names in os.walk(self._directory):
-            for name in names:
-                with contextlib.suppress(FileNotFoundError):
-                    used += os.stat(os.path.join(directory, name)).st_size
-        return max(0, self.capacity_bytes - used)
+        return max(0, self.capacity_bytes - OsFileSystem().tree_bytes(self._directory))
 
     def allocate(self, count: int) -> bool:
         """Take `count` bytes if they fit. The directory is measured only when the known free space runs out."""

@@ -10,6 +10,7 @@ from paramserver.cli import chaos, codes, entry
 from paramserver.cli import chaos as chaos_summary
 from paramserver.lab import hosts
 from paramserver.lab.chaos import run as chaos_run
+from paramserver.lab.chaos.faults import all_kinds
 from paramserver.lab.chaos.result import ChaosResult
 from tests.unit.lab.chaos_results import fault, result
 
@@ -61,7 +62,7 @@ def test_summary_shows_each_fault_kind_within_80_columns() -> None:
     assert shown[0] == "Nothing was lost: 1 fault in 10 s."
     assert max(map(len, shown)) <= 80
     assert shown[-2].split() == ["kill_leader", "2", "42", "ms", "90", "ms", "passed"]
-    assert shown[-1].split() == ["kill_catalogue_leader", "1", "15613", "ms", "15613", "ms", "FAILED"]
+    assert shown[-1].split() == ["kill_catalogue_leader", "1", "-", "15613", "ms", "FAILED"]
     failed = chaos_summary.lines(result(problems=("2 updates are lost\x1b[2J",), skipped={"delay": "no links"}))
     assert failed[0].startswith("1 check failed")
     assert failed[-2:] == ["not run: delay: no links", "failed: 2 updates are lost\\x1b[2J"]
@@ -129,3 +130,29 @@ def test_without_privileges_proxies_are_used_unless_namespaces_are_required(
         assert entry.run(["chaos", "run", "--kinds", kind, "--network", "namespaces"]) != codes.OK
         assert cause in capsys.readouterr().err
     assert len(runs) == 1
+
+
+def test_sizes_override_the_plan_and_an_interrupted_run_is_written(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """The size flags reach the plan and the replay command. All outputs mark the incomplete result."""
+    sizes = "--model-mb 100 --table-mb 7 --groups 12 --disk-mb-per-s 125,0,60.5 --disk-mb 900"
+
+    def scripted(options: chaos_run.ChaosOptions, progress: object) -> ChaosResult:
+        plan = options.plan
+        assert (plan.model_mb, plan.table_mb, plan.groups, plan.disk_mb) == (100, 7, 12, 900)
+        assert plan.disk_mb_per_s == (125, 0, 60.5)
+        assert options.hosts is None
+        assert sizes in options.replay
+        return result(incomplete=True)
+
+    monkeypatch.setattr(chaos_run, "run_chaos", scripted)
+    assert entry.run(["chaos", "run", *sizes.split(), "--json", "--out", str(tmp_path)]) == codes.INTERRUPTED
+    assert '"incomplete": true' in capsys.readouterr().out
+    assert '"incomplete": true' in (tmp_path / "chaos.json").read_text()
+    assert all("results are incomplete" in (tmp_path / name).read_text() for name in ("chaos.md", "chaos.html"))
+
+
+def test_help_lists_every_kind_that_can_run() -> None:
+    listed = set(chaos.KINDS_HELP.replace(",", "").split())
+    assert all((name in listed) != bool(kind.why_not) for name, kind in all_kinds().items())

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, UnreachableNode
+from paramserver.lab.chaos.replication import Replication
 from paramserver.lab.chaos.scene import BEHIND_MAX, Scene
 from paramserver.processes.errors import DeadlinePassed, Died
 
@@ -86,3 +87,37 @@ def test_waiting_for_recovery_fails_immediately_if_a_server_exited() -> None:
     scene(HEALTHY).await_whole(0.0)
     with pytest.raises(DeadlinePassed, match="forgetful"):
         scene(with_second_replica(forgetful=True)).await_whole(0.0)
+
+
+def at(commit: int, second_applied: int, *, term: int = 4, leader: int = 1) -> tuple[Answer, ...]:
+    """Return the statuses of a cluster in which only node 2 may be behind. Node 1 is the preferred leader."""
+    found = []
+    for node in HEALTHY:
+        index, role = second_applied if node.node == 2 else commit, "leader" if node.node == leader else "follower"
+        state = replace(node.groups[0], term=term, role=role, commit_index=index, applied_index=index)
+        found.append(replace(node, groups=(state,)))
+    return tuple(found)
+
+
+def test_lag_is_the_age_of_the_oldest_entry_that_a_replica_never_applied() -> None:
+    """Replaying old entries after a restart does not count as a lag since the start of the run."""
+    history, lags = Replication(), []
+    for time_s, indexes in enumerate([(10, 10), (20, 20), (30, 25), (40, 29), (50, 0), (60, 45), (70, 70)]):
+        history.add(at(*indexes), time_s)
+        lags.append(history.take_lag_ms())
+    assert lags == [0, 0, 0, 1000, 2000, 1000, 0]
+
+
+def test_return_to_the_preferred_leader_is_not_counted_as_an_election() -> None:
+    history = Replication()
+    away, back, again = (history.add(at(9, 9, term=term, leader=node), 0) for term, node in ((4, 3), (5, 1), (7, 1)))
+    assert (away.elections_until(back), back.elections_until(again), away.elections_until(again)) == (0, 2, 2)
+    assert again.elections_until(history.add((), 0)) == 0
+
+
+def test_under_a_large_load_a_replica_may_lack_only_recent_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    large = replace(scene(()), extra_s=60.0)
+    for time_s, indexes, recovered in ((0, (200, 100), False), (1, (300, 200), True), (9, (900, 300), False)):
+        monkeypatch.setattr("paramserver.lab.chaos.scene.time", SimpleNamespace(monotonic=lambda now=time_s: now))
+        large.cluster = scene(at(*indexes)).cluster
+        assert (large.not_whole() == "") is recovered

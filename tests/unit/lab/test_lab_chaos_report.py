@@ -149,3 +149,28 @@ def test_report_command_rejects_invalid_input_and_writes_nothing(
     assert main(["chaos", "report", str(tmp_path / "none"), "--html", str(target)]) == 2
     assert "No such file" in capsys.readouterr().err
     assert not target.exists()
+
+
+def test_report_begins_with_the_most_expensive_faults_and_groups_rows_by_target() -> None:
+    faults = (fault(kind="wipe_disk", recovery_stall_ms=900.0), fault(kind="delay", hang=True), fault(stall_ms=77.0))
+    text = page(result(faults=faults), ())
+    parts = (
+        "verdict passed", "delay: training did not resume", "wipe_disk: stalled for 900 ms in recovery",
+        "kill_leader: stalled for 77 ms", "Server processes", "<td>77</td><td>–</td>", "Disks", "<td>wipe_disk",
+    )  # fmt: skip
+    assert sorted(parts, key=text.index) == list(parts)
+
+
+def test_report_command_compares_runs_side_by_side(tmp_path: Path) -> None:
+    """Each run gets a column, even if its path has a comma. A failed check replaces the stall."""
+    twice = result(faults=(fault(stall_ms=50.0), fault(stall_ms=70.0), fault(kind="delay", lost=1)))
+    runs = {tmp_path / "125,60": twice, tmp_path / "125": result(), tmp_path / "<script>": hostile()}
+    for path, one in runs.items():
+        path.write_text(json.dumps(to_json(one)))
+    assert main(["chaos", "report", "--html", str(tmp_path / "all.html"), *map(str, runs)]) == 0
+    text = (tmp_path / "all.html").read_text()
+    assert re.search(r"kill_leader</td><td><b>70 ms</b> \(median of 2: 50\)[^<]*</td><td><b>42 ms</b> \(1 sample", text)
+    assert "delay</td><td><b class=bad>updates lost</b></td><td>not run</td>" in text
+    assert "differ in their workloads" in text
+    assert not {"script", "img"} & set(Tags(text).names)
+    assert main(["chaos", "report", *map(str, runs), "--html", str(tmp_path / "125")]) == 2

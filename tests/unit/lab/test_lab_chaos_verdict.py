@@ -332,3 +332,25 @@ def test_long_soak_reports_when_growth_could_not_be_measured() -> None:
     (message,) = unwatched([short], 30.0)
     assert "no server ran for 4 minutes" in message
     assert unwatched([], 30.0) != []
+
+
+def test_stall_includes_the_workers_that_a_fault_started() -> None:
+    first, _ = judged(history(), injected_faults(workers=[[102.8, 102.9, 103.0, 103.4]]))
+    assert first.stall_ms == pytest.approx(300.0)
+
+
+def test_later_steps_do_not_change_a_stall() -> None:
+    """The progress line is printed before the later, faster steps exist."""
+    seen = history()
+    printed = verdict.stall_ms(injected_faults()[0], seen)
+    for worker in seen.workers:
+        worker.times += [110 + step / 1000 for step in range(1000)]
+    assert judged(seen)[0].stall_ms == printed
+
+
+def test_large_model_needs_few_steps_but_correct_ones() -> None:
+    seen = history()
+    seen.worker("large", 0).times += [101.0, 102.5, 105.0, 108.0]
+    assert failures(seen) == []
+    seen.differences.append((105.0, "wrong rows"))
+    assert failures(seen) == ["kill_leader 0 (node 1): weights differ from the run without faults"]

@@ -37,17 +37,17 @@ class Comer:
         command += ["--pace-ms", str(scene.load.plan.digits_pace_ms)]
         self.process: Child = cluster.start_child(self.name, command, ONE_THREAD)
         self._scene, self._tail = scene, Tail(record)
+        self.times: list[float] = []
 
     def await_steps(self) -> None:
         """Wait until the worker has completed STEPS more steps."""
-        since_s, made = time.monotonic(), 0
+        since_s = time.monotonic()
 
         def enough() -> bool:
-            nonlocal made
-            made += sum(isinstance(event, Step) and event.time_s >= since_s for event in self._tail.read())
+            self.times += [event.time_s for event in self._tail.read() if isinstance(event, Step)]
             if not self.process.running:
                 raise ProcessError(f"{self.name} exited with {self.process.code}", self.process.last_words())
-            return made >= STEPS
+            return sum(time_s >= since_s for time_s in self.times) >= STEPS
 
         self._scene.until(enough, f"steps of {self.name}")
 
@@ -71,17 +71,19 @@ def kill_worker_for_good(scene: Scene, draw: Draw) -> Injection:
         lost = draw.choice.choice(workers)
         scene.begins()
         lost.process.kill()
-        yield f"{lost.name}, one of {len(workers)} workers"
+        workers.remove(lost)
+        scene.workers += [worker.times for worker in workers]
         for worker in workers:
-            if worker is not lost:
-                worker.await_steps()  # Training resumes when the killed worker's lease expires.
+            worker.await_steps()  # Training resumes when the killed worker's lease expires.
+        yield f"{lost.name}, one of {WORKERS} workers"
 
 
 @fault("join_worker", rows=(28,), hold_s=(0.2, 0.5), recovers_s=60.0)
 def join_worker(scene: Scene, _draw: Draw) -> Injection:
     with training(scene) as workers:
         scene.begins()
+        scene.workers += [worker.times for worker in workers]
         workers.append(Comer(scene))
-        yield f"{workers[-1].name}, in addition to {WORKERS} workers"
-        for worker in workers:
+        for worker in reversed(workers):
             worker.await_steps()
+        yield f"{workers[-1].name}, in addition to {WORKERS} workers"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from paramserver.lab.chaos.kinds import During, Injection, fault
-from paramserver.lab.chaos.load import COUNTING, DIGITS
 from paramserver.lab.chaos.scene import Draw, Scene
 
 
@@ -84,5 +83,5 @@ def pause_worker(scene: Scene, draw: Draw) -> Injection:
 
 
 def _worker(scene: Scene, draw: Draw) -> tuple[str, int]:
-    load = draw.choice.choice((DIGITS, COUNTING))
+    load = draw.choice.choice(scene.load.seen.loads())
     return load, draw.choice.choice([one.rank for one in scene.load.ranks if one.load == load])

@@ -5,9 +5,11 @@ The servers must be started with `--fault-injection`. That flag enables the hook
 
 from __future__ import annotations
 
+import time
+
 from paramserver.lab.chaos.kinds import During, Injection, Need, fault
 from paramserver.lab.chaos.scene import Draw, Scene
-from paramserver.processes.errors import DeadlinePassed, ProcessError
+from paramserver.processes.errors import ProcessError
 
 SEAMS = (Need.SEAMS,)
 STORAGE_FAILED = 74
@@ -37,19 +39,20 @@ def slow_disk(scene: Scene, draw: Draw) -> Injection:
 def full_disk(scene: Scene, draw: Draw) -> Injection:
     """Make the disk of one node, or of all nodes, appear full.
 
-    The nodes first use up their preallocated space, so the fault counts as started only when they report a full disk. A
-    node's log can recycle old files instead of allocating space, so that report may never come. If a report is still
-    missing after FULL_S, the fault counts as started anyway, and a note is recorded.
+    The nodes first use up their preallocated space, so `hold_s` begins only when they report a full disk. A node's log
+    can recycle old files instead of allocating space, so that report may never come. If a report is still missing after
+    FULL_S, a note is recorded. A stall can precede the report, so it is measured from the injection.
     """
     nodes = scene.members() if draw.choice.random() < 0.3 else scene.some_nodes(draw, 1)
+    scene.begins()
     for node in nodes:
         scene.cluster.faults(node).disk(full=True)
-    try:
-        scene.until(lambda: set(nodes) <= scene.full_disks(), "the disk to be full", FULL_S)
-    except DeadlinePassed:
+    end_s = time.monotonic() + FULL_S
+    scene.until(lambda: set(nodes) <= scene.full_disks() or time.monotonic() > end_s, "the disk to be full")
+    if time.monotonic() > end_s:
         refused = sum(scene.cluster.faults(node).state().refused for node in nodes)
         scene.note(f"{len(scene.full_disks())} of {len(nodes)} nodes found their disk full; {refused} writes failed")
-    scene.begins()
+    time.sleep(draw["hold_s"])
     yield f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}"
     for node in nodes:
         scene.cluster.faults(node).heal()

@@ -75,7 +75,7 @@ def come_back(scene: Scene, node: int) -> None:
     """
     server = scene.cluster.servers[node]
     server.start()
-    patience = Patience(REPAIR_S)
+    patience = Patience(REPAIR_S + scene.extra_s)
     while not patience.over:
         if not server.running:
             scene.note(f"server {node} exited with {server.code}: {server.last_words().splitlines()[-1][:200]}")
@@ -86,6 +86,6 @@ def come_back(scene: Scene, node: int) -> None:
             if scene.problems_of(node):
                 scene.note(f"node {node}: {missing[:200]}")
                 break
-        time.sleep(0.1)
+        time.sleep(scene.poll_s)
     scene.give_place(node)
     scene.note(f"node {node} was replaced with an empty data directory")

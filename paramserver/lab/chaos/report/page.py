@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
+from paramserver.lab.chaos import overview
 from paramserver.lab.chaos.report.look import FINE, INVALID, colour_of, outcome
-from paramserver.lab.chaos.result import NO_ERROR, ChaosResult, Distribution, FaultResult
+from paramserver.lab.chaos.result import NO_ERROR, ChaosResult, FaultResult
+from paramserver.lab.chaos.targets import by_target
 from paramserver.lab.markup import html
 
 NO_PICTURES = "The report has no charts, because matplotlib is missing: pip install 'paramserver[lab]'"
@@ -28,7 +30,8 @@ STYLE = """
 body{font:15px/1.45 system-ui,sans-serif;margin:0 auto;padding:24px;max-width:1400px;color:#1d2430;background:#fff}
 h1{font-size:24px;margin:0 0 12px}h2{font-size:18px;margin:32px 0 8px}
 .verdict{display:inline-block;font-weight:700;padding:4px 14px;border-radius:4px;margin:0 0 12px;color:#fff}
-.passed{background:#2a7d4f}.failed{background:#b3261e}
+.passed{background:#2a7d4f}.failed{background:#b3261e}.incomplete{background:#8a6500}
+tbody th{background:#f3f5f8;border:0}ol{margin:0;padding-left:22px}
 .cards{display:flex;flex-wrap:wrap;gap:10px;margin-bottom:12px}
 .card{border:1px solid #d5dae1;border-radius:6px;padding:8px 16px;min-width:84px}
 .card b{display:block;font-size:22px;font-variant-numeric:tabular-nums}.card span{color:#5a6472;font-size:13px}
@@ -68,11 +71,12 @@ class Raw:
 
 def page(result: ChaosResult, pictures: Sequence[Picture]) -> str:
     """Return the complete HTML document."""
-    title = f"Faults: {result.suite}, seed {result.seed}"
     parts = [
-        f"<h1>{html(title)}</h1>",
         verdict(result),
-        how(result),
+        "<h2>Most expensive faults</h2>",
+        expensive(result),
+        "<h2>Replication</h2>",
+        table((), overview.replication(result).items(), "facts"),
         "<h2>By kind of fault</h2>",
         by_kind(result),
         *(picture(one) for one in pictures),
@@ -82,19 +86,24 @@ def page(result: ChaosResult, pictures: Sequence[Picture]) -> str:
         "<h2>Clusters</h2>",
         stages(result),
         *growth(result),
-        "<h2>Where it ran</h2>",
+        "<h2>How and where it ran</h2>",
+        how(result),
         environment(result),
         "<h2>The plan</h2>",
         "<details><summary>in the format of a plan file</summary>",
         f"<pre>{lines(json.dumps(result.plan, indent=1))}</pre></details>",
     ]
+    return document(f"Faults: {result.suite}, seed {result.seed}", parts)
+
+
+def document(title: str, parts: Iterable[str]) -> str:
     head = (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         f'<meta http-equiv="Content-Security-Policy" content="{POLICY}">'
         '<meta name="viewport" content="width=device-width">'
         f"<title>{html(title)}</title><style>{STYLE}</style></head>"
     )
-    return f"{head}<body>{''.join(parts)}</body></html>\n"
+    return f"{head}<body><h1>{html(title)}</h1>{''.join(parts)}</body></html>\n"
 
 
 # --- parts
@@ -115,13 +124,22 @@ def verdict(result: ChaosResult) -> str:
         f'<div class="card{" bad" if bad else ""}"><b>{value}</b><span>{name}</span></div>'
         for name, value, bad in figures
     )
-    said = "passed" if result.passed else "failed"
-    found = f'<p class="verdict {said}">{said}</p><div class=cards>{cards}</div>'
-    if result.problems:
-        found += "<ul class=problems>" + "".join(f"<li>{html(one)}</li>" for one in result.problems) + "</ul>"
+    found = f"{badge(result)}<div class=cards>{cards}</div>{problems(result)}"
     if result.kept:
         found += f"<p>Logs and data: <code>{html(result.kept)}</code></p>"
     return found
+
+
+def badge(result: ChaosResult) -> str:
+    return f'<p class="verdict {result.verdict}">{result.verdict}</p>' + f" {overview.INCOMPLETE}" * result.incomplete
+
+
+def problems(result: ChaosResult) -> str:
+    return "<ul class=problems>" + "".join(f"<li>{html(one)}</li>" for one in result.problems) + "</ul>"
+
+
+def expensive(result: ChaosResult) -> str:
+    return "<ol>" + "".join(f"<li>{html(one)}</li>" for one in overview.most_expensive(result)) + "</ol>"
 
 
 def how(result: ChaosResult) -> str:
@@ -135,40 +153,41 @@ def how(result: ChaosResult) -> str:
     return table((), rows, "facts")
 
 
+KIND_HEAD = (
+    "fault", "runs", "seen as", "worst stall ms", "median", "worst recovery stall ms", "median", "full redundancy ms",
+    "reads unavailable ms", "writes unavailable ms", "p99 step time / baseline", "lost", "duplicated", "stale",
+    "bit-identical", "leader changes",
+)  # fmt: skip
+
+
 def by_kind(result: ChaosResult) -> str:
-    head = (
-        "fault", "runs", "seen as", "stall ms: median", "p99", "max", "recovery stall ms: median", "max",
-        "reads unavailable ms", "writes unavailable ms", "p99 step time / baseline", "lost", "duplicated", "stale",
-        "bit-identical", "leader changes",
-    )  # fmt: skip
-    kinds: dict[str, list[FaultResult]] = {}
-    for one in result.faults:
-        kinds.setdefault(one.kind, []).append(one)
     rows: list[list[object]] = []
-    for kind, all_of in kinds.items():
-        valid = [one for one in all_of if one.valid]
-        if not valid:
-            rows.append([kind, f"0 of {len(all_of)}", "invalid", *[DASH] * (len(head) - 3)])
-            continue
-        stall = result.summary.stall_ms.get(kind, Distribution(p50=None, p99=None, max=None, n=0))
-        heals = [one.recovery_stall_ms for one in valid if one.recovery_stall_ms is not None]
-        ratios = [one.step_p99_ratio for one in valid if one.step_p99_ratio is not None]
-        rows.append(
-            [
-                kind, len(valid) if len(valid) == len(all_of) else f"{len(valid)} of {len(all_of)}", seen(valid),
-                ms(stall.p50), ms(stall.p99), ms(stall.max), ms(middle(heals)), ms(max(heals, default=None)),
-                ms(middle([one.reads_unavailable_ms for one in valid])),
-                ms(middle([one.writes_unavailable_ms for one in valid])),
-                DASH if not ratios else f"{median(ratios):.1f}",
-                wrong(sum(one.lost for one in all_of)), wrong(sum(one.duplicated for one in all_of)),
-                wrong(sum(one.stale_reads for one in all_of)),
-                "yes" if all(one.bit_identical for one in all_of) else bad("no"),
-                f"{sum(one.leader_changes for one in valid) / len(valid):.1f}",
-            ]
-        )  # fmt: skip
-    rows += [[kind, "0", f"not run: {why}", *[DASH] * (len(head) - 3)] for kind, why in result.skipped.items()]
-    note = "Times are medians over the runs, unless a column states otherwise."
-    return table(head, rows, "numbers") + f"<p class=note>{note}</p>"
+    for target, kinds in by_target(one.kind for one in result.faults).items():
+        rows += [[target], *(kind_row(kind, [one for one in result.faults if one.kind == kind]) for kind in kinds)]
+    notes = ["Times are medians over the runs, unless a column states otherwise."]
+    notes += [f"{kind} was not run: {why}." for kind, why in result.skipped.items()]
+    return table(KIND_HEAD, rows, "numbers") + f"<p class=note>{html(' '.join(notes))}</p>"
+
+
+def kind_row(kind: str, all_of: Sequence[FaultResult]) -> list[object]:
+    valid = [one for one in all_of if one.valid]
+    if not valid:
+        return [kind, f"0 of {len(all_of)}", "invalid", *[DASH] * (len(KIND_HEAD) - 3)]
+    stall = overview.stalls(one.stall_ms for one in valid)
+    recovery = overview.stalls(one.recovery_stall_ms for one in valid)
+    ratios = [one.step_p99_ratio for one in valid if one.step_p99_ratio is not None]
+    return [
+        kind, len(valid) if len(valid) == len(all_of) else f"{len(valid)} of {len(all_of)}", seen(valid),
+        ms(stall.max), ms(stall.p50), ms(recovery.max), ms(recovery.p50),
+        ms(middle([one.redundancy_ms for one in valid if one.redundancy_ms is not None])),
+        ms(middle([one.reads_unavailable_ms for one in valid])),
+        ms(middle([one.writes_unavailable_ms for one in valid])),
+        DASH if not ratios else f"{median(ratios):.1f}",
+        wrong(sum(one.lost for one in all_of)), wrong(sum(one.duplicated for one in all_of)),
+        wrong(sum(one.stale_reads for one in all_of)),
+        "yes" if all(one.bit_identical for one in all_of) else bad("no"),
+        f"{sum(one.leader_changes for one in valid) / len(valid):.1f}",
+    ]  # fmt: skip
 
 
 def seen(valid: Sequence[FaultResult]) -> object:
@@ -230,13 +249,14 @@ def stages(result: ChaosResult) -> str:
     rows: list[list[object]] = []
     for one in result.stages:
         usual = "; ".join(
-            f"{load}: p50 {ms(some.p50)}, p99 {ms(some.p99)}, n {some.n}" for load, some in one.undisturbed.items()
+            f"{load}: median {ms(overview.meaningful(some).p50)}, max {ms(some.max)}, n {some.n}"
+            for load, some in one.undisturbed.items()
         )
         rows.append(
             [
                 one.name, one.nodes, "no, namespaces" if one.namespaces else yes(one.proxied), yes(one.seams),
                 f"{(one.end_ms - one.start_ms) / 1000:.1f}", usual,
-                bad("; ".join(one.final)) if one.final else "all replicas are correct",
+                bad("; ".join(one.final)) if one.final else "all replicas are correct" if one.checked else "not made",
             ]
         )  # fmt: skip
     return table(head, rows, "numbers")
@@ -281,10 +301,14 @@ def environment(result: ChaosResult) -> str:
 # --- cells
 
 
-def table(head: Iterable[str], rows: Iterable[Sequence[object]], kind: str) -> str:
+def table(head: Sequence[str], rows: Iterable[Sequence[object]], kind: str) -> str:
+    """Return a table. A row with one cell is the heading of the rows below it."""
     top = "".join(f"<th>{html(one)}</th>" for one in head)
     above = f"<thead><tr>{top}</tr></thead>" if top else ""
-    body = "".join("<tr>" + "".join(f"<td>{cell(one)}</td>" for one in row) + "</tr>" for row in rows)
+    body = ""
+    for row in rows:
+        cells = "".join(f"<td>{cell(one)}</td>" for one in row)
+        body += f"<tr>{cells}</tr>" if len(row) > 1 else f"<tr><th colspan={len(head)}>{cell(row[0])}</th></tr>"
     return f'<div class=wide><table class="{kind}">{above}<tbody>{body}</tbody></table></div>'
 
 

@@ -164,7 +164,7 @@ def stalls(result: ChaosResult) -> Picture:
                 whis=(0, 100), medianprops={"color": "#1d2430", "lw": 1.5}, boxprops={"color": "#9aa5b1"},
                 whiskerprops={"color": "#9aa5b1"}, capprops={"color": "#9aa5b1"},
             )  # fmt: skip
-        elif valid:
+        elif len(valid) > 1:
             axes.plot([_middle(valid)] * 2, [row - 0.3, row + 0.3], color="#1d2430", lw=1.5)
         for turn, one in enumerate(kinds[kind]):
             spread = ((turn * 7) % 11 / 10 - 0.5) * 0.36  # Spread the dots deterministically.

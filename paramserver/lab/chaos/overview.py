@@ -1,0 +1,50 @@
+"""Selects the figures that the terminal, Markdown and HTML reports of a chaos run share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from paramserver.lab.chaos.figures import distribution
+from paramserver.lab.chaos.result import ChaosResult, Distribution
+
+EXPENSIVE_SHOWN = 3
+INCOMPLETE = "The run was interrupted, so its results are incomplete."
+
+
+def stalls(values: Iterable[float | None]) -> Distribution:
+    return meaningful(distribution(value for value in values if value is not None))
+
+
+def meaningful(some: Distribution) -> Distribution:
+    """Remove the percentiles that would only repeat the maximum, because there are too few samples."""
+    return replace(some, p50=some.p50 if some.n > 1 else None, p99=some.p99 if some.n >= 100 else None)
+
+
+def most_expensive(result: ChaosResult) -> list[str]:
+    """Describe the kinds with the longest stalls, including their recovery. Hangs come first."""
+    costs = []
+    for one in result.faults:
+        if one.hang:
+            costs.append((float("inf"), one.kind, "training did not resume"))
+        elif one.valid and one.stall_ms is not None:
+            worst = max(one.stall_ms, one.recovery_stall_ms or 0.0)
+            costs.append((worst, one.kind, f"stalled for {worst:,.0f} ms" + " in recovery" * (worst > one.stall_ms)))
+    lines: dict[str, str] = {}
+    for _, kind, text in sorted(costs, reverse=True):
+        lines.setdefault(kind, f"{kind}: {text}")
+    return list(lines.values())[:EXPENSIVE_SHOWN]
+
+
+def replication(result: ChaosResult) -> dict[str, str]:
+    """Return the figures about elections, lag and redundancy, by their label."""
+    summary = result.summary
+    times = {
+        "largest lag without a fault": summary.lag_without_fault_ms,
+        "largest lag": summary.lag_ms,
+        "longest time until full redundancy": summary.redundancy_ms,
+    }
+    elections = summary.elections_without_fault
+    return {"elections without a fault": "not measured" if elections is None else str(elections)} | {
+        label: "not measured" if ms is None else f"{ms / 1000:.1f} s" for label, ms in times.items()
+    }
