@@ -2,6 +2,8 @@ import contextlib
 import importlib.util
 import multiprocessing
 import os
+import zlib
+from collections import defaultdict
 
 import pytest
 
@@ -21,6 +23,25 @@ def pytest_configure(config):
         if not config.getoption("--no-forks"):
             config.add_cleanup((stack := contextlib.ExitStack()).close)
             stack.enter_context(python.serving(os.environ.get("PRELOAD", "").split()))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Let the cases of a test that runs on both devices alternate between the CPU and the simulated GPU.
+
+    CI thus runs every case once, and every test on both devices. The repetitions are long. A real GPU runs all cases.
+    """
+    if devices.CUDA and not devices.SIMULATED:
+        return
+    tests = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("cuda") and not item.get_closest_marker("long") and item.path.parent.name != "cuda":
+            tests[item.path, item.originalname].append(item)
+    for (_, name), cases in tests.items():
+        for at, item in enumerate(cases if len(cases) > 1 else ()):
+            # Unlike `at % 2`, the parity of the bits does not tie one value of an on/off parameter to one device.
+            if (at.bit_count() + zlib.crc32(name.encode())) % 2 != devices.CUDA:
+                item.add_marker(pytest.mark.long)
 
 
 def pytest_report_header():

@@ -111,6 +111,7 @@ def test_killed_workers_resume_with_bit_identical_results(servers, reference, tm
     assert len(list(tmp_path.glob("killed/lightning_logs/*/checkpoints/*"))) == 1
 
 
+@pytest.mark.long  # test_torch_recipe.py checks this warning in CI.
 def test_a_script_without_the_strategy_is_warned_about_identical_batches(servers, tmp_path):
     (tmp_path / "plain.py").write_text(WITHOUT_STRATEGY)
     output = run(servers, tmp_path, [*launch(0), tmp_path / "plain.py"])

@@ -30,7 +30,7 @@ SEEDS = 300
 LINES = (Path(__file__).parent / "grammar/outcomes.txt").read_text().splitlines()
 RECORDED = {int(seed): found for seed, found in (line.split(" ", 1) for line in LINES)}
 """The expected outcome of each seed below `SEEDS` that is not exact."""
-SAMPLE = {*range(30), *{found: seed for seed, found in reversed(RECORDED.items())}.values()}
+SAMPLE = {*range(8), *{found: seed for seed, found in reversed(RECORDED.items())}.values()}
 """The first seeds, and the first seed of each outcome. `make test-long` runs the others."""
 
 

@@ -242,6 +242,7 @@ def job(directory):
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long  # test_transformers.py kills the ranks of a Trainer in CI.
 def test_two_ranks_match_ddp_through_a_killed_server_and_worker(tmp_path):
     """A server and a worker are killed during SFT. The logs of three trainers and the LoRA adapter match DDP."""
     tokenizer().save_pretrained(tmp_path / "tiny")

@@ -30,6 +30,7 @@ from paramserver.transformers import Trainer, TrainingArguments
 from tests.adapters.forked.python import python
 from tests.adapters.frameworks.transformers_helpers import ROOT, assert_close, history, make, rows, tiny
 from tests.adapters.new_process import new_process
+from tests.sampling import sample
 
 TIMEOUT_S = 500.0
 
@@ -51,7 +52,7 @@ def noisy(features: list[dict[str, Any]]) -> dict[str, Any]:
 # --- one rank
 
 
-@pytest.mark.parametrize("max_grad_norm", [1.0, 0.0])
+@pytest.mark.parametrize("max_grad_norm", sample([1.0, 0.0], 1))
 def test_one_rank_matches_the_stock_trainer(servers: str, tmp_path: Path, max_grad_norm: float) -> None:
     """With and without clipping, the training log and the evaluation loss match the stock Trainer."""
     stock = make(tmp_path / "stock", stock=True, dropout=0.1, max_grad_norm=max_grad_norm)

@@ -14,6 +14,7 @@ import paramserver
 from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite
 from paramserver.torch import DiLoCo
 from tests.adapters.torch.ranks import Net, assert_close, assert_equal, loss_of
+from tests.sampling import pairs
 
 AVERAGE = paramserver.sgd(1.0)
 
@@ -101,8 +102,9 @@ def test_run_created_without_buffers_resumes_with_a_warning(run, client, caplog)
     assert "created without the buffers norm.running_mean" in caplog.text
 
 
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-@pytest.mark.parametrize("options", [{}, {"alpha": 0.5}, {"delay": 1, "fragments": 2}])
+@pytest.mark.parametrize(
+    ("options", "dtype"), pairs([{}, {"alpha": 0.5}, {"delay": 1, "fragments": 2}], [torch.bfloat16, torch.float16])
+)
 def test_half_precision_rounding_does_not_change_the_global_weights(run, client, dtype, options):
     """A half-precision worker takes steps without gradients. The stored float32 weights stay bit-identical."""
     options = run | options | {"outer": AVERAGE, "sync_every": 2}
@@ -216,8 +218,9 @@ def test_a_replaced_parameter_is_rejected_and_an_early_change_is_reported(run, c
 # --- values that are not finite
 
 
-@pytest.mark.parametrize("policy", [paramserver.NonFinite.SKIP, paramserver.NonFinite.REJECT])
-@pytest.mark.parametrize("where", ["gradient", "buffer"])
+@pytest.mark.parametrize(
+    ("where", "policy"), pairs(["gradient", "buffer"], [paramserver.NonFinite.SKIP, paramserver.NonFinite.REJECT])
+)
 def test_a_nan_excludes_only_its_worker(run, client, caplog, policy, where):
     """A worker with a non-finite value gets weight 0 in that round, adopts the healthy result and joins the next
     round.

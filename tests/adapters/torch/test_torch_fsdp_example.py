@@ -21,6 +21,7 @@ SYNC_EVERY = 10
 
 
 @pytest.mark.timeout(2 * WAIT_S)
+@pytest.mark.long  # test_torch_groups.py and test_torch_shares.py kill and resize groups in CI.
 def test_a_killed_group_returns_with_another_size_and_the_saved_model_loads(tmp_path):
     """A group of two is killed while another group continues. A new group of one then resumes the schedule.
 

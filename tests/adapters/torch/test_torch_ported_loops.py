@@ -163,6 +163,7 @@ def work(directory):
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long  # test_torch_collectives.py and test_torch_tracking.py restart such loops in CI.
 def test_ported_loops_match_ddp_through_kills(tmp_path):
     """Workers are killed at five points. Every logged loss, metric and weight still matches the DDP run."""
     script = [python(), __file__, str(tmp_path)]

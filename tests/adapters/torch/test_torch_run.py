@@ -35,6 +35,7 @@ from paramserver.worker.publish.runs.opening import write_bytes
 from paramserver.worker.publish.runs.store import Link
 from paramserver.worker.publish.runs.writer import RunWriter
 from tests.adapters.torch.runs import Training, digest, train
+from tests.sampling import pairs
 
 
 @pytest.fixture
@@ -65,18 +66,22 @@ def stored_step(name, servers):
         return client.describe(name).published[-1].version
 
 
-@pytest.mark.parametrize("loop", ["epochs", "steps"])
+LOADER_SETTINGS = [
+    {"peek": True, "own_generator": True},
+    {"num_workers": 2},
+    {"stateful": True},
+    {"stateful": True, "num_workers": 2},
+    {"stateful": True, "num_workers": 2, "persistent_workers": True},
+]
+
+
 @pytest.mark.parametrize(
-    "settings",
+    ("settings", "loop"),
     [
-        pytest.param({}, marks=pytest.mark.cuda),
-        {"peek": True, "own_generator": True},
-        {"num_workers": 2},
-        {"stateful": True},
-        {"stateful": True, "num_workers": 2},
-        {"stateful": True, "num_workers": 2, "persistent_workers": True},
+        *(pytest.param({}, loop, marks=pytest.mark.cuda) for loop in ("epochs", "steps")),
+        *pairs(LOADER_SETTINGS, ["epochs", "steps"]),
     ],
-    ids=lambda settings: "-".join(settings) or "plain",
+    ids=lambda value: value if isinstance(value, str) else "-".join(value) or "plain",
 )
 def test_a_job_that_fails_within_and_between_epochs_equals_plain_pytorch(servers, name, loop, settings):
     """A job crashes four times. It resumes from each stored step and finishes with bit-identical state."""
@@ -420,8 +425,7 @@ def test_versions_are_more_frequent_for_a_while_after_a_restart(since_restart_s,
     assert [pacer.due(since_restart_s + interval_s + offset) for offset in (-1, 1)] == [False, True]
 
 
-@pytest.mark.parametrize("queue_s", [0, 86_400])
-@pytest.mark.parametrize("length_s", [1000, 1700, 3500, 7000])
+@pytest.mark.parametrize(("length_s", "queue_s"), pairs([1000, 1700, 3500, 7000], [0, 86_400]))
 def test_allocations_that_are_shorter_than_the_interval_keep_half_of_their_work(length_s, queue_s):
     """The write limit allows a version every two hours. Each allocation is killed earlier, without a warning."""
     size, age_s = pacing.BYTES_PER_DAY // 12, 0

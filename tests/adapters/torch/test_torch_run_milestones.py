@@ -21,6 +21,7 @@ from paramserver.worker.adapters.pytorch.run.job import ballots
 from paramserver.worker.publish.runs.file_store import FileShares
 from tests.adapters.torch.processes import Processes
 from tests.adapters.torch.runs import Crash, Training, digest, train
+from tests.sampling import pairs
 
 
 class Small:
@@ -46,8 +47,7 @@ def milestones(storage):
         return {name: (step, digest(versions.read(name)["net"].values())) for name, step in names.items()}
 
 
-@pytest.mark.parametrize("how", ["break", "exception", "kill"])
-@pytest.mark.parametrize("loop", ["steps", "epochs"])
+@pytest.mark.parametrize(("loop", "how"), pairs(["steps", "epochs"], ["break", "exception", "kill"]))
 def test_a_milestone_survives_the_end_of_its_iteration_but_a_restart_repeats_that(tmp_path, loop, how):
     """A kill is imitated by copying the storage when the call has returned."""
     store, job = tmp_path / "store", Small(tmp_path / "store", every=1)

@@ -92,8 +92,8 @@ def by_steps(optimizers, loader):
     ("tracked", "loop", "critic_steps"),
     [
         (["generator"], by_epochs, 1),
-        (["critic"], by_steps, 1),
-        (["critic", "generator"], by_epochs, 1),
+        pytest.param(["critic"], by_steps, 1, marks=pytest.mark.long),
+        pytest.param(["critic", "generator"], by_epochs, 1, marks=pytest.mark.long),
         (["generator", "critic"], by_steps, 2),
     ],
 )

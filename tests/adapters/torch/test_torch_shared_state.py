@@ -49,7 +49,12 @@ def kills_during_uploads(monkeypatch):
 
 @pytest.mark.parametrize(
     ("place", "marks", "ranks"),
-    [("workers", True, (1,)), ("workers", False, (0, 1)), ("servers", True, (0, 1)), ("servers", False, (1,))],
+    [
+        ("workers", True, (1,)),
+        ("workers", False, (0, 1)),
+        ("servers", True, (0, 1)),
+        pytest.param("servers", False, (1,), marks=pytest.mark.long),
+    ],
 )
 def test_result_is_bit_identical_after_a_kill_at_every_stage(servers, expected, place, marks, ranks):
     """One or both ranks crash at each stage of a step and its uploads. The weights and the average are unchanged."""

@@ -131,8 +131,8 @@ LONG = pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "ours", "theirs", "schedule"),
     [
-        ("sgd", paramserver.sgd(0.05), lambda of: torch.optim.SGD(of, lr=0.05), False),
-        ("adam", paramserver.adam(1e-3), lambda of: torch.optim.Adam(of, lr=1e-3), False),
+        pytest.param("sgd", paramserver.sgd(0.05), lambda of: torch.optim.SGD(of, lr=0.05), False, marks=LONG),
+        pytest.param("adam", paramserver.adam(1e-3), lambda of: torch.optim.Adam(of, lr=1e-3), False, marks=LONG),
         ("adamw-scheduled", paramserver.adamw(1e-3, weight_decay=0.1), reference_adamw, True),
         pytest.param("adamw", paramserver.adamw(1e-3, weight_decay=0.1), reference_adamw, False, marks=LONG),
         pytest.param("scheduled", paramserver.adam(1e-3), lambda of: torch.optim.Adam(of, lr=1e-3), True, marks=LONG),

@@ -19,6 +19,7 @@ from paramserver.lab.cluster import Cluster
 from paramserver.torch import DistributedOptimizer, Embedding
 from tests.adapters.torch.own import MUON, Run, assert_same, reference
 from tests.adapters.torch.ranks import Job, Net, assert_equal, groups_of, loss_of, step_once
+from tests.sampling import sample
 
 REJECTED = {"LBFGS": "needs a closure", "SparseAdam": "the mean gradient is dense"}
 STOCK = {name: kind for name, kind in vars(torch.optim).items() if isinstance(kind, type) and name != "Optimizer"}
@@ -39,7 +40,9 @@ MAKERS = {name: only(kind) for name, kind in STOCK.items() if name not in REJECT
 MAKERS |= {"Muon": MUON, "Lion": only(Lion), "LAMB": only(Lamb), "amsgrad": only(torch.optim.Adam, amsgrad=True)}
 
 
-@pytest.mark.parametrize("name", MAKERS)
+@pytest.mark.parametrize(
+    "name", sample(dict.fromkeys(["Adafactor", "Muon", "ASGD", "NAdam", "SGD", "Lion", *MAKERS]), 6)
+)
 def test_every_optimizer_matches_ddp_through_a_restart(servers, name):
     run = Run(servers, MAKERS[name], kills=[(1, 2, "stepped")], update_on="workers", block_bytes=8192)
     for result in run.train(4):
