@@ -5,9 +5,9 @@ import itertools
 import pytest
 
 
-def sample(values, count):
-    """Return `values` as parameters of a test. All but the first `count` are long."""
-    return [pytest.param(one, marks=[pytest.mark.long] * (at >= count)) for at, one in enumerate(values)]
+def sample(values, count, rest=pytest.mark.long):
+    """Return `values` as parameters of a test. All but the first `count` get the mark `rest`."""
+    return [pytest.param(one, marks=[rest] * (at >= count)) for at, one in enumerate(values)]
 
 
 def pairs(first, second):

@@ -1,4 +1,4 @@
-"""Checks the mutation catalogue and runs every tenth mutation. `make mutants` runs all of them."""
+"""Checks the mutation catalogue and runs every sixth mutation. `make mutants` runs all of them."""
 
 import sys
 
@@ -12,7 +12,7 @@ from tests.mutations.runner import judge, named_tests, pytest_run, python_for
 MUTATIONS = catalogue.load_all()
 CORE = [mutation for mutation in MUTATIONS if python_for(mutation.caught_by[0]) == sys.executable]
 """The mutations that need no PyTorch."""
-SLICE = CORE[::10]
+SLICE = CORE[::6]
 
 
 def test_every_hazard_has_a_mutation() -> None:

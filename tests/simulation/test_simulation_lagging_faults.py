@@ -13,7 +13,6 @@ from paramserver.consensus.simulation.faults import FaultKind
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.consensus.transport.interface import Envelope, SnapshotChunk
-from tests.sampling import sample
 from tests.simulation.single_fault import (
     SMALL_SNAPSHOTS,
     fault,
@@ -58,7 +57,7 @@ def test_fault_02_lagging_follower_catches_up_from_leaders_disk(
     assert run.report.counts["snapshots sent"] == 0
 
 
-@pytest.mark.parametrize("seed", sample(range(3), 1))
+@pytest.mark.parametrize("seed", range(3))
 def test_fault_04_cluster_power_cut_replays_log_from_disk(seed: int) -> None:
     restart_all = fault(FaultKind.RESTART_ALL, 1300, 200, nodes=(1, 2, 3), amount=1)
     run = prepare([restart_all], seed=seed, options=NOTHING_IN_MEMORY)

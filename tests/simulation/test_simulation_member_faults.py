@@ -12,7 +12,6 @@ from paramserver.consensus.simulation.administrator import _Goal
 from paramserver.consensus.simulation.faults import FaultKind
 from paramserver.consensus.simulation.node import SimulatedNode
 from paramserver.consensus.simulation.schedule import MS
-from tests.sampling import sample
 from tests.simulation.single_fault import (
     SMALL_SNAPSHOTS,
     TIMEOUT_MS,
@@ -140,7 +139,7 @@ def test_fault_22_a_dead_node_is_replaced() -> None:
     run.run((800, 2000))
 
 
-@pytest.mark.parametrize("seed", sample(range(3), 1))
+@pytest.mark.parametrize("seed", range(3))
 def test_fault_23_a_wiped_disk_comes_back_under_a_new_replica_id(seed: int) -> None:
     run = prepare([of_leader(FaultKind.WIPE, 1200, 300)], seed=seed).run((1200, 1500), during=False)
     assert run.report.faults == {"wiped disk": 1}

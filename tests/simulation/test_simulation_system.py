@@ -6,7 +6,7 @@ from tests.sampling import sample
 from tests.simulation.system_seeds import run_system_seed
 
 
-@pytest.mark.parametrize("seed", sample(range(8), 1))
+@pytest.mark.parametrize("seed", sample(range(8), 2))
 def test_system_is_bit_identical_to_reference_run(seed: int) -> None:
     run_system_seed(seed).raise_if_failed()
 

@@ -13,7 +13,7 @@ from tests.sampling import sample
 from tests.unit.consensus.core.random_membership import Churn, run_seed
 
 
-@pytest.mark.parametrize("block", sample(range(10), 3))
+@pytest.mark.parametrize("block", sample(range(10), 1, pytest.mark.slow))
 def test_random_membership_changes_preserve_safety(block: int) -> None:
     """After 1,000 random events the faults end. All members must converge on one log and configuration, and no
     removed replica may lead.

@@ -30,7 +30,7 @@ COVERAGE_THRESHOLDS = {
 }
 
 
-@pytest.mark.parametrize("first", sample(range(0, 40, 10), 2))
+@pytest.mark.parametrize("first", sample(range(0, 40, 10), 1, pytest.mark.slow))
 def test_combined_random_faults_preserve_safety(first: int) -> None:
     """The invariants hold through 900 random events per seed, and the group recovers when the faults end."""
     for seed in range(first, first + 10):

@@ -20,7 +20,7 @@ from tests.unit.consensus.core.random_faults import Chaos
 from tests.unit.seeded import SEEDED
 
 
-@pytest.mark.parametrize("seed", sample(range(16), 6))
+@pytest.mark.parametrize("seed", sample(range(16), 1, pytest.mark.slow))
 @pytest.mark.usefixtures("protocol")
 def test_random_faults_preserve_safety(seed: int) -> None:
     """The invariants hold through 2,500 random events. Afterwards, the group converges on one leader and one log."""

@@ -21,7 +21,7 @@ COVERAGE_THRESHOLDS = {
 }
 
 
-@pytest.mark.parametrize("first", sample(range(0, 200, 20), 3))
+@pytest.mark.parametrize("first", sample(range(0, 200, 20), 1, pytest.mark.slow))
 def test_reads_are_never_stale_under_random_faults(first: int) -> None:
     """Every read gets exactly one result. A successful read's index covers all entries committed before it started."""
     for seed in range(first, first + 20):

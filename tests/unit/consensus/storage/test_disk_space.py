@@ -18,7 +18,6 @@ from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.consensus.storage.wal.recovery import Reader, read_log
 from paramserver.consensus.storage.wal.wal import Wal
-from tests.sampling import sample
 from tests.unit.consensus.storage.logs import (
     CONFIGURATION,
     DIRECTORY,
@@ -98,7 +97,7 @@ def test_log_is_kept_if_snapshot_record_cannot_be_written() -> None:
     assert indexes(open_log(disk)[1], 1) == span(1, 200)
 
 
-@pytest.mark.parametrize("seed", sample(range(30), 10))
+@pytest.mark.parametrize("seed", range(30))
 def test_acknowledged_entries_survive_random_space_shortages(seed: int) -> None:
     """Free space changes at random while group 1 compacts and group 2's few entries are rewritten. Everything
     acknowledged survives a final power cut.

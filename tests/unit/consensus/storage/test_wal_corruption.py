@@ -18,7 +18,6 @@ from paramserver.consensus.storage.errors import LogLost, UnknownFormat
 from paramserver.consensus.storage.interface import Creation, GroupAppend, Recovery
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.wal.records import HEADER_BYTES, Kind, find_headers
-from tests.sampling import sample
 from tests.unit.consensus.storage.corruption_helpers import active_path, number_of
 from tests.unit.consensus.storage.logs import (
     OPTIONS,
@@ -520,7 +519,7 @@ def test_newer_head_format_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
         open_log(disk)
 
 
-@pytest.mark.parametrize("first", sample(range(0, 150, 50), 1))
+@pytest.mark.parametrize("first", range(0, 150, 50))
 def test_random_corruption_never_causes_silent_loss(first: int) -> None:
     """Random ranges before the log's tail are overwritten, and files are truncated. Recovery returns a correct
     prefix of each log, and reports any loss.
