@@ -61,16 +61,16 @@ format: install ## Format the code, and apply ruff's automatic fixes
 	$(BIN)/ruff check --fix-only .
 	$(BIN)/ruff format .
 
-test: ## Run lint and the core tests, except the slow and long ones
-	@$(MAKE) --no-print-directory --silent --jobs=2 install $(call env,protoc)
+test: install ## Run lint, the quick tests, and the README's cluster, client and fault benchmark
 	@tools/test.sh
 
-test-slow: install ## Run the core tests that take longest
+test-slow: install $(call env,protoc) ## Run all other core tests, except the long ones
 	@tools/test.sh slow
 
 test-long: install $(call env,torch) ## Run the complete sweeps, of which CI runs samples
-	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS); core=$$?; \
-		KERAS_BACKEND=torch $(call pytest,.venv-torch/bin/python,torch frameworks keras,$(PARALLEL) -m long) && exit $$core
+	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS); status=$$?; \
+		KERAS_BACKEND=torch $(call pytest,.venv-torch/bin/python,torch frameworks keras,$(PARALLEL) -m long) || status=1; \
+		PARAMSERVER_TEST_CUDA=1 $(call pytest,.venv-torch/bin/python,cuda torch frameworks,-m 'cuda and long') && exit $$status
 
 mutants: install $(call env,torch) ## Reintroduce each known bug, and check that a test fails
 	@$(BIN)/python -m tests.mutations.runner $(ARGS)

@@ -9,6 +9,7 @@ import signal
 import traceback
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 from types import FrameType
 
 import pytest
@@ -30,6 +31,8 @@ from tests import protocols  # noqa: E402
 from tests.mutations import catalogue  # noqa: E402
 from tests.process.forks import Forks  # noqa: E402
 
+QUICK = Path(__file__).with_name("quick.txt").read_text().split()
+"""The files and directories that `make test` runs."""
 CHECK_INTERVAL_S = 2.0
 """The interval between checks of a test's timeout."""
 IN_A_TEST = pytest.CallInfo.from_call.__func__.__code__  # type: ignore[attr-defined]
@@ -52,7 +55,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "long: a sweep or a benchmark; make test-long runs it, make test does not")
-    config.addinivalue_line("markers", "slow: takes several seconds; make test-slow and CI run it, make test does not")
+    config.addinivalue_line("markers", "slow: make test-slow runs it; the default outside tests/quick.txt")
     let_children_receive_sigint()
     gc.set_threshold(20_000)
     patch = pytest.MonkeyPatch()
@@ -98,6 +101,12 @@ def scripted_protocol(protocol: str, monkeypatch: pytest.MonkeyPatch) -> str:
 def no_forks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Starts processes in new interpreters, for tests of imports, resident memory and garbage collection."""
     monkeypatch.setattr(processes, "spawn", spawn)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark every test outside `QUICK` as slow, so that `make test-slow` runs whatever `make test` omits."""
+    if not item.nodeid.startswith(tuple(path + end for path in QUICK for end in ("/", "::"))):
+        item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_finish() -> None:

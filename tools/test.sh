@@ -1,29 +1,31 @@
 #!/usr/bin/env bash
-# Runs lint and the core tests. With the argument `slow`, runs only the tests that are marked `slow`.
+# Runs lint and the tests that tests/quick.txt lists. With the argument `slow`, runs all other core tests.
 #
-# The tests run in two concurrent parts. Tests that start servers mostly wait, so three files run at a time, and their
+# The tests run in two concurrent parts. Tests that start servers mostly wait, so up to three files run at a time, and their
 # output is printed at the end. Tests that compute run two at a time, at a lower priority. A failure in one part does
 # not stop the other, but a lint failure stops both. Tests that are marked `long` are left to make test-long.
 set -u
 cd "$(dirname "$0")/.."
 
-waiting=(tests/end_to_end tests/process) # The longest tests are in tests/end_to_end, so it comes first.
-marks="not slow and not long"
-if [ "${1:-}" = slow ]; then marks="slow and not long"; fi
+if [ "${1:-}" = slow ]; then
+    paths=(tests/*/) marks="slow and not long" files=3
+else
+    mapfile -t paths <tests/quick.txt
+    marks="not slow and not long" files=0
+fi
 
-computing=()
-for directory in tests/*/; do
-    directory=${directory%/}
-    # tests/adapters has targets of its own, such as make test-torch.
-    case " ${waiting[*]} tests/adapters tests/__pycache__ " in
-        *" $directory "*) ;;
-        *) computing+=("$directory") ;;
+waiting=() computing=()
+for path in "${paths[@]}"; do
+    case $path in
+        tests/adapters/ | tests/__pycache__/) ;; # The adapters have targets of their own, such as make test-torch.
+        tests/end_to_end* | tests/process*) waiting+=("$path") ;;
+        *) computing+=("$path") ;;
     esac
 done
 
 output=$(mktemp)
 # In a session of its own, one signal ends all of its processes, however this script ends.
-setsid .venv/bin/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder -m "$marks" "${waiting[@]}" \
+setsid .venv/bin/python -m pytest -n "$files" --dist loadfile --no-loadscope-reorder -m "$marks" "${waiting[@]}" \
     >"$output" 2>&1 </dev/null &
 job=$!
 trap 'kill -TERM -- "-$job" 2>/dev/null; rm -f "$output"' EXIT

@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -56,3 +57,27 @@ def test_a_test_that_lacks_a_program_fails_the_run(tmp_path):
     done, table, _ = run_ci(tmp_path, SKIP="minio is not on PATH")
     assert (done.returncode, table["total"]) == (1, "FAILED")
     assert "minio is not on PATH" in done.stdout.partition("=== Skipped tests")[2]
+
+
+def test_the_two_core_targets_run_each_test_exactly_once(tmp_path):
+    """`tools/test.sh` runs in a small tree with our conftest.py. One directory's name only begins like a quick one."""
+    test = "import os, pytest\n@pytest.mark.parametrize('_', [0, pytest.param(1, marks=pytest.mark.slow)])\n"
+    test += "def test_it(_): print(os.environ['PYTEST_CURRENT_TEST'], file=open('ran', 'a'), flush=True)\n"
+    names = ("end_to_end/test_readme.py", "process/test_a.py", "paper/test_b.py", "paper_new/test_c.py")
+    files = {f"tests/{name}": test for name in names} | {
+        "tests/quick.txt": "tests/end_to_end/test_readme.py\ntests/paper\n",
+        "pytest.ini": "",
+        "conftest.py": "from tests.conftest import pytest_itemcollected\n",
+        "tools/test.sh": (ROOT / "tools/test.sh").read_text(),
+        "Makefile": "lint:\n",
+        ".venv/bin/python": f'#!/bin/sh\nexec "{sys.executable}" "$@" -n 0\n',
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o700)
+    for arguments, count in (([], 2), (["slow"], 8)):
+        environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT)}
+        subprocess.run([tmp_path / "tools/test.sh", *arguments], env=environment, check=True)
+        ran = (tmp_path / "ran").read_text().splitlines()
+        assert len(ran) == len(set(ran)) == count

@@ -13,7 +13,7 @@ def run(*command: str) -> subprocess.CompletedProcess[str]:
 
 def test_stubs_are_up_to_date() -> None:
     generator = ROOT / ".venv-protoc" / "bin" / "python"
-    assert generator.exists(), "run `make test` or `make protos`: they install the stub generator"
+    assert generator.exists(), "run `make test-slow` or `make protos`: they install the stub generator"
     done = run(str(generator), "tools/protos.py", "check")
     assert done.returncode == 0, done.stdout + done.stderr
 

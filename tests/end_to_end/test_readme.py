@@ -1,0 +1,68 @@
+"""Runs the README's three uses in real processes: a cluster from the command line, the client, a fault benchmark."""
+
+import os
+import re
+import subprocess
+import sys
+from contextlib import closing, suppress
+from pathlib import Path
+from signal import SIGKILL
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.lab.cluster import Cluster, ReservedPorts
+
+README = (Path(__file__).resolve().parents[2] / "README.md").read_text()
+pytestmark = [pytest.mark.usefixtures("no_forks"), pytest.mark.timeout(180)]
+
+
+def block(language, containing):
+    return next(one for one in re.findall(rf"```{language}\n(.*?)```", README, re.DOTALL) if containing in one)
+
+
+def shell(script, directory):
+    """Run a script in which every command must succeed, and return its output."""
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    environment = os.environ | {"PATH": path, "XDG_STATE_HOME": str(directory)}
+    with (
+        (log := directory / "output").open("w") as output,
+        subprocess.Popen(
+            ["bash", "-ec", script], cwd=directory, env=environment, stdout=output, stderr=output, process_group=0
+        ) as process,
+    ):
+        try:
+            assert process.wait() == 0, log.read_text()
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, SIGKILL)
+    return log.read_text()
+
+
+def test_a_cluster_from_the_command_line_trains_two_workers(tmp_path):
+    """Only the ports and the number of steps differ from the README. Both workers end with the same weights."""
+    with closing(ReservedPorts(3)) as ports:
+        script = re.sub(r"--steps \d+", "--steps 30", block("sh", "paramserver server"))
+        script = re.sub(r"127\.0\.0\.1:710(\d)", lambda node: f"{ports.host}:{ports.numbers[int(node[1]) - 1]}", script)
+        output = shell(script + "kill %1 %2 %3; wait", tmp_path)
+    first, second = re.findall(r"done: 30 steps .* digest (\w+)", output)
+    assert first == second
+
+
+def test_the_client_trains_and_can_run_again(tmp_path, monkeypatch):
+    """The weights approach the optimum. The second run finds the model finished."""
+    (tmp_path / "train.py").write_text(block("python", "paramserver.connect()"))
+    with Cluster(1) as cluster:
+        monkeypatch.setenv("PARAMSERVER_SERVERS", cluster.endpoints)
+        shell("python train.py; python train.py", tmp_path)
+        with paramserver.connect() as client:
+            weights = client.model("first").pull()
+    assert weights.version == 100
+    np.testing.assert_allclose(weights["w"], 1, atol=0.05)
+
+
+def test_the_fault_benchmark_passes(tmp_path):
+    """Each fault is injected once. The command fails if an update is lost, or if a fault proves nothing."""
+    script = re.sub(r"--repetitions \d+", "--repetitions 1", block("sh", "paramserver chaos run"))
+    assert "kill_leader" in shell(script, tmp_path)
