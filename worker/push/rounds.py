@@ -187,7 +187,9 @@ class MemberEngine(Engine):
                         if after is not None:
                             after.cancel()
                         least, after = later, asyncio.create_task(self.pull_newest(tensors, later))
-                    await asyncio.wait([after], timeout=SAY_S_MAX)
+                    # The leader replaces a lost roster only if it hears from this member within every grace period, or
+                    # within every 0.5 s if that is longer.
+                    await asyncio.wait([after], timeout=SAY_S_MAX / (1 if self.model.spec.grace_ms >= 1000 else 2))
                     if after.done():
                         after.result()
                         members = await self._members_of_round(step, before)
