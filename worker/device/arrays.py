@@ -23,7 +23,7 @@ import numpy.typing as npt
 from paramserver.common.listing import listed
 from paramserver.numerics.codecs import Codec, encode
 from paramserver.worker.device.dlpack import DlpackWrapper
-from paramserver.worker.device.guard import guarded
+from paramserver.worker.device.guard import guarded, selected
 from paramserver.worker.errors import DeviceFailed, InvalidArgument
 
 if TYPE_CHECKING:
@@ -206,6 +206,7 @@ def _exchanged(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
 def _copied(name: str, array: Any) -> npt.NDArray[Any]:
     """Copy a CuPy array to host memory."""
     with guarded(f"copying tensor {name!r} to the host"):
+        selected(array.device)
         host: npt.NDArray[Any] = array.get()
     return host
 
@@ -221,6 +222,7 @@ def _on_device(name: str, value: Any) -> tuple[Any, bool]:
     exchange = DlpackWrapper(value)
     try:
         with guarded(f"taking tensor {name!r}"):
+            selected(cupy.cuda.Device(_device(value)[1]))
             return cupy.from_dlpack(exchange), exchange.bfloat16
     except DeviceFailed:
         raise
@@ -354,7 +356,7 @@ def _put(array: Any, values: npt.NDArray[np.float32], streams: Mapping[int, Any]
     """Copy values into a CuPy array with any strides, and wait until the copy has finished."""
     import cupy
 
-    with guarded("copying weights to a device"), array.device, streams[int(array.device.id)] as stream:
+    with guarded("copying weights to a device"), selected(array.device), streams[int(array.device.id)] as stream:
         # Convert on the host, because CuPy's conversions flush denormals to zero.
         array[...] = cupy.asarray(_as(array.dtype, values))
         stream.synchronize()

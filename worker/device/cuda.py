@@ -21,7 +21,7 @@ from paramserver.numerics.codecs import Codec
 from paramserver.worker.device import kernels
 from paramserver.worker.device.arrays import array_of, cupy_of, floats_of, on_cuda
 from paramserver.worker.device.backend import Array, HostArray, Stream
-from paramserver.worker.device.guard import guarded
+from paramserver.worker.device.guard import guarded, selected
 from paramserver.worker.errors import InvalidArgument
 
 _ENCODE = {Codec.BF16: "encode_bf16", Codec.FP16: "encode_fp16"}
@@ -89,7 +89,7 @@ class Cuda:
     # --- stream synchronization
 
     def caller(self) -> Stream:
-        with self._device:
+        with selected(self._device):
             return self._cupy.cuda.get_current_stream()
 
     def after(self, stream: Stream) -> None:
@@ -165,13 +165,13 @@ class Cuda:
 
     @contextmanager
     def _doing(self, what: str) -> Iterator[None]:
-        with guarded(what), self._device:
+        with guarded(what), selected(self._device):
             yield
 
 
 def _drain(device: Any, *streams: Stream) -> None:
     try:
-        with device:
+        with selected(device):
             for stream in streams:
                 stream.synchronize()
     except Exception:  # the next call to the device raises the error

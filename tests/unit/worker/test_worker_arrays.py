@@ -128,9 +128,10 @@ def test_an_array_on_a_device_is_copied_by_cupy(monkeypatch: pytest.MonkeyPatch)
 
     def from_dlpack(value: Any) -> Any:
         asked.append(value.__dlpack_device__())
-        return types.SimpleNamespace(get=lambda: np.full(3000, 2, np.float32))
+        return types.SimpleNamespace(device=0, get=lambda: np.full(3000, 2, np.float32))
 
-    monkeypatch.setitem(sys.modules, "cupy", types.SimpleNamespace(from_dlpack=from_dlpack))
+    cupy = types.SimpleNamespace(from_dlpack=from_dlpack, cuda=types.SimpleNamespace(Device=int))
+    monkeypatch.setitem(sys.modules, "cupy", cupy)
     with client_of(FakeCluster()) as client:
         model = model_of(client)
         on_device = Exported(np.zeros(3000, np.float32), (2, 0))

@@ -153,7 +153,8 @@ def make(world: World, current: Any, device_class: Any) -> types.SimpleNamespace
             return self._view(output)
 
         def get(self, stream: Any = None, order: str = "C", out: Any = None, blocking: bool = True) -> Any:
-            world.called("download")
+            with self.device:  # CuPy selects the array's device, and then the previous one.
+                world.called("download")
             stream = stream or current()
             host = np.empty(self.shape, self.dtype) if out is None else out
             if host.dtype != self.dtype:

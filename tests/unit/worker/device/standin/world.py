@@ -136,6 +136,8 @@ class World:
     def __init__(self, *, compiled: bool = False, early: Collection[int] = (), devices: int = 1) -> None:
         """`early` lists the eager streams by creation order, from 0. `devices` is the number of GPUs."""
         self.devices = devices
+        self.contexts: set[int] = set()
+        """The GPUs that were ever selected. Since CUDA 12, `cudaSetDevice` creates a context."""
         self._early = frozenset(early)
         self.lock = threading.RLock()
         self.compiled = compiled
@@ -216,6 +218,7 @@ class World:
         if not 0 <= number < self.devices:
             raise CUDARuntimeError(101)
         self.current.device = number
+        self.contexts.add(number)
 
     # --- memory
 
