@@ -357,7 +357,10 @@ def _load(values: flags.Values) -> int:
 
 
 def _grow(values: flags.Values) -> int:
+    from paramserver.worker.checkpoint.tables import with_max_rows
+
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
+        with_max_rows(client.describe(values["MODEL"]).spec, values["max_rows"])  # Reject a lower limit.
         tables = client.grow(values["MODEL"], values["max_rows"], timeout=values["timeout"]).spec.tables
     tables = tuple(one for table in tables for one in (table, *(table.separate if table.shared else ())))
     if values["json"]:

@@ -13,6 +13,7 @@ import re
 class Condition(enum.Enum):
     PINNED = "is being saved"
     BUSY = "(is|are) being (saved|loaded)"
+    RATE_UNDER_WAY = "of the learning rate is under way"
     CHANGES_GONE = "not since"
     RANKS_DISAGREE = "the ranks disagree"
     OLDER_SERVER = "older version"

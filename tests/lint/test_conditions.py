@@ -26,6 +26,7 @@ def messages():
         (Condition.PINNED, "is being saved by another client", 3),
         (Condition.BUSY, "models are being saved", 1),
         (Condition.BUSY, "is being loaded", 1),
+        (Condition.RATE_UNDER_WAY, "of the learning rate is under way", 1),
         (Condition.CHANGES_GONE, "not since step", 1),
         (Condition.RANKS_DISAGREE, "the ranks disagree on", 1),
         (Condition.OLDER_SERVER, "may lack: it runs an older version", 2),

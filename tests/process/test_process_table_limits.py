@@ -91,10 +91,10 @@ def test_a_table_grows_while_it_trains_and_when_it_is_loaded(cluster, client, tm
 
 
 def test_invalid_max_rows_and_growth_during_save_are_rejected(cluster, client, tmp_path):
-    """`grow` rejects smaller, malformed and oversized limits. A save fails if the table grew after it began."""
+    """`grow` rejects malformed and oversized limits. A save fails if the table grew after it began."""
     client.model("limits", tables={"ids": paramserver.table(4096, paramserver.sgd(1.0), max_rows=100)}).close()
     for max_rows, pattern in (
-        ({"ids": 99}, "current limit, 100"),
+        ({"ids": 0}, "current limit, 100"),
         ({"ids": "many"}, "expected an integer"),
         ({"other": 200}, "no table 'other'"),
         (200, "expected a mapping"),
@@ -103,6 +103,8 @@ def test_invalid_max_rows_and_growth_during_save_are_rejected(cluster, client, t
         with pytest.raises(errors.InvalidArgument, match=pattern):
             client.grow("limits", max_rows)
     assert "TABLE=ROWS" in cluster.command("model", "grow", "limits", "--max-rows", "200").stderr
+    assert "current limit, 100" in cluster.command("model", "grow", "limits", "--max-rows", "ids=99").stderr
+    assert client.grow("limits", {"ids": 99}).spec.tables[0].max_rows == 100  # as a restarted script may call it
     saver, before = client._saver(), client.describe("limits")
     saver.directory = tmp_path
     client.grow("limits", {"ids": 200})

@@ -1,7 +1,9 @@
 """The workload examples under the launcher, each with a server killed after its first line of progress."""
 
+import os
 import re
 import shutil
+import signal
 import sys
 from pathlib import Path
 
@@ -24,17 +26,20 @@ def cluster():
 
 @pytest.fixture
 def run(cluster, tmp_path):
-    def run(name, workers, progress, *arguments):
+    def run(name, workers, progress, *arguments, kill_worker=False):
         """Return the named numbers of the result, and the output."""
         script = shutil.copy(EXAMPLES / f"{name}.py", tmp_path)
         command = [sys.executable, "-m", "paramserver", "launch", "-n", str(workers), "--servers", cluster.endpoints]
         command += ["--", "env", "-C", str(tmp_path), sys.executable, script, *arguments]
         job = cluster.start_child(name, command, {"PYTHONPATH": str(EXAMPLES.parent), "OMP_NUM_THREADS": "1"})
         wait_for(lambda: progress in job.output() or not job.running, f"progress of {name}", PATIENT_S)
+        if kill_worker:
+            os.kill(int(re.search(r"processes (\d+)", job.output())[1]), signal.SIGKILL)
         cluster.kill(victim := cluster.leader_of(1))
         wait_for(lambda: not job.running, f"the end of {name}", PATIENT_S)
         cluster.restart(victim)
         assert job.code == 0, job.output()
+        assert not kill_worker or "restart 1 of" in job.output()
         (result,) = re.findall("result:.*", job.output())
         return {what: float(value) for what, value in re.findall(r"(\w[a-z ]+) (-?[\d.]+)", result)}, job.output()
 
@@ -47,19 +52,19 @@ def test_the_gallery_lists_every_example():
 
 @pytest.mark.slow
 def test_federated_clients_learn_all_digits(run):
-    result, _ = run("federated", 4, "round 0/", "--rounds", "30", "--server", "adam")
+    result, _ = run("federated", 4, "round 0/", "--rounds", "30", "--server", "adam", kill_worker=True)
     assert result["federated"] > 85
 
 
 @pytest.mark.slow
 def test_the_ensemble_beats_its_members(run):
-    result, _ = run("ensemble", 3, "step 0/", "--steps", "80")
+    result, _ = run("ensemble", 3, "step 0/", "--steps", "80", kill_worker=True)
     assert min(result["voting"], result["weighted"], result["stacking"]) >= result["members"] > 85
 
 
 @pytest.mark.long
 def test_maddpg_beats_a_random_policy(run, tmp_path):
-    result, _ = run("maddpg", 2, "step 0/", "--steps", "500")
+    result, _ = run("maddpg", 2, "step 0/", "--steps", "500", kill_worker=True)
     assert result["return"] > result["random policy"] + 4
     assert (tmp_path / "maddpg.png").read_bytes().startswith(b"\x89PNG")
 

@@ -106,7 +106,7 @@ class Connecting:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._made is not None:
-            await self._made.close()
+            await self._made.__aexit__(kind, error, trace)
 
     async def _open(self) -> Client:
         try:
@@ -341,7 +341,7 @@ class Client:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close()
+        await _in_thread(lambda: self._client.__exit__(kind, error, trace))
 
 
 class Model:
@@ -381,7 +381,7 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.steps`][].
         """
-        return self._model.steps(until)
+        return self._steps.until(until, "step", blocking=False)
 
     @property
     def groups(self) -> tuple[int, ...]:
@@ -580,7 +580,7 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.rounds`][].
         """
-        return self._model.rounds(until)
+        return self._steps.until(until, "round", blocking=False)
 
     async def join(self, *, timeout: float | None = None) -> Tensors:
         """Join the rounds and return the newest weights.
@@ -663,7 +663,7 @@ class Model:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close()
+        await _in_thread(lambda: self._model.__exit__(kind, error, trace))
 
 
 class Handover:

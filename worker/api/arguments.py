@@ -12,6 +12,7 @@ from paramserver.model.spec import Mode, ModelSpec
 from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import RANKS_MAX
+from paramserver.worker.device.arrays import array_of
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.push.initial_values import Initial
 from paramserver.worker.types.spec import Shapes, Spec, check_mode, check_name
@@ -40,6 +41,10 @@ def parse_servers(servers: str | Sequence[str]) -> tuple[str, ...]:
 def given_fields(**fields: Any) -> dict[str, Any]:
     """Return the keyword arguments that are not None."""
     return {field: value for field, value in fields.items() if value is not None}
+
+
+def shapes_of(initial: Mapping[str, Any]) -> Shapes:
+    return {name: (one if hasattr(one, "shape") else array_of(name, one)).shape for name, one in initial.items()}
 
 
 def spec_asked_for(

@@ -14,8 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
-import socket
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
@@ -34,18 +32,20 @@ from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.worker import terminal
-from paramserver.worker.api.arguments import Rank, check_rank, given_fields, parse_servers, spec_asked_for
+from paramserver.worker.api.arguments import Rank, check_rank, given_fields, parse_servers, shapes_of, spec_asked_for
 from paramserver.worker.api.locks import ClientLocks
 from paramserver.worker.api.model import Model, components
 from paramserver.worker.api.model_admin import ModelAdmin
 from paramserver.worker.api.model_changes import ModelChanger
 from paramserver.worker.api.model_creation import ModelCreator
 from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.api.model_steps import finish_pushes
+from paramserver.worker.api.rank_holders import default_name
 from paramserver.worker.checkpoint.change import Change, declared
 from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.cluster import session as sessions
 from paramserver.worker.cluster.catalogue import Catalogue, Description
-from paramserver.worker.cluster.discovery import Cluster, Discovery, WatchStreams
+from paramserver.worker.cluster.discovery import Cluster, Discovery, WatchStreams, described_problems, tls_hint
 from paramserver.worker.cluster.file_limit import check_descriptors
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.recovery import RecoveryWatch
@@ -155,7 +155,7 @@ def client_of(
     if name is not None:
         check_name("name", name)
     check_descriptors()
-    return Client(addresses, name=name or _default_name(), timeout=timeout, policy=policy, zone=zone, network=network)
+    return Client(addresses, name=name or default_name(), timeout=timeout, policy=policy, zone=zone, network=network)
 
 
 class Client(ClientLocks, ModelAdmin):
@@ -225,8 +225,8 @@ class Client(ClientLocks, ModelAdmin):
         try:
             await within(budget, self._discover(), lambda: "")
         except DeadlineExceeded:
-            reasons = listed(f"{server}: {problem}" for server, problem in sorted(self._problems.items()))
-            hint = "check that the servers are running at these addresses"
+            reasons = described_problems(self._problems)
+            hint = tls_hint(self._problems) or "check that the servers are running at these addresses"
             if forked_after_connecting():
                 hint += f"; this process was forked after a connect(), which can break gRPC, so {SPAWN_HINT}"
             raise Unavailable(
@@ -361,7 +361,7 @@ class Client(ClientLocks, ModelAdmin):
         Args:
             name: 1 to 200 printable characters. It is not a path.
             tensors: A `Spec`, or a mapping from names to shapes or to arrays of those shapes. You may pass None if the
-                model already exists, or if it consists only of `tables`.
+                model already exists, if it consists only of `tables`, or if `initial` is a mapping.
             rank: The rank that this handle pushes as, from 0. In elastic training and ASP, `"any"` claims a free rank.
                 If None, the handle can only pull.
             initial: The initial weights by name, or a function that returns them. The function runs on its own thread,
@@ -396,7 +396,8 @@ class Client(ClientLocks, ModelAdmin):
                 and the higher value applies.
             FailedPrecondition: Another client created the model without `initial_rows`.
             NotFound: `tensors` is None and the model does not exist.
-            RankTaken: Another session holds the rank.
+            RankTaken: Another session holds the rank. If its process ran on this machine under the default name and
+                has exited, the call first waits for the lease to end.
             ResourceExhausted: No rank is free.
             InvalidArgument: An argument is invalid.
             DeadlineExceeded: The call timed out.
@@ -450,6 +451,8 @@ class Client(ClientLocks, ModelAdmin):
         change: Change | Sequence[Change] | None = None,
     ) -> Future[Model]:
         self._calls.check()
+        if tensors is None and isinstance(initial, Mapping) and initial:
+            tensors = shapes_of(initial)
         plan = StepPlan(max_grad_norm=checked_norm(max_grad_norm))
         if max_grad_norm is not None and (tensors is not None or "tables" in given) and not isinstance(tensors, Spec):
             given = {"param_groups": (), **given}
@@ -510,6 +513,7 @@ class Client(ClientLocks, ModelAdmin):
                     described,
                     rank,
                     before=self._rank_before(name),
+                    timeout_s=timeout or self.timeout,
                     norms=norms,
                     frozen=frozen,
                     network=self._network,
@@ -556,6 +560,7 @@ class Client(ClientLocks, ModelAdmin):
     def close(self, *, release: bool = True) -> None:
         """Close all models and the connection. Steps in flight raise `OutcomeUnknown`.
 
+        A normal exit from `with` or from the program first waits up to 10 s for pushes that you have not waited for.
         A second call does nothing, and neither does a call in a forked child.
 
         Args:
@@ -578,7 +583,7 @@ class Client(ClientLocks, ModelAdmin):
             self._release_locks()
         for model in models:
             # If closing one model times out, close the remaining models without waiting for the servers.
-            release = components(model).handle.close(release) and release
+            release = components(model).steps.close(release) and release
         try:
             outcome(self._calls.thread.submit(self._shut()), CLOSE_TIMEOUT_S)
         except (ParameterServerError, TimeoutError):
@@ -599,17 +604,15 @@ class Client(ClientLocks, ModelAdmin):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.close()
+        try:
+            finish_pushes([components(model).steps for model in list(self._models)], error)
+        finally:
+            self.close()
 
     def _forget_model(self, model: Model) -> None:
         with self._lock:
             if model in self._models:
                 self._models.remove(model)
-
-
-def _default_name() -> str:
-    host = re.sub(r"[^A-Za-z0-9.-]", "-", socket.gethostname()).strip(".-")[:60] or "worker"
-    return f"{host}-{os.getpid()}"
 
 
 async def _value(function: Callable[[], T]) -> T:

@@ -17,7 +17,7 @@ from paramserver.worker.api.model_gather import Gathered, Gathers
 from paramserver.worker.api.model_handle import Handle
 from paramserver.worker.api.model_pull import Pulls
 from paramserver.worker.api.model_rounds import ModelRounds
-from paramserver.worker.api.model_steps import Handover, ModelSteps
+from paramserver.worker.api.model_steps import Handover, ModelSteps, finish_pushes
 from paramserver.worker.api.model_tables import Tables
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
 from paramserver.worker.concurrency.callbacks import Progress
@@ -189,7 +189,8 @@ class Model:
         training, or by more if steps are faster than the pull. `Tensors.versions` lists them.
 
         In asynchronous training, each block is read in its current state, which includes all steps of this handle's
-        rank. You cannot pass `version`, and `if_newer_than` returns None unless all blocks have a higher version.
+        rank, so the call waits for a push in flight. You cannot pass `version`, and `if_newer_than` returns None unless
+        all blocks have a higher version.
 
         Args:
             tensors: The names of the tensors to read. The default is all. Only their blocks are sent.
@@ -290,7 +291,9 @@ class Model:
     def steps(self, until: int) -> Iterator[int]:
         """Iterate over the remaining steps, for a loop that pushes each of them.
 
-        If no step remains, the `paramserver` logger warns and explains how to start over.
+        Only a push advances the step, so push zeros to skip a batch. If you have not waited for a push, the next
+        iteration does, and raises its error. The `paramserver` logger warns if no step remains or a step keeps
+        repeating.
 
         Args:
             until: The total number of steps, including those of earlier runs.
@@ -340,7 +343,8 @@ class Model:
                 timeout, `wait()` continues the step.
             out: As in `pull`. Do not read it until the step is done.
             hyperparameters: Values for this step only, such as `{"learning_rate": 0.01}`, or a list with one dictionary
-                per parameter group. All ranks must pass the same values.
+                per parameter group. A single dictionary overrides the own values of every group. All ranks must pass
+                the same values.
             buffers: The new values of changed buffers, by name. The servers keep those of the lowest rank.
             rows: For each table, a pair of integer keys of any shape and their gradients of shape
                 `keys.shape + (dim,)`. They are copied, and the gradients of a repeated key are added. The distinct rows
@@ -599,12 +603,14 @@ class Model:
 
         Any handle may call this. No block advances past the given step until the servers have agreed on the change, so
         training pauses briefly if that step is near. A second change for the same step replaces the first.
+        Repeating a change with `from_step` does nothing, even after that step, so a script can always restart.
 
         In asynchronous training, omit `from_step`. The rate then applies to every later push, and this call returns 0.
 
         Args:
             value: The learning rate, which is rounded to float32.
-            from_step: The first step that uses the rate. It may be far ahead. The default is the next possible step.
+            from_step: The first step that uses the rate. It may be far ahead. The default is this rank's next step,
+                if none of it is applied or in flight. Otherwise, and in rounds, it is the step after the current one.
             timeout: Seconds. The default is the client's timeout.
 
         Returns:
@@ -612,7 +618,7 @@ class Model:
 
         Raises:
             InvalidArgument: The value is NaN, negative or too large for float32.
-            FailedPrecondition: The step is in the past. The message names the earliest possible step.
+            FailedPrecondition: A new change is in the past. The message names the earliest possible step.
             NotFound: The model was deleted.
             DeadlineExceeded: The call timed out. The change may still take effect.
         """
@@ -644,7 +650,7 @@ class Model:
         """
         if not self._handle.closed and self._calls.own_process:
             self._tell_closed(self)
-            self._handle.close(release)
+            self._steps.close(release)
 
     def __enter__(self) -> Model:
         return self
@@ -652,4 +658,7 @@ class Model:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.close()
+        try:
+            finish_pushes([self._steps], error)
+        finally:
+            self.close()

@@ -395,7 +395,7 @@ class ModelAdmin:
 
         Args:
             name: The model's name.
-            max_rows: The new limits, by table.
+            max_rows: The new limits, by table. A table keeps a limit that is higher already.
             timeout: Seconds. The default is the client's timeout.
 
         Returns:
@@ -403,7 +403,7 @@ class ModelAdmin:
 
         Raises:
             NotFound: The model does not exist.
-            InvalidArgument: A table does not exist, a limit is lower than before, or the rows would not fit in memory.
+            InvalidArgument: A table does not exist, a limit is invalid, or the rows would not fit in memory.
             SpecMismatch: A server runs an older version, or the model has no initial values yet.
             DeadlineExceeded: The call timed out.
         """
@@ -413,7 +413,8 @@ class ModelAdmin:
         self._calls.check()
 
         async def work() -> Description:
-            return await self._catalogue.create(with_max_rows((await self._catalogue.describe(name)).spec, max_rows))
+            spec = (await self._catalogue.describe(name)).spec
+            return await self._catalogue.create(with_max_rows(spec, max_rows, at_least=True))
 
         return self._calls.start(work(), timeout, f"growing {name!r}", lambda: self._catalogue.problem)
 

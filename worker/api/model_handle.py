@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection
+from functools import partial
 from numbers import Real
 from typing import Any
 
@@ -15,6 +16,7 @@ from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode, rate_problems
 from paramserver.worker.api.arguments import Rank, check_version
 from paramserver.worker.api.model_admin import ModelAdmin
+from paramserver.worker.api.rank_holders import claim_when_free
 from paramserver.worker.checkpoint.save import Saved
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.concurrency import interpreter_exit
@@ -49,6 +51,7 @@ class Handle:
         before: int | None,
         norms: Norms,
         frozen: Collection[str],
+        timeout_s: float = 0.0,
         **parts: Any,
     ) -> None:
         """Create the engine and claim `rank`. `before` is the rank that this session held in an earlier process."""
@@ -60,7 +63,7 @@ class Handle:
         self.preparer = GradientPreparer(self.engine.layout, self.engine.codec, norms, frozen)
         self.parts = Parts(self.engine.layout)
         if isinstance(rank, int):
-            await self.engine.claim(rank)
+            await claim_when_free(partial(self.engine.claim, rank), timeout_s)
         elif rank is not None:
             await self.engine.claim_any(before)
         self.editor = RowEditor(parts["network"], parts["cluster"], parts["routes"], parts["catalogue"])

@@ -17,7 +17,7 @@ from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.pull.destination import BRIEF_ELEMENTS, Delivery, HeldWeights
 from paramserver.worker.pull.parts import Part
 from paramserver.worker.types.consistency import ANY, Consistency
-from paramserver.worker.types.tensors import StagedWeights, Tensors
+from paramserver.worker.types.tensors import NO_VERSION, StagedWeights, Tensors, received_as, shows_flat
 
 if TYPE_CHECKING:
     from paramserver.worker.device.spread import Spread
@@ -84,21 +84,28 @@ class Pulls:
         names = None if part is None else part.names
         if out is None:
             return Tensors(layout, names=names), None
-        if isinstance(out, Tensors):
+        if isinstance(out, StagedWeights):
             same = out.whole if names is None else tuple(out) == names
             if out.flat.size != layout.elements or not same:
                 raise InvalidArgument(
                     "out is not a Tensors of this model and these names",
                     "pass a result of pull(), push_pull() or buffer()",
                 )
-            if isinstance(out, StagedWeights):
-                return out, None
+            return out, None
+        if isinstance(out, Tensors) and shows_flat(out, layout, names):
             return HeldWeights(layout, out), Delivery(HeldWeights.deliver, brief=layout.elements <= BRIEF_ELEMENTS)
         wanted = [tensor for tensor in layout.spec.tensors if names is None or tensor.name in names]
         shapes = {tensor.name: tensor.shape for tensor in wanted}
         destination = Destination(out, shapes, self._spread if names is None else None)
         brief = destination.on_host and layout.elements <= BRIEF_ELEMENTS
-        return Tensors(layout, names=names), Delivery(destination.filled, brief=brief)
+
+        def fill(weights: Tensors) -> Tensors:
+            if not isinstance(out, Tensors):
+                return destination.filled(weights)
+            out.version, out.versions = NO_VERSION, ()
+            return received_as(out, destination.filled(weights))
+
+        return Tensors(layout, names=names), Delivery(fill, brief=brief)
 
     def _spread(self, number: int) -> Spread:
         """Return the object that copies weights into arrays on the given device."""

@@ -16,6 +16,7 @@ import functools
 import logging
 import math
 import threading
+import time
 from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
@@ -38,7 +39,7 @@ from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.within import within
 from paramserver.worker.device.arrays import on_host
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, ParameterServerError
 from paramserver.worker.pull.destination import Delivery, Target
 from paramserver.worker.pull.parts import Part
 from paramserver.worker.push.block_progress import BlockProgress
@@ -49,11 +50,19 @@ from paramserver.worker.push.rounds import MemberEngine
 from paramserver.worker.tables.gradient import NO_ROWS, Payloads, Rows, checked_rates
 from paramserver.worker.transport.retry import Budget, check_timeout
 from paramserver.worker.types.param_groups import Hyperparameters, plan_of
-from paramserver.worker.types.tensors import Pushed, StagedWeights, Tensors
+from paramserver.worker.types.tensors import Pushed, StagedWeights, Tensors, shows_flat
 
 T = TypeVar("T")
 
 log = logging.getLogger("paramserver")
+
+EXIT_WAIT_S = 10.0
+"""How long a normal exit waits for pushes. The limit is short, because the other ranks may never push that step."""
+REPEATS_MAX = 100
+REPEATED = (
+    "the loop over model %r has repeated %s %d %d times, because only a push advances it. To skip a batch, push zeros "
+    "instead of using `continue`; with non_finite=NonFinite.SKIP, you can also push a gradient that is not finite"
+)
 
 observers: list[Callable[[str, ModelSteps, int], None]] = []
 """Callbacks that receive the events of all training loops, as `(event, steps, number)`.
@@ -72,6 +81,16 @@ def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str
         f"nothing to train: model {name!r} is at {unit} {step} of {until} already. "
         f"To continue, request more {unit}s; {start_over(name, servers)}"
     )
+
+
+def finish_pushes(models: Iterable[ModelSteps], error: BaseException | None) -> None:
+    """Wait for the pushes that the script has not waited for, unless it exits because of a failure."""
+    if error is None or (isinstance(error, SystemExit) and not error.code):
+        deadline_s = time.monotonic() + EXIT_WAIT_S
+        for steps in models:
+            if (future := steps.unobserved) is not None:
+                with contextlib.suppress(ParameterServerError):  # Closing the handle logs it.
+                    future._wait(max(0.001, deadline_s - time.monotonic()))
 
 
 class SelectedWeights(StagedWeights):
@@ -181,6 +200,22 @@ class ModelSteps:
             return True
         return self.pending is not None and (not self.pending._job.done() or self._handle.engine.in_flight)
 
+    @property
+    def unobserved(self) -> Future[Any] | None:
+        """The future of the last push, if the script has never waited for it."""
+        return None if self.pending is None or self.pending._observed else self.pending
+
+    def close(self, release: bool) -> bool:
+        """Close the handle as `Handle.close` does, and log a push whose failure the script would not notice."""
+        future = self.unobserved
+        if future is not None and (problem := future._problem()):
+            log.warning(
+                "%s may not have been applied: %s. Call result() on a push before closing the model or the client",
+                future._what,
+                problem,
+            )
+        return self._handle.close(release)
+
     def check(self) -> None:
         """Raise Closed if the handle is closed, or Forked in a forked child process."""
         self._handle.check()
@@ -205,16 +240,23 @@ class ModelSteps:
             self.when_finished()
         log.warning("%s", finished(self._handle.name, self.step, until, self._handle.engine.servers, unit))
 
-    def until(self, until: int, unit: str) -> Iterator[int]:
+    def until(self, until: int, unit: str, *, blocking: bool = True) -> Iterator[int]:
         if self.step >= until:
             self.warn_finished(until, unit)
+        last, repeats = None, 0
         while True:
             if self.between_steps is not None:
                 self.between_steps()
+            elif blocking and (future := self.unobserved) is not None:
+                future.result()  # Otherwise the loop would compute the same step again.
             if (step := self.step) >= until:
                 self.report("end", until)
                 self.settle()
                 return
+            position = step, self.preparer.accumulated
+            last, repeats = position, repeats + 1 if position == last else 0
+            if repeats == REPEATS_MAX:
+                log.warning(REPEATED, self._handle.name, unit, step, repeats)
             self.report("step")
             with self.iteration():
                 yield step
@@ -352,7 +394,7 @@ class ModelSteps:
                     "push_pull() pushes their sum, discard() drops it",
                 )
             target, delivery = self._pulls.target(out, None)
-            if self._given is None:
+            if self._given is None or not shows_flat(self._given, self.layout):
                 self._given = Tensors(self.layout)
             if out is self._given:
                 raise InvalidArgument("out is the gradient's own buffer", "pass another one")
@@ -591,6 +633,7 @@ class Handover:
         """The step that is pushed."""
         self.buffer = buffer
         """A float32 array of each tensor's shape, by name. `put(name)` submits what you wrote here."""
+        self._views = dict(buffer)
         self.streamed = preparer.piecewise
         """Whether each block is sent as soon as it is complete; otherwise all are sent when `finish` is called."""
         self._handle = handle
@@ -626,7 +669,7 @@ class Handover:
         Args:
             name: The tensor's name.
             gradient: A float array of the tensor's shape (NumPy, CuPy or DLPack), which is copied. If None,
-                `buffer[name]` is used without a copy.
+                `buffer[name]` is used without a copy, and must not change until the step is done.
 
         Raises:
             InvalidArgument: The tensor is unknown or frozen, or the array has the wrong shape or type.
@@ -636,8 +679,9 @@ class Handover:
         self._handle.check()
         with self._lock:
             self._check(name)
-            if gradient is not None:
-                self._copy(name, gradient)
+            if (given := self.buffer.get(name) if gradient is None else gradient) is not self._views[name]:
+                self._copy(name, given)
+                self.buffer[name] = self._views[name]
             place = self._places[name]
             if self.streamed:
                 self._preparer.check_tensor(self.buffer.flat, place, self.step)
@@ -678,6 +722,13 @@ class Handover:
             if self._missing and not partial:
                 named = listed(f"tensor {name!r}: expected a gradient, received nothing" for name in self._missing)
                 raise InvalidArgument(named, "put() it, or finish(partial=True), which counts it as zeros")
+            for name, view in self._views.items():
+                if self.buffer.setdefault(name, view) is not view and name not in self._missing:
+                    self.buffer[name] = view
+                    raise InvalidArgument(
+                        f"tensor {name!r} was replaced in the buffer, but put() has not submitted the new value",
+                        "assign before put(); another finish() pushes the values that were put",
+                    )
             self._rows = self._preparer.rows(rows, partial=partial, step=self.step)
             if len(self._missing) == len(self._places) - len(self._preparer.frozen) and not self._rows.batches:
                 raise InvalidArgument("no tensor was put", "expected at least one")
@@ -749,7 +800,7 @@ class Handover:
         )
 
     def _copy(self, name: str, gradient: Any) -> None:
-        array, view = np.asarray(on_host({name: gradient})[name]), self.buffer[name]
+        array, view = np.asarray(on_host({name: gradient})[name]), self._views[name]
         if array.shape != view.shape:
             raise InvalidArgument(f"tensor {name!r}: expected shape {view.shape}, received shape {array.shape}")
         if array.dtype.kind != "f":

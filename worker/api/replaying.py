@@ -92,7 +92,9 @@ def replay(
             members = [member for member in one.members if member.weight]
             for member in members:
                 if member.member not in given:
-                    given[member.member] = _sent(layout, sent, contribution(weights, member.member), number)
+                    base = Tensors(layout, weights.flat.copy())  # Local steps may change it, as on a worker.
+                    base.version = number
+                    given[member.member] = _sent(layout, sent, contribution(base, member.member), number)
             parts = [(found, member.weight) for member in members if (found := given[member.member]) is not None]
             if not parts or len(parts) < len(members):
                 continue  # Older servers skip the entire round if any member skips it, so do the same here.

@@ -118,11 +118,13 @@ class _Scattered(FileArray):
         return np.concatenate(found or [whole.read(0, 0)])
 
 
-def with_max_rows(spec: ModelSpec, max_rows: Mapping[str, int], *, rebucket: bool = False) -> ModelSpec:
+def with_max_rows(
+    spec: ModelSpec, max_rows: Mapping[str, int], *, rebucket: bool = False, at_least: bool = False
+) -> ModelSpec:
     """Return the spec with the higher row limits in `max_rows`, which is keyed by table name.
 
-    With `rebucket`, a table whose limit at least doubles gets as many hash buckets as a new table of that size. Raises
-    InvalidArgument.
+    With `rebucket`, a table whose limit at least doubles gets as many hash buckets as a new table of that size. With
+    `at_least`, a table keeps a limit that is higher already. Raises InvalidArgument.
     """
     if not isinstance(max_rows, Mapping):
         check_names("max_rows", max_rows, spec.tables)
@@ -130,17 +132,19 @@ def with_max_rows(spec: ModelSpec, max_rows: Mapping[str, int], *, rebucket: boo
     for table in spec.tables:
         if table.shared:
             own = {one.name: max_rows.get(one.name, one.max_rows) for one in table.members}
-            members = tuple(one.member for one in with_max_rows(replace(spec, tables=table.separate), own).tables)
+            separate = with_max_rows(replace(spec, tables=table.separate), own, at_least=at_least)
+            members = tuple(one.member for one in separate.tables)
             max_rows.setdefault(table.name, max(table.max_rows, sum(one.max_rows for one in members)))
             table = replace(table, members=members)
         asked = described(table.dim, table.optimizer, max_rows=max_rows.get(table.name, table.max_rows))
-        if asked.validate() or asked.max_rows < table.max_rows:
+        if asked.validate() or (asked.max_rows < table.max_rows and not at_least):
             expected = f"expected an integer from the table's current limit, {table.max_rows:,}, to {ROWS_MAX:,}"
             raise InvalidArgument(f"max_rows of table {table.name!r} is {asked.max_rows!r}", expected)
         # Each bucket has its own row limit. With more buckets that limit is lower, and the buckets fill less evenly.
         # Add buckets only if `max_rows` at least doubles, so that the existing rows still fit.
         more = rebucket and asked.max_rows >= 2 * table.max_rows
-        tables.append(replace(table, max_rows=asked.max_rows, buckets=max(table.buckets, asked.buckets * more)))
+        rows = max(asked.max_rows, table.max_rows)
+        tables.append(replace(table, max_rows=rows, buckets=max(table.buckets, asked.buckets * more)))
     return replace(spec, tables=tuple(tables))
 
 

@@ -18,6 +18,7 @@ from paramserver.common.errors import Reason, Refusal, shown
 from paramserver.common.listing import listed
 from paramserver.net.identity import ClusterIdentity, Metadata
 from paramserver.net.one_cluster import addresses_of, identity_of, one_cluster
+from paramserver.net.tls_problems import HOW
 from paramserver.net.zones import zone_problems
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.cluster.routing import Routes
@@ -94,6 +95,17 @@ class Cluster:
         return tuple(members) or tuple(node.address for node in self.nodes.values())
 
 
+def described_problems(problems: dict[str, str]) -> str:
+    """List the problem of each address. A TLS problem already begins with its address."""
+    named = (text if text.startswith(f"{server} ") else f"{server}: {text}" for server, text in problems.items())
+    return listed(sorted(text.removesuffix(f"; {HOW}") for text in named))
+
+
+def tls_hint(problems: dict[str, str]) -> str:
+    hint = f"check this client's tls=, or PARAMSERVER_TLS_CA, PARAMSERVER_TLS_CERT and PARAMSERVER_TLS_KEY; {HOW}"
+    return hint if any(HOW in text for text in problems.values()) else ""
+
+
 class Discovery:
     """Queries the servers that the user listed until one of them describes the cluster."""
 
@@ -124,8 +136,10 @@ class Discovery:
             if asyncio.get_running_loop().time() - began_s >= self._patience_s:
                 self._patience_s = min(2 * self._patience_s, DESCRIBE_TIMEOUT_MOST_S)
             if self._final.issuperset(self._servers):
-                reasons = listed(f"{server}: {problem}" for server, problem in sorted(self.problems.items()))
-                raise Unavailable(f"no server returned a cluster description ({reasons})", self._hint)
+                reasons = described_problems(self.problems)
+                raise Unavailable(
+                    f"no server returned a cluster description ({reasons})", tls_hint(self.problems) or self._hint
+                )
             await asyncio.sleep(backoff.next_s())
 
     async def _ask_all(self) -> pb.ClusterDescription | None:

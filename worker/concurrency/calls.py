@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from paramserver.common.errors import Refusal
 from paramserver.worker.concurrency import interpreter_exit
@@ -53,6 +53,12 @@ class Calls:
         self._pid = os.getpid()
         _instances[id(self)] = self
         _processes.add(self._pid)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "cannot pickle a paramserver client or model, because it holds connections; pass the servers' addresses "
+            "and the model's name, and connect() in the other process, or pickle the result of pull()"
+        )
 
     @property
     def own_process(self) -> bool:

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from paramserver.common.polling import BatchingSelector
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.callbacks import Callbacks
+from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.errors import Closed
 
 T = TypeVar("T")
@@ -112,6 +113,12 @@ class _Loop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__(BatchingSelector())
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        try:
+            return super().run_in_executor(executor, func, *args)
+        except RuntimeError:  # Python stops all thread pools before it exits, but a last push may still need a thread.
+            return self.create_task(run_in_thread(lambda: func(*args)))
 
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., Any], *args: Any, context: contextvars.Context | None = None

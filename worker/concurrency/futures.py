@@ -39,6 +39,7 @@ class Future(Generic[T]):
         self._what = what
         self._why = why
         self._check = check
+        self._observed = False
 
     def result(self, timeout: float | None = None) -> T:
         """Wait for the call and return its result.
@@ -53,6 +54,16 @@ class Future(Generic[T]):
             FailedPrecondition: A callback of this client waited for an unfinished call, which would deadlock.
             ParameterServerError: The call failed with this error.
         """
+        self._observed = True
+        return self._wait(timeout)
+
+    def _problem(self) -> str:
+        """Return why the call has not succeeded so far, or "" if it has."""
+        if self._job.done():
+            return str(self._job.exception() or "")
+        return "; ".join(filter(None, ("it was still in flight", self._why())))
+
+    def _wait(self, timeout: float | None) -> T:
         self._check()
         if not self._job.done():
             self._refuse_in_callbacks()

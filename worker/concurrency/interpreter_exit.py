@@ -22,6 +22,8 @@ _begun = False
 class Closable(Protocol):
     def close(self, *, release: bool = True) -> None: ...
 
+    def __exit__(self, kind: None, error: None, trace: None) -> None: ...
+
 
 def close_at_end(client: Closable) -> Callable[[], None]:
     """Register the client to be closed at exit, and return a function that unregisters it.
@@ -34,8 +36,10 @@ def close_at_end(client: Closable) -> Callable[[], None]:
         global _begun
         _begun = True
         found = reference()
-        if found is not None:
-            found.close(release=not hasattr(sys, "last_value"))  # An uncaught exception sets sys.last_value.
+        if found is not None and hasattr(sys, "last_value"):  # An uncaught exception sets sys.last_value.
+            found.close(release=False)
+        elif found is not None:
+            found.__exit__(None, None, None)
 
     atexit.register(close)
     return lambda: atexit.unregister(close)

@@ -41,10 +41,11 @@ class Incoming:
         self.whole = True
         """Whether `weights` hold a single version. This is false after a failed `load`."""
         self.landing = StagedWeights(layout, self._host if plain else Encoded(codec, self._host))
-        self.weights: Mapping[str, Array] = {
+        self._views = {
             tensor.name: self._flat[layout.tensor_slice(position)].reshape(tensor.shape)
             for position, tensor in enumerate(layout.spec.tensors)
         }
+        self.weights: dict[str, Array] = dict(self._views)
 
     def idle(self) -> None:
         """Wait until `landing` may be written. Raises DeviceFailed."""
@@ -76,4 +77,5 @@ class Incoming:
                 backend.decode(self._codec, self._shorts, self._flat, start, stop)
         backend.before(stream)
         self.whole = True
+        self.weights.update(self._views)  # The caller may have replaced or removed entries.
         return self.weights

@@ -32,6 +32,7 @@ from paramserver.worker.push.engine import ABSENT_HINT, Arrived, Engine, StepInF
 from paramserver.worker.push.group_step import GroupStep, ranges
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.tables.lookup import LookupResult
+from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Budget
 from paramserver.worker.types.consistency import ANY, LINEARIZABLE, NEWEST, Consistency
 
 
@@ -169,6 +170,8 @@ class AsyncEngine(Engine):
         """
         self.check()
         self._reject_version(version)
+        if self._flight is not None and self.in_flight and self._flight.control.rows is not None:
+            await self.wait(Budget(TIMEOUT_S_MAX, "push"))  # The pull's own timeout ends this wait.
         least = max(min_version or 0, self._seen)
         if if_newer_than is not None:
             # Ask the replicas whether a newer version exists, unless this handle has already seen one. A lagging

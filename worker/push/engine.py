@@ -36,6 +36,7 @@ from paramserver.worker.cluster.catalogue import Catalogue, Description, ShardLo
 from paramserver.worker.cluster.discovery import Cluster, WatchStreams
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free
 from paramserver.worker.cluster.rank_values import RankValueCalls
+from paramserver.worker.cluster.rate_changes import change_rate
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, RankTaken
@@ -54,7 +55,7 @@ from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error
 from paramserver.worker.transport.retry import TRANSFERRED, Budget
-from paramserver.worker.types.consistency import ANY, NEWEST, Consistency
+from paramserver.worker.types.consistency import ANY, LINEARIZABLE, NEWEST, Consistency
 
 T = TypeVar("T")
 Arrived = TypeVar("Arrived", bound=Target)
@@ -699,7 +700,14 @@ class Engine:
         return self._catalogue.problem
 
     async def set_learning_rate(self, learning_rate: float, from_step: int | None) -> int:
-        return await self._catalogue.set_learning_rate(self.model, learning_rate, from_step)
+        async def reached() -> int:
+            return max((await self._puller.versions(consistency=LINEARIZABLE)).values())
+
+        synchronous = self.model.spec.mode in (Mode.FIXED, Mode.ELASTIC)
+        if from_step is None and synchronous and self.rank is not None and not self.in_flight:
+            with contextlib.suppress(FailedPrecondition):  # A part of the step may be applied already.
+                return await change_rate(self._catalogue, self.model, learning_rate, self.step, None)
+        return await change_rate(self._catalogue, self.model, learning_rate, from_step, reached)
 
     # --- diagnostics
 

@@ -32,7 +32,7 @@ from paramserver.worker.pull.parts import Part, Parts
 from paramserver.worker.push.group_step import ranges
 from paramserver.worker.tables.gradient import NO_ROWS, RowGradient, Rows, summed_rows
 from paramserver.worker.transport.refusals import to_error
-from paramserver.worker.types.tensors import Tensors
+from paramserver.worker.types.tensors import Tensors, shows_flat
 
 UNSENT = "nothing was sent; the model's policy is to reject it"
 
@@ -297,8 +297,8 @@ class GradientPreparer:
 
     def _all(self, gradients: Mapping[str, Any], into: Flat | None = None) -> Flat:
         layout = self._layout
-        if isinstance(gradients, Tensors) and gradients.whole and gradients.flat.shape == (layout.elements,):
-            if len(self._zeros) == len(self._buffers):
+        if isinstance(gradients, Tensors) and gradients.whole:
+            if len(self._zeros) == len(self._buffers) and shows_flat(gradients, layout):
                 return gradients.flat
             gradients = {name: array for name, array in gradients.items() if name not in self._zeros}
         host = on_host(gradients)

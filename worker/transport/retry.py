@@ -16,6 +16,7 @@ import asyncio
 import logging
 import os
 import random
+import re
 import time
 from collections.abc import Callable, Hashable
 from contextvars import ContextVar
@@ -124,7 +125,7 @@ class Budget:
 
     def exceeded(self, why: str = "") -> DeadlineExceeded:
         since = " of its last progress" * (self._deadline_s > self._began_s + self.timeout_s)
-        return DeadlineExceeded(f"{self._what} was not done within {self.timeout_s:g} s{since}", _HINT, why=why)
+        return DeadlineExceeded(f"{self._what} was not done within {self.timeout_s:g} s{since}", _hint(why), why=why)
 
     def check(self, why: str = "") -> None:
         """Raise DeadlineExceeded once the budget is used up."""
@@ -132,7 +133,14 @@ class Budget:
             raise self.exceeded(why)
 
 
-_HINT = "check the servers with `paramserver status`; you can retry the call"
+def _hint(why: str) -> str:
+    """Return the advice for a timeout. It points to the servers unless the call only waited for another worker."""
+    if not re.search("unreachable|no leader", why):
+        if "has no values yet" in why:
+            return "pass initial=, or start the worker that does"
+        if re.search("waiting for rank|may not have pushed|had fewer|waits for (more )?member", why):
+            return "check that the other workers are running and train for as many steps; you can keep waiting"
+    return "check the servers with `paramserver status`; you can retry the call"
 
 
 def check_timeout(timeout_s: float, what: str) -> None:

@@ -203,8 +203,9 @@ class Spec:
             ranks: The number of workers, from 1 to 1,024. The default is 1. With `bsp(elastic=True)`, `rounds()` or
                 `asp()`, it is the maximum number of workers, and the default is 64.
             mode: `bsp()` (the default), `bsp(elastic=True)`, `asp()`, `ssp()` or `rounds()`.
-            reduction: Whether the ranks' gradients are averaged or summed. ASP and SSP apply each gradient alone.
-            non_finite: The policy for gradients that contain NaN or infinity.
+            reduction: Whether the ranks' gradients are averaged (`"mean"`) or summed (`"sum"`). ASP and SSP apply each
+                gradient alone.
+            non_finite: The policy for gradients that contain NaN or infinity, or its name, such as `"skip"`.
             block_bytes: The block size, a multiple of 4,096 up to 2 MiB. By default, a model that already exists keeps
                 its block size, and a new model uses 256 KiB to 2 MiB, depending on its size.
             log_codec: The encoding of the summed gradient in the Raft log: `"fp32"`, `"bf16"` or `"fp16"`.
@@ -224,6 +225,8 @@ class Spec:
         check_mode(mode)
         if not isinstance(optimizer, OptimizerSpec):
             raise InvalidArgument(f"optimizer {optimizer!r}", f"expected {EXPECTED}")
+        reduction = Reduction.__members__.get(str(reduction).upper(), reduction)
+        non_finite = NonFinite.__members__.get(str(non_finite).upper(), non_finite)
         log = codec_of("log_codec", log_codec)
         size = BLOCK_BYTES_DEFAULT if block_bytes is None else block_bytes
         if ranks is None:
@@ -443,7 +446,7 @@ def _name(name: object) -> str:
 
 
 def _shape(name: str, like: Any) -> tuple[int, ...]:
-    shape = getattr(like, "shape", like)
+    shape: Any = () if isinstance(like, float) else getattr(like, "shape", like)
     try:
         return tuple(size if type(size) is int else size.__index__() for size in shape)
     except (TypeError, AttributeError):

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from operator import attrgetter, eq, is_
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -20,18 +22,24 @@ from paramserver.numerics.types import FLOAT, Flat
 Array = npt.NDArray[np.float32]
 NO_VERSION = -1
 """Marks values that mix two versions because a copy failed partway."""
+_SHAPE, _DTYPE = attrgetter("shape"), attrgetter("dtype")
 
 
 class Tensors(dict[str, Array]):
-    """A dictionary of float32 arrays by tensor name, in the model's order. The arrays are views of one flat buffer."""
+    """A dictionary of float32 arrays by tensor name, in the model's order. The arrays are views of one flat buffer.
 
-    __slots__ = ("age_ms", "clocks", "flat", "version", "versions", "whole")
+    You can change it like any dictionary. After you replace an entry, the client copies the arrays that the dictionary
+    shows, and ignores the flat buffer.
+    """
+
+    __slots__ = ("_origin", "age_ms", "clocks", "flat", "version", "versions", "whole")
 
     def __init__(self, layout: Layout, flat: Flat | None = None, names: Sequence[str] | None = None) -> None:
         self.flat: Flat = np.empty(layout.elements, FLOAT) if flat is None else flat
         """The flat buffer, which has the size of the complete model. Only the requested tensors are filled."""
         views = layout.unflatten(self.flat)
         super().__init__(views if names is None else {name: views[name] for name in names})
+        self._origin = layout.spec.tensors, views
         self.whole = names is None
         """Whether all tensors of the model are present."""
         self.version = 0
@@ -46,9 +54,31 @@ class Tensors(dict[str, Array]):
 
     def digest(self) -> str:
         """Return the hexadecimal xxh3-128 hash of the values, to check that weights are bit-identical."""
-        if self.whole:
-            return digest([self.flat.data.cast("B")]).hex()
-        return digest([array.reshape(-1).data.cast("B") for array in self.values()]).hex()
+        return digest([np.ravel(array).data.cast("B") for array in self.values()]).hex()
+
+    def __getstate__(self) -> Any:
+        """Omit the views, because the arrays of a copy need not share its flat buffer."""
+        return None, {name: getattr(self, name) for name in Tensors.__slots__[1:] if hasattr(self, name)}
+
+
+def shows_flat(tensors: Tensors, layout: Layout, names: Sequence[str] | None = None) -> bool:
+    """Return whether `tensors` consists of exactly the views of its flat buffer that `layout` has for `names`."""
+    specs, views = getattr(tensors, "_origin", None) or (None, {})
+    wanted = views if names is None else names
+    return (
+        specs == layout.spec.tensors
+        and len(tensors) == len(wanted)
+        and all(map(is_, map(tensors.get, wanted), map(views.get, wanted)))
+        and all(map(eq, map(_SHAPE, views.values()), map(_SHAPE, layout.spec.tensors)))
+        and set(map(_DTYPE, views.values())) <= {FLOAT}
+    )
+
+
+def received_as(out: Tensors, weights: Tensors) -> Tensors:
+    """Give `out`, whose arrays were filled one by one, the attributes of `weights`. Return `out`."""
+    for name in Tensors.__slots__:
+        setattr(out, name, getattr(weights, name))
+    return out
 
 
 class StagedWeights(Tensors):

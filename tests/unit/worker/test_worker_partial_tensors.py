@@ -63,9 +63,9 @@ def test_partial_pull_requests_only_the_needed_blocks() -> None:
         assert asked == {1: [], 2: [1]}, "all blocks of group 1, and one of group 2"
         assert weights.digest() == model.pull(["a"]).digest() != model.pull(["b"]).digest()
         assert model.pull(["a"], out=weights) is weights
-        with pytest.raises(errors.InvalidArgument, match="these names"):
+        with pytest.raises(errors.InvalidArgument, match="out: tensor"):
             model.pull(["b"], out=weights)
-        with pytest.raises(errors.InvalidArgument, match="these names"):
+        with pytest.raises(errors.InvalidArgument, match="out: tensor"):
             model.push_pull(gradients(1), out=weights)
         assert model.pull(["c"], if_newer_than=1) is None
 

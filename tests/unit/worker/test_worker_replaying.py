@@ -24,6 +24,7 @@ def listed(number: int, weights: dict[int, int], blocks: Any = None) -> dict[str
 
 
 def delta(base: paramserver.Tensors, member: int) -> dict[str, np.ndarray]:
+    base["w"] += 100  # Local steps in place must not change the replayed weights.
     return {"w": np.full(2000, -member - base.version, np.float32)}
 
 

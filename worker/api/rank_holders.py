@@ -1,0 +1,51 @@
+"""Names clients after their process, and handles a rank that is held by a process of this machine."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+import socket
+from collections.abc import Awaitable, Callable
+
+from paramserver.worker.errors import RankTaken
+
+log = logging.getLogger("paramserver")
+
+RETRY_S = 0.25
+EXPIRY_S = 5.0
+"""The time that the servers may need to free a rank after its lease has expired."""
+
+
+def default_name() -> str:
+    host = re.sub(r"[^A-Za-z0-9.-]", "-", socket.gethostname()).strip(".-")[:60] or "worker"
+    return f"{host}-{os.getpid()}"
+
+
+async def claim_when_free(claim: Callable[[], Awaitable[None]], timeout_s: float) -> None:
+    """Call `claim`. If the holder ran on this machine and has exited, wait for its lease to end within `timeout_s`."""
+    now_s, deadline_s = asyncio.get_running_loop().time, None
+    while True:
+        try:
+            return await claim()
+        except RankTaken as taken:
+            host, _, pid = taken.holder.partition(" (session ")[0].rpartition("-")
+            if f"{host}-{pid}" == default_name():
+                hint = "this process holds the rank through another client; reuse that client, or close() it first"
+                taken.hint, taken.args = hint, (f"{taken.cause}; {hint}",)
+            wait_s = taken.lease_ends_ms / 1000 + EXPIRY_S
+            if deadline_s is None and wait_s < timeout_s and _has_exited(host, pid):
+                log.warning("%s; that process has exited, waiting for the lease to end", taken.cause)
+                deadline_s = now_s() + wait_s
+            if deadline_s is None or now_s() > deadline_s:
+                raise
+        await asyncio.sleep(RETRY_S)
+
+
+def _has_exited(host: str, pid: str) -> bool:
+    try:
+        os.getpgid(int(pid))
+    except (OSError, ValueError, OverflowError) as error:
+        return isinstance(error, ProcessLookupError) and f"{host}-{os.getpid()}" == default_name()
+    return False
