@@ -460,6 +460,8 @@ class Status:
     forgetful: bool = False
     """The replica may have lost acknowledged entries, so it does not vote, campaign, serve or count towards quorums."""
     storage_stalled: bool = False
+    campaign_cause: str = ""
+    """The reason why this replica last sought leadership."""
     removed: bool = False
     """The replica has learned that it is no longer a member, and has stopped."""
 
@@ -550,6 +552,14 @@ class Core(Protocol):
         """Return the next batch of work, or None if there is nothing to do."""
 
     def status(self) -> Status: ...
+
+    def positions(self) -> dict[ReplicaId, int]:
+        """Return a leader's best estimate of the last index that each responsive peer has stored."""
+
+    def bytes_above(self, index: int) -> int:
+        """Return the payload size of the entries above `index` that are still in the log."""
+
+    def uncommitted_bytes(self) -> int: ...
 
     def observable_state(self) -> tuple[object, ...]:
         """Return a value that changes whenever the host must report a new state of the group.

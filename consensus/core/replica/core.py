@@ -546,6 +546,16 @@ class ReplicaCore(ABC, Generic[E]):
         """The number of responses that wait for a disk write."""
         return self._durability.held_count
 
+    def positions(self) -> dict[ReplicaId, int]:
+        return {
+            peer: progress.match_index or progress.next_index - 1
+            for peer, progress in self._replication.progress.items()
+            if self._replication.reachable(peer) and not self._election.disconnected(peer)
+        }
+
+    def bytes_above(self, index: int) -> int:
+        return self._log.bytes_above(index)
+
     def uncommitted_bytes(self) -> int:
         """Return the payload size of the entries above the commit index."""
         return self._log.bytes_above(self._commit.index)
@@ -614,4 +624,5 @@ class ReplicaCore(ABC, Generic[E]):
             transferee=self._transfer.transferee,
             quiesced=self._quiescence.asleep,
             storage_stalled=state.storage_stalled,
+            campaign_cause=self._election.cause,
         )

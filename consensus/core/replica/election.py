@@ -28,6 +28,9 @@ from paramserver.consensus.core.replica.config import TERM_MAX
 from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.core.replica.state import ReplicaState
 
+BACK_OFF_MAX = 4
+"""The maximum number of times that a candidate doubles its wait for votes."""
+
 
 class Election(ABC):
     __slots__ = (
@@ -44,8 +47,10 @@ class Election(ABC):
         "_refused",
         "_silence_ms",
         "_state",
+        "_timeouts",
         "_transferred",
         "_votes_received",
+        "cause",
     )
 
     def __init__(
@@ -81,6 +86,9 @@ class Election(ABC):
         """The term in which `_lost` led."""
         self._silence_ms = 0
         """Time since the last message of the leader."""
+        self._timeouts = 0
+        """The number of this replica's candidacies that have timed out since it last knew a leader."""
+        self.cause = "the group had no leader when this replica started"
         self._restart_timer()
 
     # --- protocol-specific methods ----------------------------------------------------------------------------------
@@ -112,13 +120,23 @@ class Election(ABC):
         spread = self._random.randrange(0, config.election_spread_ms)
         self._elapsed_ms = 0
         self._deadline_ms = config.election_timeout_ms + spread + self._state.membership.place() * config.place_delay_ms
+        if self._state.role is Role.CANDIDATE:
+            # A voter's busy disk can take longer than an election timeout to store each vote (C10 busy-is-not-failed).
+            self._deadline_ms <<= min(self._timeouts, BACK_OFF_MAX)
 
     def tick(self, elapsed_ms: int) -> None:
         """Advance the timers of a non-leader, and campaign if the election timeout expires."""
-        self._elapsed_ms += elapsed_ms
         self._silence_ms += elapsed_ms
+        if self._awaits_disk():
+            return
+        self._elapsed_ms += elapsed_ms
         if self._elapsed_ms >= self._deadline_ms:
+            self._timeouts += self._state.role is Role.CANDIDATE
             self.campaign()
+
+    def _awaits_disk(self) -> bool:
+        """Return whether this replica's vote is still being written. A new election would only discard that vote."""
+        return self._state.vote != 0 and not self._state.leader and not self._durability.synced()
 
     def on_wake(self) -> None:
         """Restart the timers when a sleeping group wakes, so that the leader has a full timeout to send a message."""
@@ -136,7 +154,8 @@ class Election(ABC):
         """
         if self._state.role is not Role.FOLLOWER or self._state.leader != leader:
             self.become_follower(self._state.term, leader)
-        self._silence_ms = 0
+        self._silence_ms = self._timeouts = 0
+        self.cause = "the previous leader was silent for an election timeout"
         self._restart_timer()
         if lately or self._lost != leader or leader not in self._closed:
             self._lost = 0
@@ -191,6 +210,8 @@ class Election(ABC):
 
     def become_follower(self, term: int, leader: ReplicaId) -> None:
         state = self._state
+        if state.role is Role.LEADER:
+            self.cause = "no other replica took over after this replica stepped down"
         later = term > state.term
         if later:
             state.term = term
@@ -211,6 +232,8 @@ class Election(ABC):
         self._restart_timer()
         if not self._may_campaign():
             return
+        if self._lost:
+            self.cause = f"the connection to the previous leader, replica {self._lost}, closed"
         state.role = Role.PRE_CANDIDATE
         state.leader = 0
         self._votes_received = {state.me}
@@ -242,6 +265,7 @@ class Election(ABC):
         """Campaign without a pre-vote, because the leader told this replica to take over (dissertation section
         3.10)."""
         if self._may_campaign():
+            self.cause = "the previous leader transferred its leadership"
             self._become_candidate(transferred=True)
 
     def _become_candidate(self, *, transferred: bool = False) -> None:
@@ -269,7 +293,7 @@ class Election(ABC):
         state = self._state
         state.role = Role.LEADER
         state.leader = state.me
-        self._lost = 0
+        self._lost = self._timeouts = 0
         self._on_role()
 
     def _decide(self) -> None:

@@ -36,6 +36,7 @@ class Progress:
         "next_index",
         "probe_end",
         "probing",
+        "promotion_index",
         "quiet_ms",
         "replica",
         "round",
@@ -76,6 +77,8 @@ class Progress:
     def forget(self, next_index: int) -> None:
         """Discard everything that the peer has reported, because a new term began or the peer restarted."""
         self.match_index = 0
+        self.promotion_index = 0
+        """The end of the log when this learner's promotion was postponed, or 0."""
         self.unapplied = 0
         """The number of entries that the peer had not applied at its last heartbeat response."""
         self.answered = False

@@ -124,7 +124,9 @@ class Reconfiguration:
     def _lacking(self, learner: ReplicaId) -> str:
         """Return the reason why the learner cannot be promoted yet, or an empty string.
 
-        A voter that has not caught up could delay commits (dissertation section 4.2.1).
+        A voter that has not caught up could delay commits (dissertation section 4.2.1). Under constant load, every
+        replica lacks the newest entries. A learner therefore also qualifies once it has stored everything that it
+        lacked at an earlier request, unless more has accumulated than a voter may leave uncommitted.
         """
         log, progress = self._state.log, self._replication.progress.get(learner)
         if progress is None or not progress.round or not self._replication.reachable(learner):
@@ -134,7 +136,12 @@ class Reconfiguration:
         if log.term(progress.match_index) is None:
             return f"learner {learner} has the log only up to {progress.match_index}, and waits for a snapshot"
         behind, behind_max = log.bytes_above(progress.match_index), self._state.config.caught_up_bytes_max
+        reached = progress.match_index >= progress.promotion_index
+        if reached and progress.promotion_index:
+            behind_max = max(behind_max, self._state.config.uncommitted_bytes_max)
         if behind > behind_max:
+            if reached:
+                progress.promotion_index = log.last_index
             return (
                 f"learner {learner} lacks {behind} bytes of the log; it can be promoted when it lacks at most "
                 f"{behind_max}"
