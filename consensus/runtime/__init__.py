@@ -8,8 +8,9 @@ The modules, in reading order:
 
 * `interface` defines the protocols and the outcomes of requests, and `options` defines the limits.
 * `node` manages all groups of a node. It uses `event_scope`, `heartbeats`, `preference`, `disk` and `services`.
-* `group` drives one replica. It uses `startup`, `machine`, `requests`, `admin_requests`, `members`, `outbox`,
-  `entry_loader`, `piggyback` and `status`.
+* `pacing` limits the lag of followers. `disk_budget` and `disk_share` divide the disk's space and time.
+* `group` drives one replica. It uses `startup`, `machine`, `proposals`, `requests`, `admin_requests`, `members`,
+  `outbox`, `entry_loader`, `piggyback` and `status`.
 * `snapshots` writes, sends and receives snapshots.
 * `threads` provides the log writer and the worker threads. It uses `flush_queue`. `mailbox` and `doorbell` return the
   results to the event loop.

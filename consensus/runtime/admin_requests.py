@@ -54,12 +54,12 @@ class PlannedTransfer:
     def tick(self, elapsed_ms: int) -> None:
         self._elapsed_ms += elapsed_ms
 
-    def update(self, core: Core, status: Status, *, drain_ms: int) -> None:
-        """Start the core's transfer once the listener has drained, or after `drain_ms` at the latest."""
+    def update(self, core: Core, status: Status, options: RuntimeOptions) -> None:
+        """Start the core's transfer once the listener has drained and the successor has caught up, or time is up."""
         leads = status.role is Role.LEADER
         if self._to and not (leads and status.term == self._term):
             self._to = 0
-        if self._to and (self._elapsed_ms >= drain_ms or self._listener.drained()):
+        if self._to and self._may_start(core, options):
             to, self._to = self._to, 0
             try:
                 core.transfer(to)
@@ -70,6 +70,14 @@ class PlannedTransfer:
                 self._tell(to)
         elif not self._to:
             self._tell(status.transferee if leads else 0)
+
+    def _may_start(self, core: Core, options: RuntimeOptions) -> bool:
+        # The core gives up after one election timeout, which is too short for the queue in front of a busy disk.
+        position = core.positions().get(self._to)
+        lacking_bytes = 0 if position is None else core.bytes_above(position)
+        if lacking_bytes > options.burst_bytes // 64 and self._elapsed_ms < options.catch_up_ms:
+            return False
+        return self._elapsed_ms >= options.drain_ms or self._listener.drained()
 
     def _tell(self, to: ReplicaId) -> None:
         if to != self._told:
@@ -132,13 +140,14 @@ class AdminRequests:
         self.transfers.add(to, status.term, done)
 
     def tick(self, elapsed_ms: int) -> None:
-        self.transfers.tick(elapsed_ms)
+        if not self.handover.draining:
+            self.transfers.tick(elapsed_ms)
         self.handover.tick(elapsed_ms)
 
     def update(self, core: Core, status: Status) -> None:
         """Complete the requests whose outcome is now known. Call this whenever the core's status may have changed."""
         self.memberships.update(status)
-        self.handover.update(core, status, drain_ms=self._options.drain_ms)
+        self.handover.update(core, status, self._options)
         if not self.handover.draining:
             self.transfers.update(core.status(), give_up_ms=self._options.transfer_ms)
 

@@ -1,12 +1,12 @@
 """Decide how a corrupt, full or stalled disk affects the replicas of a node.
 
 * Corrupt: A replica that may have lost its vote never runs again under the same ID.
-* Full: The node proposes no new commands. When almost no space remains, it also drops messages that carry commands from
-  leaders. It still handles all other messages. The remaining space is kept for entries that were already accepted (W5
-  disk-reserve).
-* Stalled: A leader gives up leadership if its writes make no progress (bug: stalled_leader_stays). Waiting for free
-  space does not count as a stall. The time without progress is measured in ticks, so a pause of the whole process is
-  not blamed on the disk.
+* Full: The node proposes only small, urgent commands, such as the deletion of a model. When almost no space remains, it
+  also drops messages that carry larger commands from leaders. The remaining space is kept for entries that were already
+  accepted (W5 disk-reserve).
+* Stalled: No write has completed for longer than the recent writes can explain. Waiting for free space does not count.
+  The time is measured in ticks, so a pause of the whole process is not blamed on the disk. The node's leaders give up
+  leadership if the other disks are making progress (bug: stalled_leader_stays, C10 busy-is-not-failed).
 
 This module does no I/O.
 """
@@ -17,9 +17,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from paramserver.consensus.core.interface import AppendRequest, Entry, EntryKind, GroupId
+from paramserver.consensus.core.replica.log import size_of
 from paramserver.consensus.runtime.interface import LogWriter
+from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.storage.interface import GroupAppend, RecoveredGroup
+from paramserver.consensus.storage.space import LogSpace
 from paramserver.consensus.transport.interface import TransportMessage
+
+LOAD_MS = 100
+"""The time over which earlier writes stop counting as a reason for a slow write."""
+BUSY_SHARE_MS = 5000
+HUNG_MS = 5000
+"""After a stall of this length, leadership moves in any case. The followers may be waiting for reads from this disk."""
 
 
 def problem_of_disk(recovered: RecoveredGroup | None, *, damage: str) -> str:
@@ -62,22 +71,36 @@ def brings_commands(message: TransportMessage) -> bool:
     return isinstance(message, AppendRequest) and any(entry.kind is EntryKind.NORMAL for entry in message.entries)
 
 
+def are_small(entries: Sequence[Entry], options: RuntimeOptions) -> bool:
+    """Return whether the entries may be urgent commands. A follower can tell that only by their sizes."""
+    sizes = list(map(size_of, entries))
+    return max(sizes, default=0) <= options.small_command_bytes and sum(sizes) <= 32 * options.small_command_bytes
+
+
 class WatchedWriter:
     """A `LogWriter` that delegates to another writer and detects when that writer stalls."""
 
-    __slots__ = ("_quiet_ms", "_waiting", "_writer", "stalled")
-
-    def __init__(self, writer: LogWriter) -> None:
+    def __init__(self, writer: LogWriter, options: RuntimeOptions) -> None:
         self._writer = writer
-        self._waiting = 0
-        self._quiet_ms = 0
+        self._options = options
+        self._waiting = self._waiting_bytes = 0
+        self._load_bytes = 0.0
+        self._quiet_ms = self._outrun_ms = 0
         self.stalled = False
+        self.unfit = False
+        """Whether the disk has stalled, and the groups would do better with another leader."""
+        self.busy_share = 0.0
+        """The share of the last seconds in which writes were pending."""
 
     def submit(self, append: GroupAppend, done: Callable[[], None]) -> None:
+        size = sum(map(size_of, append.entries))
         self._waiting += 1
+        self._waiting_bytes += size
+        self.note_load(size)
 
         def durable() -> None:
             self._waiting -= 1
+            self._waiting_bytes -= size
             self._quiet_ms = 0
             done()
 
@@ -88,6 +111,10 @@ class WatchedWriter:
 
     def load(self, group: GroupId, entries: Sequence[Entry]) -> tuple[Entry, ...] | None:
         return self._writer.load(group, entries)
+
+    @property
+    def space(self) -> LogSpace:
+        return self._writer.space
 
     def full(self) -> bool:
         return self._writer.full()
@@ -100,9 +127,28 @@ class WatchedWriter:
         """Whether any submitted append is not yet durable."""
         return self._waiting > 0
 
-    def tick(self, elapsed_ms: int, *, stall_ms: int) -> bool:
-        """Account for the elapsed time, and return whether `stalled` changed."""
-        waits = self._waiting and not self._writer.full()
+    def note_load(self, size: int) -> None:
+        """Record a write of that size to the log or a snapshot, for which other writes may have to wait."""
+        self._load_bytes = min(self._load_bytes + size, self._options.burst_bytes)
+
+    def tick(self, elapsed_ms: int, *, outrun: Callable[[], bool]) -> bool:
+        """Account for the elapsed time, and return whether `unfit` changed.
+
+        `outrun` returns whether other nodes have committed entries that this node has not stored yet.
+        """
+        waits = self.busy and not self._writer.full()
+        self.busy_share += (waits - self.busy_share) * min(1, elapsed_ms / BUSY_SHARE_MS)
+        if not self._quiet_ms:
+            self._load_bytes -= self._load_bytes * min(1, elapsed_ms / LOAD_MS)
         self._quiet_ms = self._quiet_ms + elapsed_ms if waits else 0
-        before, self.stalled = self.stalled, self._quiet_ms > stall_ms
-        return self.stalled != before
+        limit_ms = self._limit_ms()
+        self._outrun_ms = self._outrun_ms + elapsed_ms if self._quiet_ms > limit_ms // 2 and outrun() else 0
+        self.stalled = self._quiet_ms > limit_ms
+        helps = self._outrun_ms >= limit_ms // 3 or self._quiet_ms > limit_ms + HUNG_MS
+        before, self.unfit = self.unfit, self.stalled and (helps or self.unfit)
+        return self.unfit != before
+
+    def _limit_ms(self) -> int:
+        options = self._options
+        load_bytes = min(max(self._load_bytes, self._waiting_bytes), options.burst_bytes)
+        return options.storage_stall_ms + int(options.busy_stall_ms * load_bytes / options.burst_bytes)

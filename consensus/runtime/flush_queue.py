@@ -32,11 +32,6 @@ Waiting: TypeAlias = tuple[GroupAppend, Callable[[], None]]
 """An append and the callback to call when it is durable."""
 
 
-def fits_reserve(append: GroupAppend) -> bool:
-    """Return whether the append contains no commands, which allows it to use the space reserved for a full disk."""
-    return all(entry.kind is not EntryKind.NORMAL for entry in append.entries)
-
-
 class FlushQueue:
     """The appends that are waiting to be written."""
 
@@ -54,7 +49,7 @@ class FlushQueue:
         return len(self._queue) + len(self._ahead)
 
     def put(self, append: GroupAppend, done: Callable[[], None]) -> None:
-        if append.hard_state is not None and fits_reserve(append) and not self._queued[append.group]:
+        if append.hard_state is not None and append.fits_reserve and not self._queued[append.group]:
             self._ahead.append((append, done))
         else:
             self._queue.append((append, done))
@@ -64,10 +59,11 @@ class FlushQueue:
         """Remove and return the appends for the next flush."""
         batch = list(self._ahead)
         self._ahead.clear()
-        size = 0
+        # An election waits for the hard state, and a full flush can take longer than the election may.
+        size, bytes_max = 0, self._flush_bytes_max // (16 if batch else 1)
         while self._queue:
             size += sum(map(size_of, self._queue[0][0].entries))
-            if batch and size > self._flush_bytes_max:
+            if batch and size > bytes_max:
                 break
             batch.append(self._queue.popleft())
             self._queued[batch[-1][0].group] -= 1
@@ -79,7 +75,7 @@ class FlushQueue:
         self._ahead.clear()
         for waiting in self._queue:
             append = waiting[0]
-            if append.group in behind or not fits_reserve(append):
+            if append.group in behind or not append.fits_reserve:
                 behind.add(append.group)
                 kept.append(waiting)
             else:

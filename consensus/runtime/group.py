@@ -29,7 +29,6 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from paramserver.consensus.core.errors import Busy, NotLeader
 from paramserver.consensus.core.interface import (
     AppendRequest,
     AppendResponse,
@@ -46,9 +45,11 @@ from paramserver.consensus.core.interface import (
     Role,
     SnapshotMeta,
     SnapshotOffer,
+    Status,
 )
+from paramserver.consensus.core.replica.log import payload_bytes
 from paramserver.consensus.runtime.admin_requests import AdminRequests
-from paramserver.consensus.runtime.disk import brings_commands
+from paramserver.consensus.runtime.disk import are_small, brings_commands
 from paramserver.consensus.runtime.entry_loader import EntryLoader
 from paramserver.consensus.runtime.event_scope import ReplicaEventScope
 from paramserver.consensus.runtime.interface import (
@@ -63,10 +64,10 @@ from paramserver.consensus.runtime.machine import AppliedBatch, Backlog, Machine
 from paramserver.consensus.runtime.members import Members, ReplicaLocations
 from paramserver.consensus.runtime.outbox import Outbox
 from paramserver.consensus.runtime.piggyback import PiggybackedNotes
+from paramserver.consensus.runtime.proposals import Admission
 from paramserver.consensus.runtime.requests import (
     Done,
     MembershipDone,
-    PendingProposals,
     PendingReads,
     ReadDone,
     TransferDone,
@@ -141,7 +142,7 @@ class GroupHandle:
         self._snapshots: SnapshotManager | None = None
         """The snapshot manager, which is created together with the core."""
         self._disk_stalled = False
-        self._proposals = PendingProposals()
+        self.admission = Admission(self._services, replica)
         self._reads = PendingReads()
         self._admin_requests = AdminRequests(replica, listener, services.options)
         self._send = Outbox(self._services, group=group, locations=self._locations, listener=listener).send
@@ -152,6 +153,7 @@ class GroupHandle:
         self._leads_term = 0
         """The term in which this replica was last observed as leader, or 0 if it is not the leader."""
         self._served_term = 0
+        self._transfer_cause = ""
         self._leader: tuple[ReplicaId, int] = (0, 0)
         self.asleep: tuple[bool, ReplicaId, int, int] | None = None
         """The tuple (is leader, leader, term, commit index) while the group is quiescent, and otherwise None.
@@ -165,40 +167,26 @@ class GroupHandle:
 
     # --- methods for the owner --------------------------------------------------------------------------------------
 
-    def propose(self, payload: Payload, crc: int, done: Done) -> None:
+    def propose(self, payload: Payload, crc: int, done: Done, *, urgent: bool = False) -> None:
         """Replicate and apply a command.
 
         `crc` is the CRC32C of `payload`, and the caller must not modify `payload` afterwards. `done` is called exactly
         once, on the event loop thread. If the command is rejected, `done` is called before this returns.
+
+        An `urgent` command does not wait for lagging followers. If it is small, it is accepted even on a full disk.
         """
         with self._services.input() as running:
             core = self._core
             if core is None or not running:
                 done(Refused(0, 0))
                 return
-            size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
-            if size > self._services.options.proposal_bytes_max:
-                self._services.dropped["proposal_too_long"] += 1
-                done(Refused(0, core.status().term))
-                return
-            if len(self._proposals) >= self._services.options.proposals_max or self._applies_too_much():
-                done(Refused(self.replica, core.status().term, busy=True))
-                return
-            if self._services.writer.full():
-                done(self._refused_full(core))
-                return
-            if self.distrusted:
+            size, backlogged = payload_bytes(payload), self._applies_too_much()
+            if refused := self.admission.rejection(core, size, urgent=urgent, backlogged=backlogged):
+                done(refused)
+            elif self.distrusted:
                 done(self._refused_distrusted(core))
-                return
-            try:
-                term, index = core.propose(payload, crc)
-            except NotLeader as error:
-                done(Refused(error.leader, error.term))
-                return
-            except Busy as error:
-                done(Refused(self.replica, core.status().term, busy=True, reason=str(error)))
-                return
-            self._proposals.add(term, index, done)
+            else:
+                self.admission.propose(core, payload, crc, done, urgent=urgent)
 
     def want_snapshot(self) -> None:
         """Write a snapshot as soon as possible, even if the log is short."""
@@ -214,13 +202,6 @@ class GroupHandle:
 
     def _applies_too_much(self) -> bool:
         return self._backlog.bytes > self._services.options.applying_bytes_max
-
-    def _refused_full(self, core: Core) -> Refused:
-        """Build the rejection for a full disk. A follower redirects to the leader, whose disk may have space."""
-        status = core.status()
-        if status.role is not Role.LEADER:
-            return Refused(status.leader, status.term)
-        return Refused(self.replica, status.term, full=True, reason="the disk is full")
 
     def propose_membership(self, change: MembershipChange, done: MembershipDone) -> None:
         """Change the group's members to those in `change`. Repeating a request is safe.
@@ -258,10 +239,10 @@ class GroupHandle:
                 return
             core.read(self._reads.add(done))
 
-    def transfer(self, replica: ReplicaId, done: TransferDone) -> None:
-        """Transfer leadership to that replica.
+    def transfer(self, replica: ReplicaId, done: TransferDone, *, cause: str = "a transfer was requested") -> None:
+        """Transfer leadership to that replica, and log `cause` if that succeeds.
 
-        `done` is called exactly once within `transfer_ms`, with either `Transferred` or `Refused`.
+        `done` is called exactly once within `catch_up_ms` + `transfer_ms`, with either `Transferred` or `Refused`.
         """
         with self._services.input() as running:
             core = self._core
@@ -269,6 +250,20 @@ class GroupHandle:
                 done(Refused(0, 0, reason=self.problem or "this replica is not running"))
                 return
             self._admin_requests.transfer(core, replica, done)
+            if self.transferring:
+                self._transfer_cause = cause
+                self.admission.admit_all(core)
+
+    @property
+    def transferring(self) -> bool:
+        return bool(self._admin_requests.transfers)
+
+    @property
+    def leads(self) -> bool:
+        return self._leads_term != 0
+
+    def node_of(self, replica: ReplicaId) -> NodeId:
+        return self._locations.node_of(replica)
 
     def leader(self) -> tuple[ReplicaId, NodeId, int]:
         """Return the leader's (replica ID, node ID, term). Unknown values are 0."""
@@ -334,7 +329,7 @@ class GroupHandle:
         with self._services.input() as running:
             if self._snapshots is not None and running and not self.distrusted:
                 self._snapshots.distrust(reason)
-                self._proposals.forget()
+                self.admission.forget(self._leads_term)
                 self._reads.stop(Refused(0, 0, reason=self._not_to_be_trusted()))
 
     def _not_to_be_trusted(self) -> str:
@@ -360,6 +355,10 @@ class GroupHandle:
     def core(self) -> Core | None:
         """The core, for read-only inspection. Callers must not pass inputs to it."""
         return self._core
+
+    @property
+    def snapshots(self) -> SnapshotManager | None:
+        return self._snapshots
 
     # --- starting and stopping --------------------------------------------------------------------------------------
 
@@ -435,7 +434,7 @@ class GroupHandle:
             snapshots.handle_request(message)
         elif isinstance(message, Report):
             self._notes.handle_report(core, message)
-        elif self._services.writer.exhausted() and brings_commands(message):
+        elif isinstance(message, AppendRequest) and self._has_no_room(message):
             self._services.dropped["disk_full"] += 1
         elif self._applies_too_much() and brings_commands(message):
             self._services.dropped["applying_too_much"] += 1
@@ -444,6 +443,12 @@ class GroupHandle:
             if envelope.note and isinstance(message, AppendResponse | HeartbeatResponse):
                 self._notes.handle_note(core, message, envelope.note)
         self._mark()
+
+    def _has_no_room(self, request: AppendRequest) -> bool:
+        writer = self._services.writer
+        if not writer.exhausted() or not brings_commands(request):
+            return False
+        return not (writer.space.takes_urgent and are_small(request.entries, self._services.options))
 
     def connection(self, node: NodeId, *, closed: bool) -> None:
         for replica in self._locations.replicas_on(node):
@@ -472,7 +477,7 @@ class GroupHandle:
     @property
     def needs_ticks(self) -> bool:
         """Whether this replica has a running timer. A quiescent replica usually has none."""
-        if self.asleep is None or self._admin_requests.transfers:
+        if self.asleep is None or self._admin_requests.transfers or self.admission.paced or self.admission.delayed:
             return True
         return self._snapshots is not None and self._snapshots.active
 
@@ -521,8 +526,12 @@ class GroupHandle:
         leads = status.role is Role.LEADER
         self.asleep = (leads, status.leader, status.term, status.commit_index) if status.quiesced else None
         if self._leads_term and (not leads or status.term != self._leads_term):
+            _log.info("this node no longer leads group %d: %s", self.group, self._why_deposed(status))
             self._depose()
-        if leads:
+        if leads and not self._leads_term:
+            _log.info(
+                "this node was elected in group %d for term %d: %s", self.group, status.term, status.campaign_cause
+            )
             self._leads_term = status.term
         leader = (self.replica if leads else status.leader, status.term)
         if leader != self._leader:
@@ -540,12 +549,25 @@ class GroupHandle:
             self._served_term = status.term
             self._listener.leading(status.term)
 
+    def _why_deposed(self, status: Status) -> str:
+        if self._disk_stalled:
+            return "its disk has stalled"
+        if self.distrusted:
+            return self._not_to_be_trusted()
+        if self.transferring:
+            return self._transfer_cause
+        if self.replica not in self.voters:
+            return "its replica was removed"
+        if status.term == self._leads_term:
+            return "a majority did not respond within an election timeout"
+        return f"another replica began term {status.term}"
+
     def _depose(self) -> None:
-        term, self._leads_term = self._leads_term, 0
+        term, self._leads_term, self.admission.paced = self._leads_term, 0, False
         if self._snapshots is not None:
             self._snapshots.sender.stop()
         self._listener.deposed(term)
-        self._proposals.forget()
+        self.admission.forget(term)
 
     def _execute(self, core: Core, snapshots: SnapshotManager, ready: Ready) -> None:
         if ready.persist_number:
@@ -573,6 +595,7 @@ class GroupHandle:
             install=ready.install,
             hard_state=ready.hard_state,
             entries=ready.entries,
+            urgent=self._services.writer.full() and are_small(ready.entries, self._services.options),
         )
         if ready.install is not None:
             snapshots.install()
@@ -584,7 +607,7 @@ class GroupHandle:
                     if ready.install is not None:
                         snapshots.load(ready.install)
 
-        self._services.writer.submit(append, durable)
+        self._services.share.submit(append, durable)
 
     # --- applying ---------------------------------------------------------------------------------------------------
 
@@ -614,7 +637,7 @@ class GroupHandle:
         results: tuple[Applied, ...] = batch.results
         if results:
             self._listener.applied(results)
-            self._proposals.applied(results)
+            self.admission.proposals.applied(results)
         self._reads.applied(batch.index)
         snapshots.writer.applied(batch)
 

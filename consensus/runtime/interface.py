@@ -15,6 +15,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar, runtime_checkable
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, Entry, GroupId, Payload, ReplicaId
 from paramserver.consensus.storage.interface import GroupAppend
+from paramserver.consensus.storage.space import LogSpace
 
 T = TypeVar("T")
 
@@ -228,6 +229,9 @@ class LogWriter(Protocol):
 
     def load(self, group: GroupId, entries: Sequence[Entry]) -> tuple[Entry, ...] | None:
         """See `LogStore.load`. This blocks on the disk, so call it from any thread except the event loop thread."""
+
+    @property
+    def space(self) -> LogSpace: ...
 
     def full(self) -> bool:
         """Return whether the disk has no space for new commands, in which case callers should not submit any.

@@ -28,6 +28,8 @@ from paramserver.consensus.core.configuration import members_of, next_replica_of
 from paramserver.consensus.core.interface import Configuration, Core, GroupId, HardState, NodeId, Randomness, ReplicaId
 from paramserver.consensus.core.protocols import CORES
 from paramserver.consensus.runtime.disk import WatchedWriter, owner_unknown, problem_of_disk
+from paramserver.consensus.runtime.disk_budget import DiskBudget
+from paramserver.consensus.runtime.disk_share import DiskShare
 from paramserver.consensus.runtime.event_scope import EventScope
 from paramserver.consensus.runtime.group import GroupHandle
 from paramserver.consensus.runtime.heartbeats import Heartbeats
@@ -47,6 +49,7 @@ from paramserver.consensus.runtime.interface import (
 )
 from paramserver.consensus.runtime.members import BOOTSTRAP_REPLICAS_MAX
 from paramserver.consensus.runtime.options import RuntimeOptions
+from paramserver.consensus.runtime.pacing import Pacing
 from paramserver.consensus.runtime.preference import Preference
 from paramserver.consensus.runtime.services import FILES_THREAD, Services, Slots
 from paramserver.consensus.storage.interface import Creation, GroupAppend, RecoveredGroup, Recovery, SnapshotStore
@@ -99,7 +102,7 @@ class NodeRuntime:
         self._creating: dict[GroupId, tuple[ReplicaId, Callable[[CreateOutcome], None]]] = {}
         """The replicas whose creation is not yet durable, each with its completion callback."""
         self._deleting: dict[tuple[GroupId, ReplicaId], list[Callable[[DeleteOutcome], None]]] = {}
-        self._writer = WatchedWriter(writer)
+        self._writer = WatchedWriter(writer, options)
         self._transport = transport
         self._clock = clock
         self._random = random
@@ -123,23 +126,38 @@ class NodeRuntime:
         self._stopped = False
         self._ticked_ms = clock.now_ms()
         self._owed_ms = 0
+        writing = Slots(1)
         self._services = Services(
             node=node,
             incarnation=recovery.incarnation,
             options=options,
             clock=clock,
             writer=self._writer,
+            share=DiskShare(self._writer, options, writing.all_taken),
             store=snapshots,
             threads=threads,
             send=self._queue,
             input=self.input,
             dropped=self.dropped,
             log_busy=lambda: self._writer.busy,
-            writing=Slots(1),
+            writing=writing,
             sending=Slots(options.transfers_max),
         )
-        self._preference = Preference(self._groups, prefer_after_ms=options.prefer_after_ms)
+        self.pacing = Pacing(self._services, self._awake)
+        self.budget = DiskBudget(self._services, self._groups)
+        self._preference = Preference(
+            self._groups, prefer_after_ms=options.prefer_after_ms, slower=self.pacing.is_slower
+        )
         transport.bind(self)
+
+    @property
+    def disk_busy(self) -> float:
+        """The share of the last seconds in which writes to the log were pending."""
+        return self._writer.busy_share
+
+    @property
+    def disk_stalled(self) -> bool:
+        return self._writer.stalled
 
     def avoid(self, nodes: Iterable[NodeId]) -> None:
         """Set the nodes that should not lead any group. Their votes still count.
@@ -217,7 +235,7 @@ class NodeRuntime:
             on_configuration=on_configuration,
         )
         self._groups[group] = self._awake[group] = handle
-        handle.storage(stalled=self._writer.stalled)
+        handle.storage(stalled=self._writer.unfit)
         if self._running:
             with self.input():
                 handle.start()
@@ -294,7 +312,7 @@ class NodeRuntime:
                     )
                     done(ReplicaCreated(group, replica))
 
-            self._writer.submit(GroupAppend(group=group, create=Creation(replica, configuration)), durable)
+            self._services.share.submit(GroupAppend(group=group, create=Creation(replica, configuration)), durable)
 
     def delete_replica(self, group: GroupId, replica: ReplicaId, done: Callable[[DeleteOutcome], None]) -> None:
         """Stop the replica, write a durable tombstone, release its log and delete its files (I1 replica-identity).
@@ -348,7 +366,7 @@ class NodeRuntime:
             # the group. Write a tombstone for that replica too. Otherwise it could restart without its log and vote
             # twice in one term (I1 replica-identity).
             self._tombstones.add((group, self.node))
-            self._writer.submit(GroupAppend(group=group, tombstone=self.node), lambda: None)
+            self._services.share.submit(GroupAppend(group=group, tombstone=self.node), lambda: None)
         self._entomb(group, replica, done, thread)
 
     def _entomb(
@@ -378,7 +396,7 @@ class NodeRuntime:
         def remove_files(_: object) -> None:
             run(FILES_THREAD, lambda: store.delete_all(group), lambda _: buried())
 
-        self._writer.submit(GroupAppend(group=group, tombstone=replica), durable)
+        self._services.share.submit(GroupAppend(group=group, tombstone=replica), durable)
 
     def _make_core(
         self, group: GroupId, replica: ReplicaId, configuration: Configuration, recovered: RecoveredGroup | None
@@ -492,9 +510,9 @@ class NodeRuntime:
 
     def _pass(self, elapsed_ms: int, now_ms: int) -> None:
         timeout_ms = self._options.raft.election_timeout_ms
-        if self._writer.tick(min(elapsed_ms, timeout_ms), stall_ms=self._options.storage_stall_ms):
+        if self._writer.tick(min(elapsed_ms, timeout_ms), outrun=self._outrun):
             for handle in self._groups.values():
-                handle.storage(stalled=self._writer.stalled)
+                handle.storage(stalled=self._writer.unfit)
         owed_ms, self._owed_ms = self._owed_ms, 0
         if elapsed_ms > self._options.stall_ms and not owed_ms:
             # The process was paused, so messages may be waiting in the sockets. Postpone counting the lost time until
@@ -510,6 +528,14 @@ class NodeRuntime:
             owed = 0 if handle.heard_since_stall else owed_ms
             handle.tick(min(elapsed_ms + owed, timeout_ms), now_ms, beat=beat)
         self._preference.tick(now_ms)
+        self.pacing.tick(min(elapsed_ms, timeout_ms), now_ms)
+        self.budget.tick(now_ms)
+        self._services.share.tick(elapsed_ms)
+
+    def _outrun(self) -> bool:
+        """Return whether any group has committed entries without this node's disk."""
+        statuses = (handle.core.status() for handle in self._awake.values() if handle.core is not None)
+        return any(status.commit_index > status.flushed_index for status in statuses)
 
     # --- performing pending work ------------------------------------------------------------------------------------
 

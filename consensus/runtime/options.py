@@ -66,6 +66,8 @@ class RuntimeOptions:
 
     The leader accepts no new work during this time.
     """
+    catch_up_ms: int = 5000
+    """The maximum time that a planned transfer also waits for a busy successor to store the end of the log."""
     prefer_after_ms: int = 5000
     """How long a group's first voter must be connected and caught up before the leader transfers leadership to it.
 
@@ -76,6 +78,17 @@ class RuntimeOptions:
 
     The node then transfers leadership of its groups to other nodes (bug: stalled_leader_stays).
     """
+    busy_stall_ms: int = 2000
+    """The time that is added to `storage_stall_ms` while the disk is writing `burst_bytes`. Less data adds less."""
+    burst_bytes: int = 16 * MIB
+    """The amount of data that a disk is assumed to absorb quickly.
+
+    A follower may lag by this much before it is waited for, and the log may run this far ahead of a snapshot.
+    """
+    slowdown_max: int = 3
+    """Leaders wait for a follower that is at most this many times slower than they are. With 1, they never wait."""
+    small_command_bytes: int = 2048
+    """Commands up to this size wait neither for followers nor for snapshots, and may be urgent on a full disk."""
     note_bytes_max: int = 4096
     """The maximum size of a note or report, which are small messages between a leader and a follower (`piggyback.py`).
     Larger ones are dropped and counted.
@@ -90,9 +103,10 @@ class RuntimeOptions:
     snapshot_log_bytes_max: int = 512 * MIB
     """An upper limit on the threshold from `snapshot_log_multiple`. It limits disk usage and startup time.
 
-    If the state is larger than this value, the state's size is the upper limit instead. Otherwise, snapshots would
-    write more data than the log does.
+    It does not lower the threshold below `snapshot_log_multiple_min` times the state's size.
     """
+    snapshot_log_multiple_min: int = 3
+    """With the default, the snapshots of a large state add one third to the data written."""
     snapshot_entries_bytes: int = 16 * MIB
     """A snapshot is also due when the entries since the last snapshot use this much memory, excluding payloads.
 
@@ -184,9 +198,9 @@ class RuntimeOptions:
         """Return how many bytes of log must follow a snapshot before the next snapshot is due.
 
         With the defaults, a state of 100 KiB gives 8 MiB, and a state of 10 MiB gives 80 MiB. A state of 100 MiB gives
-        512 MiB, and a state of 2 GiB gives 2 GiB.
+        512 MiB, and a state of 2 GiB gives 6 GiB.
         """
-        most = max(self.snapshot_log_bytes_max, state_bytes)
+        most = max(self.snapshot_log_bytes_max, self.snapshot_log_multiple_min * state_bytes)
         return max(min(self.snapshot_log_multiple * state_bytes, most), self.snapshot_log_bytes_min)
 
     def validate(self) -> list[str]:

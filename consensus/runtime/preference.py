@@ -8,10 +8,10 @@ at a time, and the waiting time doubles after each failed attempt.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.consensus.core.interface import GroupId
+from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.group import GroupHandle
 from paramserver.consensus.runtime.interface import TransferOutcome, Transferred
 
@@ -40,12 +40,16 @@ class _Watched:
 class Preference:
     """The leader balancer of one node. `groups` is the node's own mapping, so it always shows the current groups."""
 
-    def __init__(self, groups: Mapping[GroupId, GroupHandle], *, prefer_after_ms: int) -> None:
+    def __init__(
+        self, groups: Mapping[GroupId, GroupHandle], *, prefer_after_ms: int, slower: Callable[[NodeId], bool]
+    ) -> None:
         """Create the balancer.
 
         `prefer_after_ms` is how long the preferred voter must be connected and caught up. 0 disables transfers.
+        `slower` returns whether a node cannot keep up, in which case leading would not help its groups.
         """
         self._groups = groups
+        self._slower = slower
         self._prefer_after_ms = prefer_after_ms
         self._check_ms = min(CHECK_MS_MAX, max(1, prefer_after_ms // CHECKS))
         self._next_ms = 0
@@ -82,6 +86,7 @@ class Preference:
         # Under load, a follower always lacks the newest entries. It therefore counts as caught up if it has everything
         # that was committed at the previous check.
         caught_up = status.match.get(preferred, 0) >= watched.committed and status.ready_to_serve
+        caught_up &= not self._slower(handle.node_of(preferred))
         applied = status.match.get(preferred, 0) - status.unapplied.get(preferred, 0)
         watched.applying = applied < watched.committed and not status.quiesced
         watched.committed = status.commit_index
@@ -100,4 +105,4 @@ class Preference:
                 watched.failures += 1
                 watched.well_since_ms = now_ms
 
-        handle.transfer(handle.prefers, done)
+        handle.transfer(handle.prefers, done, cause="the preferred leader is ready")

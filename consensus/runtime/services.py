@@ -13,7 +13,9 @@ from typing import TypeVar
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId
-from paramserver.consensus.runtime.interface import Clock, LogWriter, WorkerThreads
+from paramserver.consensus.runtime.disk import WatchedWriter
+from paramserver.consensus.runtime.disk_share import DiskShare
+from paramserver.consensus.runtime.interface import Clock, WorkerThreads
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.storage.interface import SnapshotStore
 from paramserver.consensus.transport.interface import Channel, Envelope
@@ -36,6 +38,9 @@ class Slots:
     def __init__(self, count: int) -> None:
         self._free = count
         self._waiting: deque[Callable[[], bool]] = deque()
+
+    def all_taken(self) -> bool:
+        return not self._free
 
     def acquire(self, begin: Callable[[], bool]) -> None:
         """Call `begin` when a slot is free.
@@ -65,7 +70,9 @@ class Services:
     incarnation: int
     options: RuntimeOptions
     clock: Clock
-    writer: LogWriter
+    writer: WatchedWriter
+    share: DiskShare
+    """Every append of a replica goes through this queue, instead of directly to `writer`."""
     store: SnapshotStore
     threads: WorkerThreads
     send: Callable[[NodeId, Channel, Envelope], None]

@@ -127,7 +127,7 @@ class ReplicaStartup:
                     self._recovered = left
                     self._run(None)
 
-        self._services.writer.submit(GroupAppend(group=self._group, forget=True), durable)
+        self._services.share.submit(GroupAppend(group=self._group, forget=True), durable)
 
     def _run(self, snapshot: SnapshotMeta | None) -> SnapshotManager | None:
         try:

@@ -31,6 +31,7 @@ from paramserver.consensus.runtime.flush_queue import DeferredSync, FlushQueue, 
 from paramserver.consensus.runtime.node import NodeRuntime
 from paramserver.consensus.storage.errors import EXIT_STORAGE_FAILED, StorageError, StorageFull
 from paramserver.consensus.storage.interface import GroupAppend, LogStore
+from paramserver.consensus.storage.space import LogSpace
 from paramserver.consensus.transport.interface import Post
 
 T = TypeVar("T")
@@ -144,6 +145,10 @@ class ThreadLogWriter:
         if waiting >= self._queue_appends_max:
             raise RuntimeError(f"the log's queue is full: {waiting} appends are waiting")
         self._inbox.put((append, done))
+
+    @property
+    def space(self) -> LogSpace:
+        return self._wal.space
 
     def full(self) -> bool:
         return self._turned_away or self._wal.full

@@ -14,7 +14,7 @@ from __future__ import annotations
 import random
 import traceback
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import field
 from typing import Any, Protocol
 
@@ -28,6 +28,7 @@ from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.simulation.administrator import Administrator
 from paramserver.consensus.simulation.bounds import check_bounds
 from paramserver.consensus.simulation.claims import Claims
+from paramserver.consensus.simulation.disk import DiskLimits
 from paramserver.consensus.simulation.errors import Misused, Violated
 from paramserver.consensus.simulation.fault_injector import FaultInjector
 from paramserver.consensus.simulation.faults import Fault
@@ -99,6 +100,8 @@ class SimulationOptions:
     wal: WalOptions = field(default_factory=small_wal_options)
     snapshot_chunk_bytes: int = 1 << 20
     """The size of a snapshot chunk. With a small value, snapshots are sent in many pieces."""
+    disks: Mapping[NodeId, DiskLimits] = field(default_factory=dict)
+    """The nodes whose disks have a limited rate or capacity."""
     replicated: bool = False
     """Whether to use durability `replicated`, which acknowledges an entry once a majority has written it, before the
     sync. In this mode, the simulator cuts the power of only a minority of machines at a time.
@@ -203,7 +206,7 @@ class Cluster:
             snapshot_chunk_bytes=options.snapshot_chunk_bytes,
             replicated=options.replicated,
         )
-        self.nodes = {node: SimulatedNode(node, context, self) for node in nodes}
+        self.nodes = {node: SimulatedNode(node, context, self, options.disks.get(node, DiskLimits())) for node in nodes}
         for host in self.nodes.values():
             self.network.join(host)
         self.administrator = Administrator(self, seed, hasty=hasty) if administrator else None

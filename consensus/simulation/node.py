@@ -27,12 +27,13 @@ from paramserver.consensus.runtime.interface import (
 from paramserver.consensus.runtime.node import NodeRuntime
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.simulation.claims import Claims
+from paramserver.consensus.simulation.disk import DiskLimits, DiskQueue
 from paramserver.consensus.simulation.network import Network, SimulatedTransport
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.roster import GroupSpec, Roster
 from paramserver.consensus.simulation.safety_monitor import DurableLog
 from paramserver.consensus.simulation.schedule import MS, DriftingClock, Scheduler, stream
-from paramserver.consensus.simulation.threads import SimulatedLogWriter, SimulatedThreads
+from paramserver.consensus.simulation.threads import FLUSH_BYTES_MAX, SimulatedLogWriter, SimulatedThreads
 from paramserver.consensus.simulation.trace import Trace
 from paramserver.consensus.simulation.witness import Witness, WitnessedMachine
 from paramserver.consensus.storage.clean_shutdown import open_log
@@ -85,9 +86,10 @@ class Owner(Protocol):
 
 
 class SimulatedNode:
-    def __init__(self, node: NodeId, context: SimulationContext, owner: Owner) -> None:
+    def __init__(self, node: NodeId, context: SimulationContext, owner: Owner, disk: DiskLimits) -> None:
         self.node = node
-        self.filesystem = MemoryFileSystem()
+        self._disk_limits = disk
+        self.filesystem = MemoryFileSystem(disk.volume_bytes)
         self.handles: dict[GroupId, GroupHandle] = {}
         self.machines: dict[GroupId, WitnessedMachine] = {}
         self._creating: set[GroupId] = set()
@@ -252,7 +254,10 @@ class SimulatedNode:
             ),
         )
         profile = self._profile
-        self.threads = SimulatedThreads(context.scheduler, self._stream("lanes"), profile, self)
+        disk = self.disk = DiskQueue(
+            context.scheduler, self._disk_limits.bytes_per_s, lambda: self.filesystem.written_bytes
+        )
+        self.threads = SimulatedThreads(context.scheduler, self._stream("lanes"), profile, self, disk)
         transport = SimulatedTransport(context.network, self.node, context.claims.sent)
         writer = SimulatedLogWriter(
             wal,
@@ -260,10 +265,11 @@ class SimulatedNode:
             self._stream("writer"),
             profile,
             self,
-            lag_us=lambda: self.disk_lag_us,
+            lag_us=lambda: self.disk_lag_us + disk.wait_us(),
             synced=self._synced,
             read_back=self._count_read_back,
             deferred_sync=DeferredSync() if context.replicated else None,
+            flush_bytes_max=context.wal_options.flush_bytes_max if disk.bytes_per_s else FLUSH_BYTES_MAX,
         )
         runtime = NodeRuntime(
             node=self.node,
@@ -417,7 +423,7 @@ class SimulatedNode:
         self._gone(reason, silent=True)
         self.wipes += 1
         self.damaged = ""
-        self.filesystem = MemoryFileSystem()
+        self.filesystem = MemoryFileSystem(self._disk_limits.volume_bytes)
 
     def _gone(self, reason: str, *, silent: bool) -> None:
         was_running = self._runtime is not None

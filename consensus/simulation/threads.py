@@ -13,10 +13,12 @@ from typing import Any, Protocol, TypeVar
 
 from paramserver.consensus.core.interface import Entry, GroupId
 from paramserver.consensus.runtime.flush_queue import DeferredSync, FlushQueue, Waiting
+from paramserver.consensus.simulation.disk import DiskQueue
 from paramserver.consensus.simulation.profile import Profile, between
 from paramserver.consensus.simulation.schedule import MS, Scheduler
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.interface import GroupAppend, LogStore
+from paramserver.consensus.storage.space import LogSpace
 
 T = TypeVar("T")
 
@@ -41,7 +43,16 @@ class Process(Protocol):
 class SimulatedThreads:
     """A `paramserver.consensus.runtime.interface.WorkerThreads` that lasts until its process exits."""
 
-    def __init__(self, scheduler: Scheduler, source: random.Random, profile: Callable[[], Profile], process: Process):
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        source: random.Random,
+        profile: Callable[[], Profile],
+        process: Process,
+        disk: DiskQueue,
+    ):
+        self._disk = disk
+        self._written_at_us: dict[str, int] = {}
         self._scheduler = scheduler
         self._random = source
         self._profile = profile
@@ -55,7 +66,16 @@ class SimulatedThreads:
         self._free_at_us[thread] = end
 
         def work_now() -> None:
+            now_us, before = self._scheduler.now_us, self._disk.written_bytes()
             result = work()
+            if self._disk.written_bytes() > before and (wait_us := self._disk.wait_us()):
+                self._written_at_us[thread] = now_us + wait_us
+            if self._written_at_us.get(thread, -1) >= now_us:
+                self._process.on_thread(self._written_at_us[thread] - now_us, lambda: post(result))
+            else:
+                post(result)
+
+        def post(result: T) -> None:
             # An event loop's queue is first in, first out, so results from all threads arrive in posting order.
             at = self._scheduler.now_us + between(self._random, self._profile().post_us)
             self._posted_at_us = max(at, self._posted_at_us)
@@ -78,6 +98,7 @@ class SimulatedLogWriter:
         synced: Callable[[GroupAppend], None],
         read_back: Callable[[int], None],
         deferred_sync: DeferredSync | None = None,
+        flush_bytes_max: int = FLUSH_BYTES_MAX,
     ) -> None:
         """`synced` is called for each append once it is durable. If the sync is deferred, `synced` is called as soon as
         the append is written. `read_back` is called with the number of entries read from disk.
@@ -92,7 +113,7 @@ class SimulatedLogWriter:
         self._lag_us = lag_us
         self._synced = synced
         self._read_back = read_back
-        self._queue = FlushQueue(FLUSH_BYTES_MAX)
+        self._queue = FlushQueue(flush_bytes_max)
         self._turned_away = False
         """Whether a queued append was rejected because the disk was full."""
         self._arrived = False
@@ -118,6 +139,10 @@ class SimulatedLogWriter:
         loaded = self._log.load(group, entries)
         self._read_back(sum(entry.stored_bytes > 0 for entry in entries) if loaded is not None else 0)
         return loaded
+
+    @property
+    def space(self) -> LogSpace:
+        return self._log.space
 
     def full(self) -> bool:
         return self._turned_away or self._log.full
@@ -207,6 +232,8 @@ class SimulatedLogWriter:
         for group, below_index in releases:
             self._log.release(group, below_index)
         self._busy = False
+        if self._log.space.bytes_max is not None and self._log.unprepared:
+            self._log.prepare()  # A log that has a budget may never be idle.
         self._look_later()
         if self._arrived or self._releases or (len(self._queue) and not self._turned_away):
             self._wake()

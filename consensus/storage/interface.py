@@ -17,12 +17,14 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import (
     Configuration,
     Entry,
+    EntryKind,
     GroupId,
     HardState,
     Payload,
     ReplicaId,
     SnapshotMeta,
 )
+from paramserver.consensus.storage.space import LogSpace
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +53,7 @@ class GroupAppend:
             replica as forgetful, meaning that it may have lost acknowledged entries (W7 forgetful-replicas).
         clear_forgetful: Removes the forgetful mark.
         install: Records a snapshot whose file is already durable.
+        urgent: Allows the commands to use the space that is reserved for a full disk.
     """
 
     group: GroupId
@@ -61,6 +64,12 @@ class GroupAppend:
     install: SnapshotMeta | None = None
     hard_state: HardState | None = None
     entries: tuple[Entry, ...] = ()
+    urgent: bool = False
+
+    @property
+    def fits_reserve(self) -> bool:
+        """Whether this append may use the space that is reserved for a full disk."""
+        return self.urgent or all(entry.kind is not EntryKind.NORMAL for entry in self.entries)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,6 +144,8 @@ class LogStore(Protocol):
     is durable by then.
     """
 
+    space: LogSpace
+
     @property
     def full(self) -> bool:
         """Whether the disk has no space for another segment file. Any thread may read this.
@@ -178,7 +189,7 @@ class LogStore(Protocol):
     def prepare(self) -> None:
         """Create a spare segment file, unless one is ready.
 
-        This takes tens of milliseconds, because the file is filled with zeros. `prepare` and `load` are the only
+        This can take tens of milliseconds, if the file is filled with zeros. `prepare` and `load` are the only
         methods that other threads may call, and they may do so at any time.
         """
 
@@ -234,6 +245,9 @@ class SnapshotStore(Protocol):
 
     def read(self, group: GroupId, snapshot_id: str, offset: int = 0) -> Iterator[memoryview]:
         """Yield the content from `offset` onwards, in verified chunks of at most 1 MiB. Raises `SnapshotDamaged`."""
+
+    def available_bytes(self) -> int:
+        """Return the free space of the volume plus the size of all snapshot files."""
 
     def delete_older(self, group: GroupId, keep_snapshot_id: str) -> None: ...
 

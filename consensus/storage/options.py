@@ -16,8 +16,7 @@ LOG_MULTIPLE, LOG_BYTES = 8, 512 << 20
 """The parameters for estimating how much log a group writes between two snapshots.
 
 The estimate is `LOG_MULTIPLE` times the size of the group's state, capped at the larger of `LOG_BYTES` and the state's
-size. The values match the defaults that the runtime uses to schedule snapshots. In this module, they only determine how
-many retired files are kept.
+size. It only determines how many retired files are kept.
 """
 
 
@@ -32,10 +31,15 @@ class WalOptions:
 
     More records are split into several batches, and a single larger record gets its own batch.
     """
+    large_batch_bytes: int = 256 << 10
+    """While batches have this size, new segments are not filled with zeros.
+
+    The zeros make each sync slightly faster, which matters only for small batches, but they double the bytes written.
+    """
     spare_segments: int = 1
     """The number of segment files to prepare in advance. One more is prepared while the log is idle.
 
-    A spare is either recycled or newly filled with zeros. If the log needs a segment and has no spare, the write waits
+    A spare is either recycled or newly allocated. If the log needs a segment and has no spare, the write waits
     until a file is created.
     """
     retired_segments_max: int = 8

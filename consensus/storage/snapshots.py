@@ -270,6 +270,9 @@ class SnapshotFiles:
         except OSError as error:
             raise StorageFailed(f"opening the snapshots in {directory}: {error}") from error
 
+    def available_bytes(self) -> int:
+        return self._filesystem.free_bytes(self._directory) + self._filesystem.tree_bytes(self._directory)
+
     def create(self, group: GroupId, meta: SnapshotMeta) -> SnapshotFile:
         return SnapshotFile(self._filesystem, self._directory, group, meta, chunk_bytes=self._chunk_bytes)
 

@@ -119,11 +119,14 @@ TUNING = _section(
     _ms("--election-timeout-ms", "how long a follower waits for its leader before starting an election"),
     _ms("--prefer-after-ms", "how long a group's preferred node must be healthy before it leads again; 0 disables "
         "this", 0),
+    _count("--slowdown-max", "training waits for a server that is at most this many times slower than the others, "
+           "and leaves a slower one behind; 1 never waits"),
     _ms("--lease-ms", "how long an unresponsive worker keeps its rank"),
     _ms("--reader-timeout-ms", "disconnect a client that reads no pending response for this long"),
     _bytes("--segment-bytes", "size of a write-ahead log segment"),
     _bytes("--snapshot-log-bytes-min", "minimum log growth between snapshots", 0),
-    _bytes("--snapshot-log-bytes-max", "log growth that forces a snapshot, or the state's size if that is larger"),
+    _bytes("--snapshot-log-bytes-max", "log growth that forces a snapshot, but at least three times the state; "
+           "with a value below the default, at least the state"),
     _count("--window-blocks", "maximum blocks being summed at once, per model and group"),
     _bytes("--window-bytes", "maximum gradient data in incomplete sums"),
     _bytes("--uncommitted-bytes-max", "maximum uncommitted log per group"),

@@ -14,9 +14,10 @@ import grpc
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime import NodeRuntime
-from paramserver.consensus.runtime.interface import GroupListener, Outcome, StateMachine, WorkerThreads
+from paramserver.consensus.runtime.interface import GroupListener, Outcome, Refused, StateMachine, WorkerThreads
 from paramserver.consensus.runtime.mailbox import PostLetter
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
+from paramserver.server.catalogue.commands import UrgentCommand, decode
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.moved import Told
@@ -283,7 +284,11 @@ class Assembly:
         return self.groups.addresses.get(node, "")
 
     async def _propose_to_catalogue(self, payload: bytes) -> Outcome:
-        return await propose(self._execution.runtime.groups[CATALOGUE_GROUP], payload)
+        handle = self._execution.runtime.groups[CATALOGUE_GROUP]
+        outcome = await propose(handle, payload)
+        if isinstance(outcome, Refused) and outcome.full and isinstance(decode(payload).command, UrgentCommand):
+            return await propose(handle, payload, urgent=True)
+        return outcome
 
     def _node_client(self, term: int) -> GrpcNodeClient:
         return GrpcNodeClient(

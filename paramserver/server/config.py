@@ -103,6 +103,8 @@ class NodeConfig:
     """Each group prefers the first voter in its configuration as its leader. Once that voter has been healthy for this
     long, the current leader transfers leadership to it. 0 disables the transfer.
     """
+    slowdown_max: int = defaults.SLOWDOWN_MAX
+    """Training waits for a server that is at most this many times slower than the others. With 1, it never waits."""
     lease_ms: int = defaults.LEASE_MS
     """How long a silent worker keeps its rank."""
     token_trust_ms: int = defaults.TOKEN_TRUST_MS
@@ -124,8 +126,8 @@ class NodeConfig:
     """No snapshot is taken until the log has grown by this much since the last snapshot."""
     snapshot_log_bytes_max: int = defaults.SNAPSHOT_LOG_BYTES_MAX
     """A group normally takes a snapshot when its log has grown to eight times the size of its state. It takes the
-    snapshot earlier once the log has reached this size, provided that the log is at least as large as the state. This
-    limits a group's disk use, and how much log a restart reads.
+    snapshot earlier once the log has reached this size, provided that the log is three times as large as the state.
+    With a value below the default, it need only be as large as the state. This limits how much log a restart reads.
     """
     window_blocks: int = defaults.WINDOW_BLOCKS
     """A group sums the gradients of at most this many blocks (slices) of one model at once. A rank that pushes
@@ -213,6 +215,7 @@ class NodeConfig:
 
     def runtime_options(self) -> RuntimeOptions:
         usual = RuntimeOptions()
+        short_log = self.snapshot_log_bytes_max < usual.snapshot_log_bytes_max
         return RuntimeOptions(
             protocol=self.protocol,
             raft=self._raft(),
@@ -224,6 +227,8 @@ class NodeConfig:
             transfer_ms=max(usual.transfer_ms, 3 * self.election_timeout_ms),
             snapshot_log_bytes_min=self.snapshot_log_bytes_min,
             snapshot_log_bytes_max=self.snapshot_log_bytes_max,
+            snapshot_log_multiple_min=1 if short_log else usual.snapshot_log_multiple_min,
+            slowdown_max=self.slowdown_max,
             applying_bytes_max=4 * self.uncommitted_bytes_max,
         )
 

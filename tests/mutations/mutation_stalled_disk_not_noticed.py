@@ -14,4 +14,4 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(WatchedWriter, "tick", lambda self, elapsed_ms, *, stall_ms: False)
+    monkeypatch.setattr(WatchedWriter, "tick", lambda self, elapsed_ms, *, outrun: False)

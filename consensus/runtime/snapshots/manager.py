@@ -82,6 +82,8 @@ class SnapshotManager:
         self.newest = newest
         """The newest snapshot whose log record is durable."""
         self._installing = 0
+        self._refreshed: set[ReplicaId] = set()
+        """The peers whose transfers are waiting for a fresh snapshot."""
         self.sender = SnapshotSender(
             services,
             group=group,
@@ -90,6 +92,7 @@ class SnapshotManager:
             newest=lambda: None if self.distrusted else self.newest,
             send=send,
             want_new=self.want,
+            refresh=self._refresh,
             idle=self._tidy,
         )
         self.writer = SnapshotWriter(
@@ -97,7 +100,7 @@ class SnapshotManager:
             group=group,
             core=core,
             machine=machine,
-            kept_for=self.sender.kept_for,
+            kept_for=self._needed_from,
             recorded=self._recorded,
             resume=resume,
             newest_bytes=newest.size_bytes if newest is not None else 0,
@@ -153,6 +156,50 @@ class SnapshotManager:
         """See `GroupHandle.distrust`."""
         self.rebuild.begin(reason)
         self.sender.give_up()
+
+    # --- choosing between the log and a snapshot ----------------------------------------------------------------------
+
+    def compact(self, index: int, *, urgent: bool) -> None:
+        """Work towards releasing the log up to `index`, because the node needs its space. Repeating this is safe.
+
+        Unless the need is `urgent`, entries stay in the log while a peer is catching up from them.
+        """
+        status, newest = self._core.status(), self.newest
+        if self._installing or self.distrusted or not self.writer.releases_log or status.applied_index < index:
+            return
+        with self._services.input():
+            if newest is None or newest.index < index:
+                self.want()
+            elif urgent or (self._needed_from() or index + 1) > index:
+                self.writer.release_log(newest, index + 1)
+                self.sender.abandon_before(index)
+
+    def shorten_catch_up(self, lag_bytes: int) -> None:
+        """Write a snapshot if a peer that lacks this much log would catch up sooner from it."""
+        if lag_bytes > self._replay_bytes_max() and self.writer.releases_log and not self.sender.active:
+            if self._core.status().applied_index > (self.newest.index if self.newest else 0):
+                self.want()
+
+    def _replay_bytes_max(self) -> int:
+        return 2 * self.writer.state_bytes + 2 * self._services.options.burst_bytes
+
+    def _refresh(self, replica: ReplicaId) -> bool:
+        """Return whether the peer should wait for a fresh snapshot, instead of getting an old one and a long log."""
+        if replica not in self._refreshed and self.newest is not None:
+            if self._core.bytes_above(self.newest.index) > self._replay_bytes_max() // 2:
+                self._refreshed.add(replica)
+                self.want()
+        if not self.writer.pending:
+            self._refreshed.discard(replica)
+        return replica in self._refreshed
+
+    def _needed_from(self) -> int | None:
+        """Return the lowest index that a peer needs after its transfer, or is better served by than by a snapshot."""
+        core, first = self._core, self._core.status().first_index
+        bytes_max = self._services.options.keep_transfer_multiple * self.writer.state_bytes
+        following = [index + 1 for index in core.positions().values() if core.bytes_above(index) < bytes_max]
+        needed = [index for index in following if index >= first]
+        return min(filter(None, (*needed, self.sender.kept_for())), default=None)
 
     # --- messages from peers ------------------------------------------------------------------------------------------
 

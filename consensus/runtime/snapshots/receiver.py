@@ -131,6 +131,7 @@ class SnapshotReceiver:
         receipt.expected += len(message.data)
         receipt.whole = message.last
         receipt.waiting += 1
+        self._services.writer.note_load(len(message.data))
         self._services.run(
             FILES_THREAD,
             lambda: self._write(receipt, message),

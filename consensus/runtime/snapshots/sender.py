@@ -21,7 +21,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from dataclasses import field
 
@@ -94,7 +94,8 @@ class SnapshotSender:
     """The snapshot sender of one replica.
 
     It is used while the replica is the leader, or while a Paxos proposer is recovering the log from this replica.
-    `idle` is called when no transfer needs a file any longer, so that older files can be deleted.
+    `idle` is called when no transfer needs a file any longer, so that older files can be deleted. `refresh` returns
+    whether a peer's transfer should wait for a fresh snapshot.
     """
 
     def __init__(
@@ -107,6 +108,7 @@ class SnapshotSender:
         newest: Callable[[], SnapshotMeta | None],
         send: Callable[[SnapshotChunk], None],
         want_new: Callable[[], None],
+        refresh: Callable[[ReplicaId], bool],
         idle: Callable[[], None],
     ) -> None:
         self._services = services
@@ -116,7 +118,10 @@ class SnapshotSender:
         self._newest = newest
         self._send = send
         self._want_new = want_new
+        self._refresh = refresh
         self._idle = idle
+        self.acknowledged_bytes: Counter[ReplicaId] = Counter()
+        """Each peer's progress since `Pacing` last collected it."""
         self._transfers: dict[ReplicaId, _Transfer] = {}
         self._broken_off: dict[ReplicaId, _BrokenOff] = {}
         self._retries: dict[ReplicaId, int] = {}
@@ -149,8 +154,10 @@ class SnapshotSender:
             # and a transfer to it would only keep log entries from being released. The core retries when the peer
             # responds to a heartbeat.
             self._fail_later(replica)
-            return
-        self._begin_soon(replica, meta, asked=False)
+        elif replica not in self._broken_off and self._refresh(replica):
+            self._fail_later(replica)
+        else:
+            self._begin_soon(replica, meta, asked=False)
 
     def handle_request(self, replica: ReplicaId, at_least: int) -> None:
         """Handle a peer's request for a snapshot at index `at_least` or later. The peer retries until it gets one."""
@@ -193,6 +200,8 @@ class SnapshotSender:
     def _begin(self, transfer: _Transfer) -> bool:
         if transfer.ended:
             return False
+        if not transfer.acked:
+            transfer.meta = self._newest() or transfer.meta  # A newer snapshot may have been written during the wait.
         transfer.started = True
         self.started += 1
         transfer.progress_ms = transfer.sent_ms = self._services.clock.now_ms()
@@ -294,6 +303,7 @@ class SnapshotSender:
         new_life = answer.incarnation > transfer.incarnation
         transfer.incarnation = answer.incarnation
         if held > transfer.acked or new_life:
+            self.acknowledged_bytes[transfer.replica] += max(0, held - transfer.acked)
             transfer.acked = held
             transfer.progress_ms = self._services.clock.now_ms()
         elif held < transfer.acked:
@@ -416,6 +426,16 @@ class SnapshotSender:
         for transfer in list(self._transfers.values()):
             if held and not transfer.asked:
                 self._end(transfer, ok=False, resumable=False)
+
+    def abandon_before(self, index: int) -> None:
+        """End the transfers of snapshots before `index`, because the log that followed them has been released."""
+        was_active = self.active
+        self._broken_off = {replica: one for replica, one in self._broken_off.items() if one.meta.index >= index}
+        for transfer in list(self._transfers.values()):
+            if transfer.meta.index < index and not transfer.asked:
+                self._end(transfer, ok=False, resumable=False)
+        if was_active and not self.active:
+            self._idle()
 
     def give_up(self) -> None:
         """End all transfers, because this replica's state is incorrect. The core will request new transfers."""

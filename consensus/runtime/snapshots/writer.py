@@ -24,7 +24,7 @@ Invariants:
   recorded.
 
 Writing is rate-limited and gives priority to the log. Each piece waits a limited time for pending log writes, except
-while applying is paused.
+while applying is paused. If the log never pauses, `disk_share.py` makes it wait for the snapshot in turn.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class _Work:
 class SnapshotWriter:
     """The snapshot writer of one replica.
 
-    `kept_for` returns the first log index that a peer will need after a snapshot transfer, or None. `resume` continues
+    `kept_for` returns the first log index that a peer needs in order to catch up, or None. `resume` continues
     applying postponed entries. `newest_bytes` is the size of the snapshot that the replica started from.
     """
 
@@ -97,7 +97,7 @@ class SnapshotWriter:
         """The index and size in bytes of each applied entry that may still be in the log."""
         self._since_bytes = self._since_entries = 0
         """The size and number of the entries applied since the last snapshot."""
-        self._state_bytes = self._stored_bytes = self._captured_bytes = newest_bytes
+        self.state_bytes = self._stored_bytes = self._captured_bytes = newest_bytes
         """The sizes of the current state, the state in the newest snapshot, and the most recently captured state."""
         self._largest_bytes = newest_bytes
         """The largest size that the state has had since the newest snapshot was started."""
@@ -124,7 +124,7 @@ class SnapshotWriter:
         self._sizes.extend(batch.sizes)
         self._since_bytes += sum(size for _, size in batch.sizes)
         self._since_entries += len(batch.sizes)
-        self._state_bytes, self._largest_bytes = batch.state_bytes, max(self._largest_bytes, batch.state_bytes)
+        self.state_bytes, self._largest_bytes = batch.state_bytes, max(self._largest_bytes, batch.state_bytes)
         if self._has_shrunk() or self._services.options.snapshot_due(
             log_bytes=self._since_bytes, entries=self._since_entries, state_bytes=batch.state_bytes
         ):
@@ -135,8 +135,13 @@ class SnapshotWriter:
             self._applying_waits = False
             self._waits_since_ms = 0
 
+    @property
+    def pending(self) -> bool:
+        """Whether a snapshot is being written or is waiting for its turn."""
+        return self._wanted or self.active
+
     def _has_shrunk(self) -> bool:
-        return self._services.options.has_shrunk(self._stored_bytes, self._state_bytes)
+        return self._services.options.has_shrunk(self._stored_bytes, self.state_bytes)
 
     def want(self) -> None:
         """Write a snapshot as soon as no other group of the node is writing one."""
@@ -167,7 +172,8 @@ class SnapshotWriter:
         if capture is None:
             self._end()
             return
-        self._captured_bytes = self._state_bytes
+        self._captured_bytes = self.state_bytes
+        self._since_bytes = self._since_entries = 0  # The capture covers the entries that were queued before it.
         self._work = _Work(number, capture, self._services.clock.now_ms())
         self._next(self._work)
 
@@ -214,6 +220,8 @@ class SnapshotWriter:
         now_ms = self._services.clock.now_ms()
         work.progress_ms = now_ms
         self._pace.took(work.piece_bytes, now_ms)
+        self._services.writer.note_load(work.piece_bytes)
+        self._services.share.snapshot_grew(work.piece_bytes)
         if step is _Step.NO_SPACE:
             self._give_up("snapshot_no_space")
             return
@@ -302,7 +310,7 @@ class SnapshotWriter:
                 if running:
                     self._recorded(meta, done)
 
-        self._services.writer.submit(GroupAppend(group=self._group, install=meta), recorded)
+        self._services.share.submit(GroupAppend(group=self._group, install=meta), recorded)
 
     def _recorded(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
         """Release the log after the snapshot's record has become durable.
@@ -313,19 +321,22 @@ class SnapshotWriter:
         if self._core.status().snapshot_index > meta.index:
             done()
             return
-        keep_from = self._keep_from(meta)
-        self._core.compact(meta, keep_from=keep_from)
-        self.forget_below(keep_from)
-        self._services.writer.release(self._group, keep_from)
+        self.release_log(meta, self._keep_from(meta))
         self.written += 1
         done()
         self._on_recorded(meta)
+
+    def release_log(self, meta: SnapshotMeta, keep_from: int) -> None:
+        """Release the entries below `keep_from`, which the recorded snapshot covers."""
+        self._core.compact(meta, keep_from=keep_from)
+        self.forget_below(keep_from)
+        self._services.writer.release(self._group, keep_from)
 
     def _was_recorded(self, number: int) -> None:
         """Finish the snapshot with that number, unless it was cancelled while its record was being written."""
         if self.active and number == self._number:
             self._stored_bytes = self._captured_bytes
-            self._largest_bytes = max(self._captured_bytes, self._state_bytes)
+            self._largest_bytes = max(self._captured_bytes, self.state_bytes)
             self._end()
             if self._has_shrunk():  # The state shrank while the snapshot was being written.
                 self.want()
@@ -371,7 +382,7 @@ class SnapshotWriter:
     def restored(self, meta: SnapshotMeta) -> None:
         """Reset the size counters after that snapshot has replaced the state."""
         self.forget_below(meta.index + 1)
-        self._state_bytes = self._stored_bytes = self._largest_bytes = meta.size_bytes
+        self.state_bytes = self._stored_bytes = self._largest_bytes = meta.size_bytes
         self._since_bytes = self._since_entries = 0
 
     def stop(self) -> None:

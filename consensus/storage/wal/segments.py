@@ -18,6 +18,7 @@ outside that lock.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import re
 import threading
@@ -27,6 +28,7 @@ from paramserver.consensus.descriptors import NO_DESCRIPTOR, is_shortage
 from paramserver.consensus.storage.errors import StorageFailed, StorageFull
 from paramserver.consensus.storage.interface import File, FileSystem
 from paramserver.consensus.storage.patience import patient
+from paramserver.consensus.storage.space import LogSpace
 from paramserver.consensus.storage.wal.batches import aligned
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -68,6 +70,8 @@ class SegmentPool:
     The pool also keeps some retired files, and deletes the rest. It normally keeps up to `retired_max` or
     `retired_useful` files, whichever is higher. On a full disk, it keeps only up to `retired_max`. In both cases,
     `retired_limit` caps the number.
+
+    The node's budget (`space`) can add spares, and limits the total size of the files.
     """
 
     def __init__(
@@ -88,6 +92,9 @@ class SegmentPool:
         self._reserve_bytes = reserve_bytes
         self._spares_wanted = spares_wanted
         self._retired_max = retired_max
+        self.space = LogSpace(segment_bytes=segment_bytes, file_bytes=lambda: filesystem.tree_bytes(directory))
+        self.fills = True
+        """Whether new files are filled with zeros. `Wal` sets this."""
         self.retired_useful = 0
         """The number of retired files that the log will need if it regrows to its previous length. `Wal` sets this.
 
@@ -117,6 +124,23 @@ class SegmentPool:
         """The next segment number, which is higher than every number used so far."""
         return self._next_number
 
+    @property
+    def has_spare(self) -> bool:
+        return bool(self._spares)
+
+    @property
+    def has_reserve(self) -> bool:
+        return self._reserve is not None
+
+    def take_reserve(self, needed_bytes: int) -> Prepared | None:
+        """Return the reserve file, or None if it is missing or too small."""
+        with self._lock:
+            reserve = self._reserve
+            if reserve is None or needed_bytes > reserve.capacity:
+                return None
+            self._reserve = None
+            return reserve
+
     def take(self, needed_bytes: int, *, urgent: bool) -> Prepared:
         """Return a file with at least that capacity. On a full disk, an `urgent` request gets the reserve file."""
         self.unprepared, self._quiet = True, False
@@ -126,12 +150,10 @@ class SegmentPool:
         try:
             return self._make(max(self._segment_bytes, aligned(needed_bytes)))
         except StorageFull:
-            with self._lock:
-                reserve = self._reserve
-                if not urgent or reserve is None or needed_bytes > reserve.capacity:
-                    raise
-                self._reserve = None
+            self.full = True
+            if urgent and (reserve := self.take_reserve(needed_bytes)):
                 return reserve
+            raise
 
     def give_back(self, prepared: Prepared) -> None:
         """Undo a `take`. The caller must not have written to the file."""
@@ -149,8 +171,11 @@ class SegmentPool:
 
     def free_space(self) -> bool:
         """Delete one retired or spare file because the disk is full. Return False if no file could be deleted."""
+        self.full = self.unprepared = True
+        return self._delete_unused()
+
+    def _delete_unused(self) -> bool:
         with self._lock:
-            self.full = self.unprepared = True
             if self._retired:
                 number, capacity = self._retired.pop()
             elif self._spares:
@@ -178,27 +203,48 @@ class SegmentPool:
         tried once more.
         """
         with self._preparing:
-            self.unprepared = False
+            self.unprepared = self.space.changed = False
+            self._shrink()
             for _ in range(2):
                 try:
                     self._fill()
                     self.full = False
                 except StorageFull:
-                    pass
+                    self.full = True
                 keep = self._retired_max if self.full else max(self._retired_max, self.retired_useful)
                 if not self._trim(min(keep, self.retired_limit)) or not self.full:
                     return
 
+    def _excess_bytes(self, more_bytes: int = 0) -> int:
+        """Return by how much the files would exceed the budget if they grew by `more_bytes`."""
+        if self.space.bytes_max is None:
+            return 0
+        smallest = (1 + self._spares_wanted) * self._segment_bytes + 2 * self._reserve_bytes
+        return self.space.file_bytes() + more_bytes - max(self.space.bytes_max, smallest)
+
+    def _shrink(self) -> None:
+        """Give up the spares that are no longer wanted, and the unused files that exceed the budget.
+
+        If deleting all unused files would still leave no room for the snapshots, the log keeps them.
+        """
+        with self._lock:
+            while len(self._spares) > self._spares_wanted + self.space.extra_spares + 1:
+                spare = self._spares.pop()
+                spare.file.close()
+                self._retired.append((spare.number, spare.capacity))
+            unused_bytes = sum(size for _, size in self._retired) + sum(one.capacity for one in self._spares)
+        while 0 < self._excess_bytes() <= unused_bytes and self._delete_unused():
+            pass
+
     def _fill(self) -> None:
+        wanted = self._spares_wanted + self.space.extra_spares
         if self._reserve is None:
             self._keep(self._make(self._reserve_bytes, reserve=True))
-        while len(self._spares) < self._spares_wanted and not self._closed:
+        while len(self._spares) < wanted and not self._closed:
             self._keep(self._make(self._segment_bytes))
-        if self._quiet and len(self._spares) == self._spares_wanted and not self._closed:
-            try:
+        if self._quiet and len(self._spares) == wanted and not self._closed:
+            with contextlib.suppress(StorageFull):  # This spare is optional, so its lack does not mean a full disk.
                 self._keep(self._make(self._segment_bytes))
-            except StorageFull:
-                self.full = False  # Only the optional extra spare did not fit, so do not report a full disk.
 
     def _keep(self, prepared: Prepared) -> None:
         with self._lock:
@@ -226,7 +272,7 @@ class SegmentPool:
         number = self._number()
         path = segment_path(self._directory, number)
         try:
-            file = self._recycle(capacity, number, path) or self._new(capacity, number, path)
+            file = self._recycle(capacity, number, path) or self._new(capacity, number, path, reserve=reserve)
             try:
                 self._filesystem.sync_directory(self._directory)
             except OSError as error:
@@ -241,9 +287,6 @@ class SegmentPool:
                     self.retire(number, capacity)
                     raise StorageFull(f"no space to sync {self._directory}: {error}") from error
                 raise
-        except StorageFull:
-            self.full = True
-            raise
         except OSError as error:
             raise StorageFailed(f"preparing segment {path}: {error}") from error
         return Prepared(number, file, capacity, reserve)
@@ -269,7 +312,9 @@ class SegmentPool:
                 raise StorageFull(f"no file can be opened in {self._directory}: {error}") from error
             raise
 
-    def _new(self, capacity: int, number: int, path: str) -> File:
+    def _new(self, capacity: int, number: int, path: str, *, reserve: bool) -> File:
+        if not reserve and self._excess_bytes(capacity) > 0:
+            raise StorageFull(f"the remaining space in {self._directory} is needed for snapshots")
         try:
             return self._create(capacity, path)
         except StorageFull:
@@ -281,7 +326,7 @@ class SegmentPool:
         file: File | None = None
         try:
             file = self._filesystem.open(path, create=True)
-            file.preallocate(capacity)
+            file.preallocate(capacity, fill=self.fills)
             file.datasync()
             return file
         except OSError as error:

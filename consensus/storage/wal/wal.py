@@ -32,7 +32,7 @@ from itertools import islice
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.errors import InvariantViolated
-from paramserver.consensus.core.interface import Entry, EntryKind, GroupId, Payload, ReplicaId
+from paramserver.consensus.core.interface import Entry, GroupId, Payload, ReplicaId
 from paramserver.consensus.storage.errors import IdentityMismatch, StorageFailed, StorageFull
 from paramserver.consensus.storage.interface import FileSystem, GroupAppend, Identity, RecoveredGroup, Recovery
 from paramserver.consensus.storage.options import WalOptions
@@ -145,6 +145,7 @@ class Wal:
             next_number=recovered.next_segment,
             unused=recovered.unused,
         )
+        self.space = self._pool.space
 
     @classmethod
     def open(
@@ -218,7 +219,7 @@ class Wal:
         new = [append for append in appends if id(append) not in accepted]
         records = [record for append in new for record in records_of(append)]
         if records:
-            urgent = all(record.kind is not Kind.ENTRY or record.detail != EntryKind.NORMAL for record in records)
+            urgent = all(append.fits_reserve for append in new)
             try:
                 self._write(list(split(records, self._options.flush_bytes_max)), urgent=urgent)
             except StorageFull:
@@ -267,7 +268,7 @@ class Wal:
     @property
     def unprepared(self) -> bool:
         """See `LogStore.unprepared`."""
-        return self._pool.unprepared or self._rewriter.unread
+        return self._pool.unprepared or self.space.changed or self._rewriter.unread
 
     def prepare(self) -> None:
         """Create spare segments, and read the entries that `rewrite.py` will move. See `LogStore.prepare`."""
@@ -313,7 +314,8 @@ class Wal:
     @property
     def exhausted(self) -> bool:
         """Whether the disk is full and the rest of the active segment is needed for entries already accepted."""
-        return self._blocked or (self._pool.full and self._room < self._options.segment_bytes // 2)
+        last = self._pool.full and not self._pool.has_spare
+        return self._blocked or (last and self._room < self._options.segment_bytes // 2)
 
     @property
     def segment_count(self) -> int:
@@ -397,6 +399,7 @@ class Wal:
             SegmentRow(active.prepared.number, active.end, active.first_batch, self._written, self._written)
         )
         self._capacities[active.prepared.number] = active.prepared.capacity
+        self._pool.fills = active.end < (self._written + 1 - active.first_batch) * self._options.large_batch_bytes
         self._io("closing a segment", active.prepared.file.close)
         self._active = _Active(prepared, self._written + 1)
         self._retire_due = True
@@ -458,6 +461,10 @@ class Wal:
         self._encoded, self._blocked = None, False
         active.end += plan.length
         self._room = 0 if prepared.reserve else prepared.capacity - active.end
+        room = prepared.capacity - active.end
+        self.space.takes_urgent = self._pool.has_reserve or room > self._options.reserve_bytes // 2
+        if plan.length >= self._options.large_batch_bytes:
+            self._pool.fills = False
         self._written += 1
         self._covered = self._durable
 
@@ -574,7 +581,10 @@ class Wal:
         active = self._usable()
         if self._blocked or not self._retire_due or active.first_batch > self._durable:
             return
-        held = {run.segment for group in self._groups.values() for run in group.runs} | {self._rewriter.segment}
+        held: dict[int, dict[GroupId, int]] = {self._rewriter.segment: {}}
+        for number, group in self._groups.items():
+            for run in group.runs:
+                held.setdefault(run.segment, {})[number] = run.last
         self._longest = max(self._longest, len(self._segments))
         sizes = (group.snapshot.size_bytes for group in self._groups.values() if group.snapshot is not None)
         self._pool.retired_limit = self._options.retired_limit(sizes)
@@ -583,6 +593,7 @@ class Wal:
             if row.number not in held:
                 self._pool.retire(row.number, self._capacities.pop(row.number))
         self._segments = [row for row in self._segments if row.number in held]
+        self.space.closed = tuple(held[row.number] for row in self._segments)
         self._retire_due = False
         self._rewriter.choose(self._segments, self._groups)
 
@@ -643,7 +654,10 @@ class Wal:
         needed = plan_head(self._head_record(), copies).length
         # Create the reserve file before calling `take`, so that startup can use that file if the disk is full.
         self._pool.prepare()
-        prepared = self._pool.take(needed, urgent=True)
+        # If the log has filled the volume, a new segment could take the space that the snapshots need to free it.
+        crowded = self._filesystem.free_bytes(self._directory) < sum(self._capacities.values())
+        reserve = self._pool.take_reserve(needed) if crowded and len(self._segments) > 2 else None
+        prepared = reserve or self._pool.take(needed, urgent=True)
         for number, group in recovered.groups.items():
             self._groups[number] = live_log(group, copied, prepared.number)
         self._active = _Active(prepared, self._written + 1)

@@ -348,6 +348,20 @@ Command: TypeAlias = (
     | LockCommand
 )
 """All commands. Those that are not a `ClientCommand` are idempotent, and need no session."""
+UrgentCommand: TypeAlias = (
+    OpenSession
+    | PinModel
+    | PinAdvanced
+    | ReleasePin
+    | TakeCut
+    | DeleteModel
+    | ShardCreated
+    | ShardDeleted
+    | RateAdvanced
+    | ReleaseRank
+    | ExpireLease
+)
+"""The commands that saving and deleting a model need, which are accepted on a full disk (W5 disk-reserve)."""
 
 
 @dataclass(frozen=True, slots=True)

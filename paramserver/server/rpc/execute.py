@@ -68,7 +68,7 @@ class InternalService:
         hosted = self._groups.hosted.get(group)
         if hosted is None or group == 0:
             raise self._groups.elsewhere(group)
-        outcome = await propose(hosted.handle, command)
+        outcome = await propose(hosted.handle, command, urgent=True)
         match outcome:
             case Committed():
                 return results.encode_result(outcome.result)

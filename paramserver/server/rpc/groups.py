@@ -172,6 +172,6 @@ def home_of(configuration: Configuration, replica: ReplicaId) -> NodeId:
     return node_of(configuration, replica) or (replica if replica < FIRST_REPLICA else 0)
 
 
-async def propose(handle: GroupHandle, payload: bytes) -> Outcome:
+async def propose(handle: GroupHandle, payload: bytes, *, urgent: bool = False) -> Outcome:
     """Propose a command to the group, and await its outcome on the event loop."""
-    return await result_of(partial(handle.propose, payload, crc32c(payload)))
+    return await result_of(partial(handle.propose, payload, crc32c(payload), urgent=urgent))

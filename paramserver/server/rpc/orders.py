@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 CHANGE_TIMEOUT_MS = 5_000
 """How long to wait for a membership change to commit. It may still commit after this timeout."""
-TRANSFER_TIMEOUT_MS = 2_000
+TRANSFER_TIMEOUT_MS = 7_000
 DRAINED_CHECK_S = 0.001
 NOTHING = commands.HoldShard(model=0, generation=0, number=0, step=0, check_only=True)
 """A command that has no effect, because it only queries model 0, which never exists."""

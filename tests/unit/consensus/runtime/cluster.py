@@ -109,6 +109,7 @@ class Writer:
 
     def __init__(self, wal: LogStore) -> None:
         self.wal = wal
+        self.space = wal.space
         self.queue = FlushQueue(8 << 20)
         self.write_rejected = False
         self.releases: list[tuple[int, int]] = []

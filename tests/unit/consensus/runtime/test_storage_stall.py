@@ -7,6 +7,7 @@ from collections.abc import Callable
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.interface import Configuration, Status
 from paramserver.consensus.runtime import NodeRuntime, RuntimeOptions
+from paramserver.consensus.runtime.disk import HUNG_MS
 from paramserver.consensus.runtime.threads import ThreadLogWriter
 from paramserver.consensus.storage.interface import Identity
 from paramserver.consensus.storage.memory import MemoryFileSystem
@@ -40,7 +41,7 @@ class Posted:
 
 
 def test_core_sees_start_and_end_of_blocked_sync() -> None:
-    """A sync blocks for longer than `storage_stall_ms`. The core reports stalled storage until the sync returns."""
+    """A sync blocks for longer than `storage_stall_ms`. The node reports a stall until the sync returns."""
     disk, posted, clock, threads = MemoryFileSystem(), Posted(), Clock(), WorkerThreads()
     wal, recovery = Wal.open(
         disk,
@@ -102,8 +103,11 @@ def test_core_sees_start_and_end_of_blocked_sync() -> None:
     tick(TICK_MS)
     assert hangs.wait(30)
     tick(200 - TICK_MS)
-    assert not status().storage_stalled, "a delay within the limit is not a stall"
+    assert not runtime.disk_stalled, "a delay within the limit is not a stall"
     tick(2 * TICK_MS)
+    assert runtime.disk_stalled
+    assert not status().storage_stalled, "no other disk does better, so the core is told only after a long stall"
+    tick(HUNG_MS)
     assert status().storage_stalled
     gate.set()
     posted.run_next()

@@ -176,7 +176,7 @@ def test_vote_overtakes_other_groups_but_not_its_own() -> None:
         writer.submit(append(group, size), lambda group=group: done.append(group))
     log.gate.set()
     loop.wait(5)
-    assert [call for call in log.calls if isinstance(call, list)] == [[0], [4, 5, 1], [2], [3, 2], [4]]
+    assert [call for call in log.calls if isinstance(call, list)] == [[0], [4, 5], [1], [2], [3, 2], [4]]
     assert done == [0, 4, 5, 1, 2, 3, 2, 4]
     writer.close()
 

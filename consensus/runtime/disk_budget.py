@@ -1,0 +1,122 @@
+"""Divide a node's volume between the snapshots and the log of all its groups (W9 log-fits-volume).
+
+The *state* is the total size of the node's replicas. The *volume* is the free space plus the space that the log and the
+snapshots already use, so it shrinks when other files grow. The budget has three rules:
+
+* Twice the state is set aside for snapshots, because a node that catches up can receive all of them at once.
+* When the log has used half of the rest, the groups in its oldest segments compact their logs. The other half takes the
+  entries that arrive meanwhile. `disk_share.py` makes sure that they fit.
+* The log never takes the space that the next snapshots need. The node reports a full disk instead.
+
+With ample space, each group's own threshold (`RuntimeOptions.snapshot_due`) is reached first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from paramserver.consensus.core.interface import GroupId
+from paramserver.consensus.runtime.group import GroupHandle
+from paramserver.consensus.runtime.options import MIB, RuntimeOptions
+from paramserver.consensus.runtime.services import FILES_THREAD, Services
+from paramserver.consensus.runtime.snapshots.manager import SnapshotManager
+from paramserver.consensus.storage.options import WalOptions
+
+SEGMENT_BYTES = WalOptions().segment_bytes
+SEGMENTS_MIN = 3
+"""A log needs an active segment, a spare, and one segment that is being compacted."""
+EXTRA_SPARES_MAX = 16
+COMPACT_MS = 100
+MEASURE_MS = 1000
+"""The interval between measurements of a full disk. Otherwise, the growth of the log triggers them."""
+
+
+def volume_bytes_min(state_bytes: int) -> int:
+    """Return the smallest volume on which a node with that state can train and recover indefinitely."""
+    return 3 * state_bytes + 200 * MIB
+
+
+def log_bytes_max(state_bytes: int, volume_bytes: int) -> int:
+    """Estimate the log that a node with default settings writes between two snapshots of its complete state."""
+    due_bytes = RuntimeOptions().snapshot_due_bytes(state_bytes)
+    return min(due_bytes, max(SEGMENT_BYTES, _compact_at_bytes(state_bytes, volume_bytes, SEGMENT_BYTES)))
+
+
+def _compact_at_bytes(state_bytes: int, volume_bytes: int, segment_bytes: int) -> int:
+    unused = 2 + _extra_spares(state_bytes, volume_bytes, segment_bytes)
+    return max(state_bytes // 8, (volume_bytes - 2 * state_bytes - unused * segment_bytes) // 2)
+
+
+def _extra_spares(state_bytes: int, volume_bytes: int, segment_bytes: int) -> int:
+    """Return the segments for the rest of a step, which is at most a third of the state, as far as they fit."""
+    wanted = (state_bytes // 3 + segment_bytes * 15 // 16) // segment_bytes
+    affordable = ((volume_bytes - 2 * state_bytes) // segment_bytes - SEGMENTS_MIN) // 3
+    return max(0, min(wanted, affordable, EXTRA_SPARES_MAX))
+
+
+class DiskBudget:
+    """The budget of one node. `groups` is the node's own mapping, so it always shows the current groups."""
+
+    def __init__(self, services: Services, groups: Mapping[GroupId, GroupHandle]) -> None:
+        self._services = services
+        self._groups = groups
+        self.volume_bytes = 0
+        """The latest measurement, or 0 before the first."""
+        self._largest_volume_bytes = 0
+        self._measuring = False
+        self._measured_at_bytes = self._measured_ms = self._compacted_ms = 0
+
+    def tick(self, now_ms: int) -> None:
+        if now_ms - self._compacted_ms < COMPACT_MS:
+            return
+        self._compacted_ms = now_ms
+        services, space = self._services, self._services.writer.space
+        grown_bytes = services.share.logged_bytes - self._measured_at_bytes
+        if not self.volume_bytes:
+            grown_bytes += len(space.closed) * space.segment_bytes
+        stuck = services.writer.full() and now_ms - self._measured_ms >= MEASURE_MS
+        if not self._measuring and (stuck or grown_bytes >= services.options.burst_bytes):
+            self._measuring, self._measured_ms, self._measured_at_bytes = True, now_ms, services.share.logged_bytes
+            services.run(FILES_THREAD, self.measure, self._measured)
+        if self.volume_bytes:
+            replicas = {group: handle.snapshots for group, handle in self._groups.items() if handle.snapshots}
+            self._limit(replicas)
+            self._compact(replicas)
+
+    def measure(self) -> int:
+        """Return the size of the volume. This blocks on the disk, and any thread may call it."""
+        return self._services.store.available_bytes() + self._services.writer.space.file_bytes()
+
+    def _measured(self, volume_bytes: int) -> None:
+        self._measuring, self.volume_bytes = False, volume_bytes
+        self._largest_volume_bytes = max(self._largest_volume_bytes, volume_bytes)
+
+    def _limit(self, replicas: Mapping[GroupId, SnapshotManager]) -> None:
+        """Keep the room that is needed to replace all snapshots, one at a time."""
+        space = self._services.writer.space
+        sizes = [(one.writer.state_bytes, one.newest.size_bytes if one.newest else 0) for one in replicas.values()]
+        needed = sum(max(pair) for pair in sizes) + max((min(pair) for pair in sizes), default=0)
+        needed += needed // 256 + space.segment_bytes // 64  # The files have headers, and fill whole blocks.
+        bytes_max = self.volume_bytes - needed
+        # The spares exist for the moment when other files fill the volume, so they must not shrink with it.
+        spares = _extra_spares(sum(state for state, _ in sizes), self._largest_volume_bytes, space.segment_bytes)
+        if (bytes_max, spares) != (space.bytes_max, space.extra_spares):
+            space.bytes_max, space.extra_spares, space.changed = bytes_max, spares, True
+
+    def _compact(self, replicas: Mapping[GroupId, SnapshotManager]) -> None:
+        services, space = self._services, self._services.writer.space
+        state_bytes = sum(one.writer.state_bytes for one in replicas.values())
+        at_bytes = _compact_at_bytes(state_bytes, self.volume_bytes, space.segment_bytes)
+        growth_bytes = at_bytes // 2 + space.segment_bytes // 16
+        services.share.log_per_snapshot_byte = growth_bytes / max(1, state_bytes)
+        closed = space.closed
+        # The log also reports a full disk when it lacks file descriptors, and snapshots do not help with that.
+        wanted_bytes = (len(closed) + SEGMENTS_MIN + space.extra_spares) * space.segment_bytes
+        full = services.writer.full() and (space.bytes_max or 0) < wanted_bytes
+        for position, last_indexes in enumerate(closed):
+            age_bytes = (len(closed) - position) * space.segment_bytes
+            if age_bytes <= at_bytes and not full:
+                return
+            for group, index in last_indexes.items():
+                if group in replicas:
+                    replicas[group].compact(index, urgent=full or age_bytes > 2 * at_bytes)
