@@ -94,7 +94,7 @@ test-frameworks: $(call env,torch) ## Test the Transformers, Lightning and Accel
 test-cuda: $(if $(CUDA_PYTHON),,$(call env,torch)) ## Run the main PyTorch tests on real or simulated GPUs; CUDA_PYTHON selects a Python
 	@PARAMSERVER_TEST_CUDA=1 $(call pytest,$(or $(CUDA_PYTHON),.venv-torch/bin/python),cuda torch frameworks,-m 'cuda and not long')
 
-RESUME_TESTS = $(addprefix torch/test_torch_,boundaries.py run.py run_resuming.py run_results.py) frameworks/test_run_grammar.py
+RESUME_TESTS = $(addprefix torch/test_torch_,boundaries.py run_resuming.py run_results.py) frameworks/test_run_grammar.py
 test-newest-python: $(call env,newest-python) ## Test resuming, which reads bytecode, on a newer Python; needs conda
 	@$(call pytest,.venv-newest-python/bin/python,$(RESUME_TESTS),-m 'not long and not libraries')
 

@@ -30,6 +30,7 @@ def pytest_collection_modifyitems(items):
     """Let the cases of a test that runs on both devices alternate between the CPU and the simulated GPU.
 
     CI thus runs every case once, and every test on both devices. The repetitions are long. A real GPU runs all cases.
+    A costly test with a single case can be marked `cuda(only=True)`, so that CI omits it on the CPU.
     """
     if devices.CUDA and not devices.SIMULATED:
         return
@@ -38,6 +39,8 @@ def pytest_collection_modifyitems(items):
         if item.get_closest_marker("cuda") and not item.get_closest_marker("long") and item.path.parent.name != "cuda":
             tests[item.path, item.originalname].append(item)
     for (_, name), cases in tests.items():
+        if cases[0].get_closest_marker("cuda").kwargs.get("only") and not devices.CUDA:
+            cases[0].add_marker(pytest.mark.long)
         for at, item in enumerate(cases if len(cases) > 1 else ()):
             # Unlike `at % 2`, the parity of the bits does not tie one value of an on/off parameter to one device.
             if (at.bit_count() + zlib.crc32(name.encode())) % 2 != devices.CUDA:

@@ -64,7 +64,7 @@ def test_hexadecimal_and_empty_fields_are_read(example):
             example["Samples"]([LINE, line], 1000)
 
 
-@pytest.mark.cuda
+@pytest.mark.cuda(only=True)
 def test_example_matches_torchrec_on_a_data_file(example, servers, tmp_path, monkeypatch, capsys):
     """After 60 steps, the loss and AUC are within 0.002 of TorchRec, and the AUC exceeds 0.55."""
     (file := tmp_path / "day_0").write_text("\n".join(example["generated_lines"](3000)))

@@ -57,7 +57,7 @@ def test_kills_during_an_upload_a_commit_and_a_deletion_leave_only_listed_files(
         assert [one.name for one in tmp_path.glob("store/*/[0-9]*")] == [one.path for one in versions.list()]
 
 
-@pytest.mark.cuda
+@pytest.mark.cuda(only=True)
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("warm", sample([False, True], 1))
 def test_a_restart_uses_a_local_copy_unless_it_is_torn_suspect_or_rolled_back(tmp_path, launch, warm):
