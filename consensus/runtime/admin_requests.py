@@ -46,6 +46,10 @@ class PlannedTransfer:
         """Whether a transfer is waiting for the listener to finish its work."""
         return self._to != 0
 
+    def has_drained_for(self, drain_ms: int) -> bool:
+        """Return whether the listener's time is up. Further commands would keep the successor from catching up."""
+        return self.draining and self._elapsed_ms >= drain_ms
+
     def begin(self, to: ReplicaId, term: int) -> None:
         """Start draining. The caller has checked that the core would accept this transfer in this term."""
         self._to, self._term, self._elapsed_ms = to, term, 0

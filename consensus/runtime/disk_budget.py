@@ -27,7 +27,7 @@ SEGMENTS_MIN = 3
 """A log needs an active segment, a spare, and one segment that is being compacted."""
 EXTRA_SPARES_MAX = 16
 COMPACT_MS = 100
-MEASURE_MS = 1000
+MEASURE_MS = 250
 """The interval between measurements of a full disk. Otherwise, the growth of the log triggers them."""
 
 

@@ -180,8 +180,9 @@ class GroupHandle:
             if core is None or not running:
                 done(Refused(0, 0))
                 return
-            size, backlogged = payload_bytes(payload), self._applies_too_much()
-            if refused := self.admission.rejection(core, size, urgent=urgent, backlogged=backlogged):
+            leaving = self._admin_requests.handover.has_drained_for(self._services.options.drain_ms)
+            busy = leaving or self._applies_too_much()
+            if refused := self.admission.rejection(core, payload_bytes(payload), urgent=urgent, busy=busy):
                 done(refused)
             elif self.distrusted:
                 done(self._refused_distrusted(core))

@@ -35,13 +35,13 @@ class Admission:
         self.paced = False
         """Whether large commands must wait for `admit_next`."""
 
-    def rejection(self, core: Core, size: int, *, urgent: bool, backlogged: bool) -> Refused | None:
+    def rejection(self, core: Core, size: int, *, urgent: bool, busy: bool) -> Refused | None:
         """Return the reason why this node cannot take a command of that size now, or None."""
         options, writer = self._services.options, self._services.writer
         if size > options.proposal_bytes_max:
             self._services.dropped["proposal_too_long"] += 1
             return Refused(0, core.status().term)
-        if backlogged or len(self.proposals) + len(self.delayed) >= options.proposals_max:
+        if busy or len(self.proposals) + len(self.delayed) >= options.proposals_max:
             return Refused(self._replica, core.status().term, busy=True)
         if writer.full() and not (urgent and size <= options.small_command_bytes and writer.space.takes_urgent):
             status = core.status()

@@ -3,6 +3,9 @@
 Commands are rejected, while reads and elections continue. The node recovers automatically when space is freed.
 """
 
+import pytest
+
+from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.interface import Role
 from paramserver.consensus.runtime.interface import Committed, ReadIndex, Refused
 from tests.unit.consensus.runtime.cluster import SEGMENT_BYTES, Cluster, Node
@@ -121,3 +124,24 @@ def test_commands_applied_before_disk_filled_survive_power_failure() -> None:
     cluster.leader()
     cluster.run(300)
     assert {tuple(node.machine.commands) for node in cluster.nodes.values()} == set(held)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_urgent_commands_commit_on_full_disks_but_leave_room_for_votes(restart: bool) -> None:
+    """After a restart, the log has nothing but its reserve file."""
+    cluster = Cluster()
+    fill_disks(cluster, *cluster.nodes.values())
+    cluster.run(200)
+    cluster.wal_options = {"open_copy_bytes_max": 0}
+    for node in cluster.members if restart else ():
+        cluster.kill(node)
+        cluster.restart(node)
+    leader, outcomes = cluster.leader(), []
+    assert cluster.propose(b"small", leader)[0].full
+    for _ in range(40):
+        leader.handle.propose(b"delete", crc32c(b"delete"), outcomes.append, urgent=True)
+        cluster.run(20)
+    assert isinstance(outcomes[0], Committed)
+    assert outcomes[-1].full
+    cluster.kill(leader.runtime.node)
+    assert b"delete" in cluster.leader().machine.commands

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from paramserver.consensus.core.interface import Configuration, Heartbeat, MembershipChange, Role
+from paramserver.consensus.runtime.disk import HUNG_MS
 from paramserver.consensus.runtime.interface import (
     Committed,
     Outcome,
@@ -553,7 +554,7 @@ def test_listener_sees_start_and_end_of_transfer_caused_by_stall() -> None:
     for node in cluster.nodes.values():
         node.writer.held = True
     cluster.propose(b"x", at=leader)
-    cluster.until(lambda: bool(leader.listener.of("handing over")), ms=1500)
+    cluster.until(lambda: bool(leader.listener.of("handing over")), ms=HUNG_MS + 1500)
     ((_, to),) = leader.listener.of("handing over")
     assert to in {node.runtime.node for node in cluster.followers()}
     leader.writer.held = False

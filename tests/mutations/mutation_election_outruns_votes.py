@@ -1,0 +1,15 @@
+"""The election timer runs while a vote is being written."""
+
+import pytest
+
+from paramserver.consensus.core.replica.election import Election
+
+NAME = "election_outruns_votes"
+HAZARD = "58: each election ends before its votes are stored"
+CAUGHT_BY = [
+    "tests/simulation/test_simulation_saturation.py::test_majority_with_slow_votes_elects_a_leader[raft]",
+]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Election, "_awaits_disk", lambda self: False)

@@ -1,0 +1,143 @@
+"""Liveness under load that never pauses (C9 bounded-lag, C10 busy-is-not-failed, W9 log-fits-volume).
+
+The servers have their default settings. All times are simulated, and rates are in MB/s.
+"""
+
+import logging
+
+import pytest
+
+from paramserver.consensus.core.interface import MembershipChange
+from paramserver.consensus.runtime.disk_budget import DiskBudget, volume_bytes_min
+from tests.simulation.saturation import MB, SECOND, Job
+
+both_protocols = pytest.mark.parametrize("protocol", ["raft", "paxos"])
+raft_in_ci = pytest.mark.parametrize("protocol", ["raft", pytest.param("paxos", marks=pytest.mark.long)])
+
+
+@raft_in_ci
+def test_busy_disks_cause_no_elections(protocol):
+    """A flush takes longer than an election timeout, and one disk is always behind the others."""
+    job = Job(protocol, model_mb=24)
+    job.steps(1, within_s=10)
+    for node, rate in (1, 30), (2, 30), (3, 15):
+        job.nodes[node].disk.bytes_per_s = rate * MB
+    job.steps(4, within_s=20)
+    assert job.elections() == 0
+
+
+def test_busy_log_is_written_once():
+    job = Job()
+    job.steps(1, within_s=10)
+    before = job.nodes[1].filesystem.written_bytes
+    job.steps(4, within_s=10)
+    assert job.nodes[1].filesystem.written_bytes - before < 1.2 * 4 * 96 * MB
+
+
+@both_protocols
+def test_any_server_can_fail_beside_a_slower_follower(protocol):
+    job = Job(protocol, rates=(125, 125, 60))
+    job.avoid(3)
+    job.steps(8, within_s=30)
+    assert job.lag_steps_max < 2
+    assert not job.left_behind()
+    job.nodes[1].kill("the test ends it")
+    job.steps(2, within_s=12)
+
+
+@both_protocols
+def test_majority_with_slow_votes_elects_a_leader(protocol):
+    """Each sync of both survivors takes longer than the longest election timeout."""
+    job = Job(protocol, model_mb=6)
+    job.steps(1, within_s=10)
+    job.nodes[2].disk_lag_us = job.nodes[3].disk_lag_us = SECOND
+    job.nodes[1].kill("the test ends it")
+    job.steps(2, within_s=40)
+
+
+@raft_in_ci
+def test_far_slower_leader_is_replaced_and_left_behind(protocol, caplog):
+    caplog.set_level(logging.INFO)
+    job = Job(protocol)
+    job.steps(1, within_s=10)
+    assert job.cluster.leader_of(3) == 3
+    job.nodes[3].disk.bytes_per_s = 8 * MB
+    job.until(lambda: job.left_behind() == {3} and job.cluster.leader_of(3) != 3, within_s=50)
+    job.steps(1, within_s=20)
+    job.steps(4, within_s=8)
+    assert "no longer leads group 3: its disk is far slower" in caplog.text
+
+
+@raft_in_ci
+def test_hung_disk_loses_leadership_and_does_not_stop_training(protocol, caplog):
+    caplog.set_level(logging.INFO)
+    job = Job(protocol)
+    job.steps(1, within_s=10)
+    job.nodes[3].disk_lag_us = 1000 * SECOND
+    job.until(lambda: job.cluster.leader_of(3) in (1, 2), within_s=3)
+    job.steps(4, within_s=7)
+    assert job.left_behind() == {3}
+    assert "no longer leads group 3: its disk has stalled" in caplog.text
+    assert "the previous leader transferred its leadership" in caplog.text
+
+
+def test_stall_of_all_disks_moves_no_leadership():
+    job = Job(model_mb=6)
+    job.steps(1, within_s=10)
+    before = job.elections()
+    for node in job.nodes.values():
+        node.disk_lag_us = 3 * SECOND
+    job.steps(2, within_s=20)
+    assert job.elections() == before
+
+
+@raft_in_ci
+def test_restarted_slower_server_catches_up_during_training(protocol):
+    job = Job(protocol, rates=(125, 125, 60), model_mb=48)
+    job.steps(1, within_s=10)
+    job.nodes[3].kill("the test ends it")
+    job.steps(16, within_s=20)
+    job.nodes[3].start()
+    before = len(job.ends)
+    job.until(lambda: job.lag_steps() < 2, within_s=20)
+    assert len(job.ends) > before
+
+
+@pytest.mark.parametrize("groups", [3, *(pytest.param(one, marks=pytest.mark.long) for one in (1, 12))])
+def test_smallest_volume_trains_without_filling(groups):
+    """The job writes more log than the volume could hold."""
+    job = Job(model_mb=48, groups=groups, volume_mb=volume_bytes_min(4 * 48 << 20) >> 20)
+    job.steps(17, within_s=40)
+    assert not job.rejected_as_full
+
+
+def test_volume_filled_by_its_log_recovers_with_room_for_one_snapshot(monkeypatch):
+    """Without a budget, as in 0.7.0, the log fills the volumes before the first snapshot."""
+    with monkeypatch.context() as old:
+        old.setattr(DiskBudget, "tick", lambda self, now_ms: None)
+        job = Job(model_mb=24, volume_mb=395)
+        job.until(lambda: job.rejected_as_full > 1000, within_s=20)
+    for node in job.nodes.values():
+        node.kill("the operator upgrades it")
+        node.filesystem.volume_bytes += (4 * 24 + 16) * MB
+        node.start()
+    job.steps(8, within_s=30)
+
+
+@raft_in_ci
+def test_replica_moves_to_a_slower_server_and_leadership_moves_during_training(protocol):
+    job = Job(protocol, rates=(125, 125, 125, 60), model_mb=48, groups=1)
+    job.steps(2, within_s=10)
+    leader, outcomes = job.nodes[job.cluster.leader_of(1)].handles[1], []
+    job.nodes[4].create_replica(1, 4, leader.status().configuration, outcomes.append)
+    job.until(lambda: outcomes, within_s=10)
+    leader.propose_membership(MembershipChange(voters=(1, 2, 3), learners=(4,)), outcomes.append)
+
+    def promoted():
+        leader.propose_membership(MembershipChange(voters=(1, 2, 4)), outcomes.append)
+        return 4 in leader.voters
+
+    job.until(promoted, within_s=20)
+    job.steps(2, within_s=10)
+    leader.transfer(4, outcomes.append)
+    job.until(lambda: job.cluster.leader_of(1) == 4, within_s=5)
