@@ -63,7 +63,10 @@ def held(filesystem: FileSystem, folder: str, identity: Identity, group: GroupId
             "replace the node (paramserver node replace)"
         )
     if Mark.FORGETFUL not in found.marks:
-        raise LossRefused(f"group {group}'s replica in this directory is not forgetful: it lost nothing and can vote")
+        raise LossRefused(
+            f"group {group}'s replica in this directory is not forgetful: it lost nothing and can vote; "
+            "if the other disks are lost, run paramserver backup rescue"
+        )
     entries, snapshot = found.prefix(), found.snapshot
     if snapshot is not None:
         _check_snapshot(filesystem, folder, group, snapshot)

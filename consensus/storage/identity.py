@@ -41,7 +41,7 @@ UUID_BYTES = 16
 FILE_BYTES_MAX = 1 << 20
 _FILE = "identity"
 Of = ParamSpec("Of")
-RESTORE = "restore the file, or start this node with an empty directory and replace it (paramserver node replace)"
+RESTORE = "restore the file, or move the directory aside, restart this node and replace it (paramserver node replace)"
 
 
 @dataclass(frozen=True, slots=True)

@@ -255,7 +255,7 @@ def _check_room(to: BackupWriter, cut: Cut, wanted: Mapping[str, Sequence[Publis
     there = {one.model for one in to.manifest.models}
     sizes = [_size(model) for model in cut.trained if model.model not in there]
     needed = sum(sizes) + max(filter(is_large, sizes), default=0)  # A large model also needs temporary files.
-    versions = {_weights(one): one.size for of_name in wanted.values() for one in of_name}
+    versions = {version_file(one): one.size for of_name in wanted.values() for one in of_name}
     needed += sum(versions[file] for file in versions.keys() - {one.stored.file for one in to.manifest.published})
     free = to.free_bytes()
     if needed > free:
@@ -282,10 +282,12 @@ def _save(
         unfinished = " (some blocks have later pushes, which are included)" * (saved.step < pinned)
     report.line(f"{name}: version {saved.step}{unfinished}, {stored.size} bytes")
     rates = needed_rates(model.rates, saved.step)
-    return StoredModel(name, model.model, model.generation, saved.step, stored, _rounds(rounds, saved.step), rates)
+    return StoredModel(
+        name, model.model, model.generation, saved.step, stored, stored_rounds(rounds, saved.step), rates
+    )
 
 
-def _rounds(rounds: Sequence[Round], step: int) -> tuple[StoredRound, ...]:
+def stored_rounds(rounds: Sequence[Round], step: int) -> tuple[StoredRound, ...]:
     """Convert rounds of elastic training to their stored form, omitting those that came after model version `step`."""
     return tuple(
         StoredRound(
@@ -336,7 +338,7 @@ def _versions(
                 if cut.holds(one):
                     raise
                 continue
-            files[digest] = to.write(_weights(one), data)
+            files[digest] = to.write(version_file(one), data)
             report.line(f"{name}: published version {one.version}, {files[digest].size} bytes")
         found.insert(0, StoredVersion(name, one.epoch, one.version, digest, files[digest]))
     for one in wanted:
@@ -344,7 +346,7 @@ def _versions(
     return found
 
 
-def _weights(version: PublishedVersion) -> str:
+def version_file(version: PublishedVersion) -> str:
     if is_run([version]):
         return f"{RUN_FILE}{version.digest.hex()}.bin"
     return f"weights-{version.digest.hex()}.safetensors"

@@ -1,4 +1,4 @@
-"""Implements `paramserver backup create|verify|restore`.
+"""Implements `paramserver backup create|rescue|verify|restore`.
 
 This module defines the flags and prints progress and results. `paramserver.admin.backup` does the work, and
 `paramserver.admin.backup_folder` defines the files of a backup.
@@ -31,6 +31,10 @@ NEW = Flag("DIR", "a new or empty directory, or one with an interrupted backup",
 FOLDER = Flag("DIR", "the directory that backup create wrote", flags.path, metavar="DIR", required=True)
 TIMEOUT = Flag("--timeout", "seconds to wait for each model", flags.number(0.1, 86_400), 3600.0, "SECONDS")
 PARTIAL = Flag("--allow-partial", "exit with 0 even if a run is omitted because its files cannot be opened")
+SURVIVORS = Flag("--data-dir", "the data directories of the surviving servers; repeat the flag, or use commas",
+                 lambda text: [flags.path(one) for one in text.split(",")], metavar="DIR,...", required=True,
+                 repeats=True)  # fmt: skip
+MIXED = Flag("--mixed-steps", "save a model even if its surviving parts have no step in common")
 LINE_S = 10.0
 """The interval between progress lines about one file, when there is no terminal to show a progress bar."""
 
@@ -99,6 +103,32 @@ def _create(values: flags.Values) -> int:
     return codes.OK
 
 
+def _rescue(values: flags.Values) -> int:
+    from paramserver.admin import backup_folder
+    from paramserver.admin.rescue import Rescue
+    from paramserver.cli.folder import DataFolder
+    from paramserver.worker.errors import CheckpointError
+
+    report, target = ProgressLines(sys.stderr if values["json"] else sys.stdout), Path(values["DIR"])
+    paths = list(dict.fromkeys(map(str, values["data_dir"])))
+    for path in paths:
+        if DataFolder(path).in_use:
+            raise CommandError(f"a server is using '{escape(path)}'", "stop it first", code=codes.REFUSED)
+        if target.resolve().is_relative_to(Path(path).resolve()):
+            raise CommandError(f"the backup would be inside '{escape(path)}'", "choose another DIR", code=codes.USAGE)
+    with _told(), backup_folder.open_new(target) as to:
+        try:
+            made = Rescue(paths, to, report.line, mixed=values["mixed_steps"]).write()
+        except CheckpointError as error:
+            raise CommandError(error.cause, "fix the cause, and run the command again") from None
+    report.line("Steps, models and token changes that reached only other servers are missing.")
+    report.line("Entries beyond a known commit index are included, although they may not have been acknowledged.")
+    _end(values, made, f"the backup in {escape(values['DIR'])} is {'partial' if to.omitted else 'finished'}")
+    if to.omitted:
+        raise CommandError(f"the backup can be restored, but lacks {', '.join(to.omitted)}", "keep the directories")
+    return codes.OK
+
+
 def _verify(values: flags.Values) -> int:
     made = _checked(values, ProgressLines(sys.stderr))
     if not values["json"]:
@@ -161,6 +191,14 @@ CREATE = Verb(
     (NEW, SERVERS, TIMEOUT, PARTIAL, JSON),
     "backup create",
     _create,
+)
+RESCUE = Verb(
+    "Make a backup from the data directories of stopped servers, without changing them. Use it if the cluster has lost "
+    "a majority of its disks. It prints each model's step, and exits with 1 if it had to omit something.",
+    "example:\n  paramserver backup rescue /backups/rescued --data-dir data/1\n",
+    (NEW._replace(help="a new or empty directory"), SURVIVORS, MIXED, JSON),
+    "backup rescue",
+    _rescue,
 )
 VERIFY = Verb(
     "Verify the checksums of a backup and list its contents. No cluster is needed.",

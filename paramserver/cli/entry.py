@@ -97,6 +97,7 @@ COMMANDS = (
     Command("weights rollback", "make an earlier version the newest again", "paramserver.cli.weights:ROLLBACK"),
     Command("serve", "serve predictions from the newest weights over HTTP", "paramserver.cli.serve"),
     Command("backup create", "back up a cluster while it trains", "paramserver.cli.backup:CREATE"),
+    Command("backup rescue", "back up the data directories of stopped servers", "paramserver.cli.backup:RESCUE"),
     Command("backup verify", "verify a backup and list its contents", "paramserver.cli.backup:VERIFY"),
     Command("backup restore", "restore a backup into a new cluster", "paramserver.cli.backup:RESTORE"),
     Command("lock", "run a command while holding a distributed lock", "paramserver.cli.locks:LOCK"),

@@ -93,7 +93,8 @@ FLAGS = (
     Flag("--session", "the session file [the launcher's, or in the state directory, by cluster, model and rank]",
          flags.path, metavar="FILE"),
     Flag("--record", "append events to this file as JSON lines", flags.path, metavar="FILE"),
-    Flag("--timeout", "how long to wait for the servers at startup", flags.number(0.1, 86_400), 30.0, "SECONDS"),
+    Flag("--timeout", "how long to wait for the servers at startup (default 30 without progress)",
+         flags.number(0.1, 86_400), None, "SECONDS"),
     Flag("--patience", "how long to wait when training stalls", flags.number(0.1, 86_400), 3600.0, "SECONDS"),
     Flag("--json", "print the result as one JSON object, and everything else to standard error"),
     Flag("--plain", "print plain lines, even on a terminal"),
@@ -176,6 +177,7 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
     from paramserver.worker.bundled.data import digits
     from paramserver.worker.bundled.data.augment import USUAL, parse_augmentation
     from paramserver.worker.bundled.training.config import TrainConfig, parse_optimizer
+    from paramserver.worker.transport.retry import TIMEOUT_S
 
     network = values["model"]
     optimizer, augmentation = parse_optimizer("adam", network), USUAL
@@ -223,7 +225,7 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
         device=values["device"],
         transport=values["transport"],
         session_file=_path(values["session"] or _launcher_session(values["rank"])),
-        connect_timeout_s=values["timeout"],
+        connect_timeout_s=values["timeout"] or TIMEOUT_S,
         patience_s=values["patience"],
     )
     problems += [

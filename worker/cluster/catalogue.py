@@ -419,7 +419,7 @@ class Catalogue:
             answer = await self._of(model, self._call(Method.LIST_ROUNDS, request))
             found += answer.rounds
             if not answer.more:
-                return _rounds(found, model.spec)
+                return rounds_of(found, model.spec)
 
     async def set_learning_rate(self, model: Description, learning_rate: float, from_step: int | None) -> int:
         request = pb.SetLearningRateRequest(
@@ -542,7 +542,7 @@ class Catalogue:
             raise to_error(refusal) from None
 
 
-def _rounds(records: Sequence[Any], spec: ModelSpec) -> list[Round]:
+def rounds_of(records: Sequence[Any], spec: ModelSpec) -> list[Round]:
     found = []
     for record, later in itertools.zip_longest(records, records[1:]):
         blocks: Runs | None = None

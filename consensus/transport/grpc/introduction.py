@@ -205,8 +205,7 @@ class Introductions:
         return (
             f"node {node} has data directory {shown.hex()}, but is registered with {known.hex()}: it was wiped or "
             f"replaced; restore its old directory, or replace the node: paramserver node replace {node} "
-            f"{node}={address} --servers {here} (to recreate the whole cluster, empty the data directories of all its "
-            "nodes)"
+            f"{node}={address} --servers {here} (if most disks are lost, keep the others: paramserver backup rescue)"
         )
 
     def another_life(self, node: NodeId, *, shown: bytes) -> str:
@@ -229,7 +228,7 @@ class Introductions:
         return (
             f"node {node} was last seen with incarnation {met}, but now reports {again} incarnation {shown}: its data "
             "directory is an older copy or lost the end of its log, so acknowledged entries are missing; restore the "
-            "current directory, or start the node with an empty directory and replace it: paramserver node replace "
+            "current directory, or move this one aside, restart the node and replace it: paramserver node replace "
             f"{node} {node}={address} --servers {here}"
         )
 
@@ -347,7 +346,7 @@ class Introductions:
             others = sorted(set(self._members) - {folder.node})
             return (
                 f"node: {request.node}, expected another member: {others}; that node was removed or replaced, or never "
-                "added; start it with an empty data directory and --join, and then admit it (paramserver node add). "
+                "added; start it with a new data directory and --join, and then admit it (paramserver node add). "
                 "If that node was added a moment ago, do nothing: this member will learn of it shortly"
             )
         if len(request.node_uuid) != UUID_BYTES or request.incarnation >= NUMBER_MAX:
