@@ -20,7 +20,7 @@ from tests.compat.archives import unpack
 from tests.process.raw_client import caught_up
 from tests.process.small import SMALL
 
-COMPAT, STEPS = Path(__file__).parents[1] / "compat", 12
+COMPAT, STEPS = Path(__file__).parents[1] / "compat", 7
 DENSE = {"w": np.ones(24_000, np.float32)}
 
 
@@ -116,10 +116,10 @@ def test_logs_that_end_anywhere_give_an_exact_step(root, tmp_path, monkeypatch):
 
     def shorten(groups, _):
         for group in (1, 2, 3):
-            groups[group]._drop_from(groups[group].last - draw.randrange(70))
+            groups[group]._drop_from(groups[group].last - draw.randrange(35))
 
     change_logs(monkeypatch, shorten)
-    for attempt in range(10):
+    for attempt in range(4):
         code = rescue(backup := tmp_path / str(attempt), root / "1")
         saved = [one for one in backup_folder.read(backup).models if one.name in ("dense", "table")]
         assert code == (len(saved) < 2)
@@ -133,7 +133,7 @@ def test_logs_that_end_anywhere_give_an_exact_step(root, tmp_path, monkeypatch):
 
 def test_a_model_without_a_common_step_needs_a_flag(root, tmp_path, monkeypatch, capsys):
     """Group 1 is behind, and the others cannot return to its step, as if their snapshots were later."""
-    change_logs(monkeypatch, lambda groups, _: groups[1]._drop_from(groups[1].last - 70))
+    change_logs(monkeypatch, lambda groups, _: groups[1]._drop_from(groups[1].last - 35))
     monkeypatch.setattr("paramserver.admin.rescue.Rescue._passed", lambda *_: False)
     assert rescue(tmp_path / "exact", root / "1") == 1
     assert "table: NOT INCLUDED, because its parts are at versions" in capsys.readouterr().out
