@@ -54,7 +54,8 @@ def measure(quick: bool) -> dict[str, Any]:
         model = client.model("rows", rank=0, tables={"ids": table}, initial_rows={"ids": pages})
         result: dict[str, Any] = {"rows": rows, "load_s": round(time.monotonic() - began), "before": train()}
         resident = max(usage.resident_bytes(server.pid) for server in cluster.servers.values())
-        planned = sizing.estimate(sizing.Workload(tables=(table,), keys=KEYS), SERVERS, SERVERS).memory_bytes
+        plan = sizing.estimate(sizing.Workload(tables=(table,), keys=KEYS), SERVERS, SERVERS)
+        planned = plan.memory_bytes - plan.recovery_memory_bytes
         result |= {"resident_mb": round(resident / 1e6), "planned_mb": round(planned / 1e6)}
         cluster.kill(cluster.leader_of(1, 600))
         result["after_kill"] = train()

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.runtime.disk_budget import log_bytes_max, volume_bytes_min
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import BLOCK_BYTES_MAX
 from paramserver.server import defaults
@@ -17,6 +19,7 @@ SLACK = 1.25
 LOG_BYTES = 52 * MIB
 """The size of the recent log entries that one replica keeps in memory."""
 HEADERS = 1.07
+AMPLE_BYTES = 1 << 60
 SERVER_BYTES_PER_S = 1.6e9
 """The rate at which one server's CPU can exchange gradients and weights (docs/benchmarks/network.md)."""
 
@@ -35,6 +38,7 @@ class Workload:
     ranks: int = 1
     keys: int = 4096
     link_bytes_per_s: float = 25e9 / 8
+    disk_bytes_per_s: float = 125e6
 
     def pushed_bytes(self, ranks: int = 1) -> int:
         """Return the size of the summed gradients of `ranks` ranks, assuming that they use different keys."""
@@ -46,7 +50,8 @@ class Workload:
 class Estimate:
     """The resources that a cluster needs.
 
-    Memory, disk and streams refer to the busiest server. `step_seconds` covers communication only.
+    Memory, disk and streams refer to the busiest server. Memory and disk cover a recovery, which accounts for
+    `recovery_memory_bytes` of the memory. `step_seconds` covers communication and disk writes only.
     """
 
     servers: int
@@ -57,6 +62,12 @@ class Estimate:
     step_bytes: int
     step_seconds: float
     limited_by: str
+    recovery_memory_bytes: int
+    disk_bytes_min: int
+    """The smallest volume that works. Below `disk_bytes`, a server takes more snapshots and therefore writes more."""
+    written_bytes_per_step: int
+    written_bytes_per_day: int
+    """The bytes that one disk writes if steps take `step_seconds`, but at least a millisecond."""
 
 
 def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
@@ -80,25 +91,33 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
     in_streams = streams * min(pushed, 2 * BLOCK_BYTES_MAX)
     state = weights * (WORKING_COPIES + workload.slots) + rows
     log = hosted * min(LOG_BYTES, 8 * state / hosted + 4 * logged)
-    stored = (weights * (2 + workload.slots) + rows) / hosted
-    log_files = max(defaults.SNAPSHOT_LOG_BYTES_MIN, stored, min(8 * stored, defaults.SNAPSHOT_LOG_BYTES_MAX))
+    # A server that resynchronizes from snapshots holds this state a second time until it has installed them.
+    stored = weights * (2 + workload.slots) + rows
+    log_files, smallest_volume = log_bytes_max(stored, AMPLE_BYTES), volume_bytes_min(stored)
+    volume = bisect_left(range(AMPLE_BYTES), log_files, smallest_volume, key=lambda size: log_bytes_max(stored, size))
+    written = hosted * logged * (1 + stored / log_files)
 
     exchanged = led * workload.ranks * pushed
     seconds = {
         "the workers' links": HEADERS * workload.pushed_bytes() / workload.link_bytes_per_s,
         "the servers' links": HEADERS * (exchanged + led * (replicas - 1) * logged) / workload.link_bytes_per_s,
         "the servers' CPUs": 2 * exchanged / SERVER_BYTES_PER_S,
+        "the servers' disks": written / workload.disk_bytes_per_s,
     }
     limit = max(seconds, key=seconds.__getitem__)
     return Estimate(
         servers=servers,
         groups=groups,
-        memory_bytes=round(PROCESS_BYTES + SLACK * state + log + sums + in_streams),
-        disk_bytes=round(hosted * (2 * stored + log_files) + 256 * MIB + 2 * defaults.SEGMENT_BYTES),
+        memory_bytes=round(PROCESS_BYTES + SLACK * state + stored + log + sums + in_streams),
+        disk_bytes=volume,
         streams=streams,
         step_bytes=2 * workload.ranks * workload.pushed_bytes(),
         step_seconds=seconds[limit],
         limited_by=limit,
+        recovery_memory_bytes=stored,
+        disk_bytes_min=smallest_volume,
+        written_bytes_per_step=round(written),
+        written_bytes_per_day=round(written * 86_400 / max(seconds[limit], 0.001)),
     )
 
 

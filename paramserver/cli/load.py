@@ -60,7 +60,7 @@ def _rates(load: LoadSnapshot) -> tuple[str, ...]:
 
 
 def size(count: int) -> str:
-    for unit, bytes_each in (("GB", 1_000_000_000), ("MB", 1_000_000), ("kB", 1_000)):
+    for unit, bytes_each in (("TB", 10**12), ("GB", 1_000_000_000), ("MB", 1_000_000), ("kB", 1_000)):
         if count >= bytes_each:
             return f"{count / bytes_each:.1f} {unit}"
     return f"{count} B"

@@ -20,7 +20,7 @@ Estimate the servers, groups, memory and disk that a model needs. The figures ar
 contacted. Counts may end in K, M or B. Exit with 1 if no cluster meets the limits."""
 EPILOG = """\
 examples:
-  paramserver plan --parameters 1B --optimizer adam --ranks 8 --link-gbit 100
+  paramserver plan --parameters 1B --optimizer adam --ranks 8 --link-gbit 100 --disk-mb-per-s 2000
   paramserver plan --table 50Mx64:sgd --ranks 16 --memory-gb 32
 """
 _SUFFIXES = {"K": 1e3, "M": 1e6, "B": 1e9}
@@ -70,8 +70,9 @@ FLAGS = (
     Flag("--keys", "distinct keys per table, rank and step", count, 4096, "COUNT"),
     Flag("--ranks", "the number of workers; a DDP or FSDP2 group counts as one", flags.integer(1, 1024), 1, "N"),
     Flag("--link-gbit", "the rate of each machine's link, in Gbit/s", flags.number(0.001, 10_000), 25.0, "RATE"),
+    Flag("--disk-mb-per-s", "the write rate of each server's disk, in MB/s", flags.number(0.1, 1e6), 125.0, "RATE"),
     Flag("--memory-gb", "the memory of each server, in GB", flags.number(0.1, 100_000), 16.0, "GB"),
-    Flag("--step-seconds", "add servers until a step's communication takes at most this long",
+    Flag("--step-seconds", "add servers until a step's transfers and writes take at most this long",
          flags.number(0.001, 86_400), metavar="SECONDS"),
     Flag("--nodes", "evaluate this number of servers [the smallest that suffices]", flags.integer(1, 64), metavar="N"),
     Flag("--groups", "the number of data groups [enough to grow to 12 servers]", flags.integer(1, 256), metavar="N"),
@@ -92,6 +93,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         ranks=values["ranks"],
         keys=values["keys"],
         link_bytes_per_s=values["link_gbit"] * 1e9 / 8,
+        disk_bytes_per_s=values["disk_mb_per_s"] * 1e6,
     )
     memory, seconds, groups = values["memory_gb"] * 1e9, values["step_seconds"] or math.inf, values["groups"] or 0
     if values["nodes"]:
@@ -103,8 +105,10 @@ def run(values: flags.Values, problems: list[str]) -> int:
     else:
         print(f"servers  {found.servers}")
         print(f"groups   {found.groups} (pass --groups {found.groups} when you create the cluster)")
-        print(f"memory   {size(found.memory_bytes)} per server")
-        print(f"disk     {size(found.disk_bytes)} per server")
+        print(f"memory   {size(found.memory_bytes)} per server ({size(found.recovery_memory_bytes)} for a recovery)")
+        print(f"disk     {size(found.disk_bytes)} per server (at least {size(found.disk_bytes_min)})")
+        per_step, per_day = size(found.written_bytes_per_step), size(found.written_bytes_per_day)
+        print(f"writes   {per_step} per step and server; up to {per_day} per day at {values['disk_mb_per_s']:g} MB/s")
         print(f"streams  up to {found.streams:,} per server")
         print(
             f"step     {size(found.step_bytes)} in at least {found.step_seconds:.3g} s, limited by {found.limited_by}"
@@ -114,5 +118,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         raise CommandError(cause, "use more or larger servers, or an optimizer with less state")
     if found.step_seconds > seconds:
         cause = f"with {found.servers} servers, a step takes {found.step_seconds:.3g} s, more than --step-seconds"
+        if "disks" in found.limited_by:
+            raise CommandError(cause, "use faster disks and pass their rate as --disk-mb-per-s, or use DiLoCo")
         raise CommandError(cause, "make each machine one rank, compress gradients, or use DiLoCo")
     return codes.OK

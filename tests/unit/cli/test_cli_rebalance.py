@@ -107,3 +107,14 @@ def test_plan_chooses_the_fewest_servers_that_meet_the_limits(capsys):
 )
 def test_plan_rejects_invalid_models(args):
     assert entry.run(["plan", *args.split()]) == codes.USAGE
+
+
+def test_plan_covers_the_disk_rate_and_a_recovery(capsys):
+    """GPT-2 has 0.5 GB of weights and 2 GB of state. A server that resynchronized it was measured at 4.3 GB."""
+    slow, fast = (planned(capsys, f"--parameters 125M --groups 3 --disk-mb-per-s {rate}") for rate in (100, 10_000))
+    assert slow["limited_by"] == "the servers' disks" != fast["limited_by"]
+    assert 0.5e9 < slow["written_bytes_per_step"] < 1.45 * 0.5e9
+    assert slow["step_seconds"] == pytest.approx(slow["written_bytes_per_step"] / 100e6)
+    assert slow["written_bytes_per_day"] == pytest.approx(8.64e12)
+    assert 2 * 2e9 < slow["disk_bytes_min"] < slow["disk_bytes"] < 12 * 2e9
+    assert slow["memory_bytes"] > 4.3e9
