@@ -57,7 +57,7 @@ COMMANDS = (
     Command("check-gpu", "check that PyTorch trains correctly on this machine's GPU", "paramserver.cli.check_gpu"),
     Command("certs create", "create a CA and certificates for mutual TLS", "paramserver.cli.certs"),
     Command("status", "show health, models, runs, nodes and groups", "paramserver.cli.status"),
-    Command("health", "exit with 0 only if every group has a working leader", "paramserver.cli.health"),
+    Command("health", "exit with 0 only if every group can commit writes", "paramserver.cli.health"),
     Command("plan", "estimate the servers, memory and disk that a model needs", "paramserver.cli.plan"),
     Command("rebalance", "spread replicas and leaders evenly over the nodes", "paramserver.cli.rebalance:REBALANCE"),
     Command("node list", "list the nodes and their states", "paramserver.cli.nodes:LIST"),

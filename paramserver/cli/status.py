@@ -146,12 +146,9 @@ def lines(
 
 def _paces(nodes: Sequence[NodeSnapshot], verdict: Verdict, width: int | None) -> list[str]:
     """Format how far each node is behind its leaders, and how busy its disk and CPU are."""
-    rows = [
-        (str(node.node), f"{verdict.lag_seconds.get(node.node, 0):.1f} s", f"{node.pace.disk_busy:.0%}",
-         f"{node.pace.cpu_cores:.1f}")
-        for node in nodes
-        if node.pace
-    ]  # fmt: skip
+    lags = {node: "unknown" if lag is None else f"{lag:.1f} s" for node, lag in verdict.lag_seconds.items()}
+    paces = {node.node: node.pace for node in nodes if node.pace}
+    rows = [(str(node), lags[node], f"{pace.disk_busy:.0%}", f"{pace.cpu_cores:.1f}") for node, pace in paces.items()]
     return ["", *table(("node", "behind", "disk busy", "CPU cores"), rows, width)] if rows else []
 
 

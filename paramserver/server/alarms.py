@@ -5,7 +5,6 @@ Each alarm states the consequence of the problem, and the remedy if there is one
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Iterable
 
@@ -14,10 +13,9 @@ from paramserver.consensus.transport.grpc.introduction import Introductions
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.config import NodeConfig
 from paramserver.server.rpc.groups import Groups
+from paramserver.v1 import paramserver_pb2 as pb
 
 log = logging.getLogger("paramserver")
-
-LOOK_AT_DISK_S = 1.0
 
 
 class Alarms:
@@ -33,6 +31,7 @@ class Alarms:
         groups: Groups,
         writer: ThreadLogWriter,
         introductions: Introductions,
+        pace: Callable[[], pb.NodePace],
         removed: Callable[[], bool],
         others: Callable[[], Iterable[str]],
     ) -> None:
@@ -42,10 +41,12 @@ class Alarms:
         self._introductions = introductions
         self._removed = removed
         self._others = others
+        self._pace = pace
+        self._logged: set[str] = set()
 
     def lines(self) -> list[str]:
         """Return all current alarms."""
-        lines = [self._full_disk()] if self._writer.full() else []
+        lines = list(self._conditions().values())
         for group, hosted in self._groups.hosted.items():
             status = hosted.handle.status()
             if status.problem:
@@ -66,20 +67,32 @@ class Alarms:
             lines.append(f"node {self._config.node} was removed from the cluster: stop it")
         return [*lines, *self._others()]
 
-    # --- a full disk
+    # --- disks and followers
 
-    async def tell_full_disk(self) -> None:
-        """Log a message whenever the disk becomes full or has free space again."""
-        told = False
-        while True:
-            full = self._writer.full()
-            if full != told:
-                told = full
-                if full:
-                    log.error("%s", self._full_disk())
-                else:
-                    log.warning("%s has free space again: writes resume", self._config.data_dir)
-            await asyncio.sleep(LOOK_AT_DISK_S)
+    def log_changes(self) -> None:
+        """Log each alarm about the disk or a follower that began or ended since the last call."""
+        current = self._conditions()
+        for ending, alarm in current.items():
+            if ending not in self._logged:
+                log.error("%s", alarm)
+        for ending in sorted(self._logged - current.keys()):
+            log.warning("%s", ending)
+        self._logged = set(current)
+
+    def _conditions(self) -> dict[str, str]:
+        """Return the alarms about the disk and the followers. Each key is the line to log when that alarm ends."""
+        pace, disk, found = self._pace(), f"the disk of node {self._config.node}", {}
+        if self._writer.full():
+            found[f"{self._config.data_dir} has free space again: writes resume"] = self._full_disk()
+        if pace.disk_stalled:
+            found[f"{disk} is no longer stalled"] = f"{disk} is stalled: it completes no writes; check or replace it"
+        for peer in pace.peers:
+            if peer.left_behind and peer.connected:  # The verdict and the alerts report a disconnected node.
+                found[f"the alarm that node {peer.node} was left behind has ended"] = (
+                    f"node {peer.node} was left behind and lags by {peer.lag_seconds:.0f} s: training no longer waits "
+                    "for it; check its disk and network, or raise --slowdown-max"
+                )
+        return found
 
     def _full_disk(self) -> str:
         return (

@@ -55,6 +55,7 @@ from paramserver.server.observe.disk_space import DiskSpace
 from paramserver.server.observe.incidents import Incidents
 from paramserver.server.observe.lag import LoopLag
 from paramserver.server.observe.metrics import Metrics
+from paramserver.server.observe.pace import Pace
 from paramserver.server.observe.process import resident_bytes, version
 from paramserver.server.observe.steps import StepFigures
 from paramserver.server.observe.watchers import Watchers
@@ -181,6 +182,9 @@ class Node:
         )
         self._unary = UnaryClient(config.dial, named=disk.named, patience=config.patience, open_channel=open_channel)
         introductions = self._transport.introductions
+        self._pace = Pace(
+            self._runtime, lambda: self._groups.addresses.keys() - {config.node}, lambda: self._transport.connected
+        )
         self._parts = assembly.Assembly(
             identity=ServerInfo(
                 node=config.node,
@@ -230,6 +234,7 @@ class Node:
                     gauges=self._gauges,
                     disk_full=self._writer.full,
                     recovered_bytes=recovery.total,
+                    pace=self._pace.now,
                     add_page_fields=lambda status: self._contribution.add(status),
                 ),
             ),
@@ -259,6 +264,7 @@ class Node:
             groups=self._groups,
             writer=self._writer,
             introductions=introductions,
+            pace=self._pace.now,
             removed=lambda: self._hosting.removed,
             others=self._complaints,
         )
@@ -286,7 +292,7 @@ class Node:
             self._transport.start()
         self._tasks.append(asyncio.create_task(self._lag.run(), name="loop lag"))
         self._tasks.append(asyncio.create_task(self._compare_states(), name="comparing states"))
-        self._tasks.append(asyncio.create_task(self._alarms.tell_full_disk(), name="telling of a full disk"))
+        self._tasks.append(asyncio.create_task(self._pace.measure_volume(self._writer.full), name="volume size"))
         self._tasks.append(asyncio.create_task(self._files.run(), name="open files"))
         self._tasks.append(asyncio.create_task(self._idle_connections.run(), name="idle connections"))
         self._tasks.append(asyncio.create_task(memory.return_after(self._deleted), name="returning memory"))
@@ -325,6 +331,8 @@ class Node:
             await asyncio.sleep(COMPARE_S)
             self._parts.load.sample(self._clock.now_ms() / 1000)
             self._contribution.sample()
+            self._pace.sample()
+            self._alarms.log_changes()
             self._incidents.look(self._transport.connected, self._parts.board.leaderships)
             for leader in tuple(self._parts.shards.values()):
                 leader.tick(self._clock.now_ms())

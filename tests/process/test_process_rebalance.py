@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.admin import sizing
+from paramserver.admin import sizing, status
 from paramserver.admin.requests import Admin
 from paramserver.errors import InvalidArgument
 from paramserver.lab import usage
@@ -82,17 +82,29 @@ def test_memory_is_estimated_checked_and_returned(tmp_path):
         with client.model("m", ones, optimizer=paramserver.adamw(1e-3), rank=0, initial=ones) as model:
             for _ in model.steps(3):
                 model.push(ones).result()
-        assert (
-            0.4 * estimate.memory_bytes
-            < max(peak_bytes(server.pid) for server in cluster.servers.values())
-            < estimate.memory_bytes
-        )
+        planned = estimate.memory_bytes - estimate.recovery_memory_bytes
+        assert 0.4 * planned < max(peak_bytes(server.pid) for server in cluster.servers.values()) < planned
         with pytest.raises(InvalidArgument, match="does not fit in memory"):
             client.model("huge", {"w": (2**36,)}, optimizer=paramserver.adamw(1e-3), initial=pytest.fail)
         full = usage.resident_bytes(pid)
         run_command(cluster, "node", "add", f"4={cluster.join(4)}")
         run_command(cluster, "node", "drain", "3")
         cluster.wait_for(lambda: usage.resident_bytes(pid) < (empty + full) / 2, "memory to be returned", PATIENT_S)
+
+
+def test_a_model_that_cannot_fit_the_volume_is_rejected(tmp_path):
+    """An idle server has a volume of 400 MB. A state of 160 MB is rejected, and one of 16 MB is accepted."""
+    ones = {"w": np.ones(10**6, np.float32)}
+    with (
+        Cluster(1, folder=tmp_path, options=replace(STABLE_OPTIONS, disk_mb=400)) as cluster,
+        paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client,
+    ):
+        cluster.wait_for(
+            lambda: any(node.pace.volume_bytes for node in status.reached(cluster.statuses())) or None, "a size"
+        )
+        with pytest.raises(InvalidArgument, match="does not fit on disk: node 1 needs"):
+            client.model("m", {"w": (10**7,)}, optimizer=paramserver.adamw(1e-3), initial=pytest.fail)
+        client.model("m", ones, optimizer=paramserver.adamw(1e-3), initial=ones).close()
 
 
 def start(cluster, node, *flags, environment=None):

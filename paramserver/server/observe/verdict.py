@@ -28,7 +28,7 @@ OK, WARNING, UNAVAILABLE = "OK", "WARNING", "UNAVAILABLE"
 LAG_S_MAX = 15
 """Followers always trail under load. Beyond this lag, a failover would take much of a client's default timeout."""
 LAG_ENTRIES_MAX = 1000
-"""The corresponding limit for leaders before 0.8.0, which do not report lag in seconds."""
+"""The corresponding limit if the leader reports no seconds, because it is older than 0.8.0 or gets no responses."""
 SERVER_CORES = 2
 """About the most cores that a server can use."""
 BUSY = 0.5
@@ -42,8 +42,8 @@ class Verdict:
     problems: list[str]
     serving: dict[int, int]
     """The node of each group's serving leader, or 0 if the group has none."""
-    lag_seconds: dict[int, float]
-    """The largest lag that a leader reports for each node."""
+    lag_seconds: dict[int, float | None]
+    """The largest lag that a leader reports for each node, or None if a leader cannot measure it."""
     bottleneck: str
     """A sentence that names what limits training. It is empty if no worker is connected."""
 
@@ -75,9 +75,15 @@ def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> Verdict:
     elif unwritable:
         level, summary = UNAVAILABLE, f"groups that cannot commit writes: {_listed(unwritable)}"
     peers = [peer for node in nodes.values() if node.pace for peer in node.pace.peers]
-    lags = {peer.node: peer.lag_seconds for peer in sorted(peers, key=lambda peer: peer.lag_seconds)}
+    leaders = [nodes[number] for number in set(serving.values()) - {0}]
+    lags = {number: _lag_seconds(leaders, number) for number in nodes}
     summary = f"{len(nodes)} of {len(nodes) + len(silent)} nodes respond; {summary}"
     return Verdict(level, summary, problems, serving, lags, _bottleneck(nodes, peers))
+
+
+def _lag_seconds(leaders: Sequence[NodeSnapshot], node: int) -> float | None:
+    known = leaders and all(one.pace and one.peer(node).connected for one in leaders)
+    return max(one.peer(node).lag_seconds for one in leaders) if known else None
 
 
 def _quorums(state: GroupSnapshot) -> list[list[MemberSnapshot]]:
@@ -122,7 +128,7 @@ def _why_unfit(
     own, peer = nodes[voter.node].group(state.group), leader.peer(voter.node)
     if own is None or own.replica != voter.replica or own.problem or own.forgetful or own.distrusted:
         return f"node {voter.node} has no intact replica"
-    entries = 0 if leader.pace else state.commit_index - max(voter.match_index, own.flushed_index)
+    entries = 0 if peer.lag_seconds else state.commit_index - max(voter.match_index, own.flushed_index)
     behind = peer.left_behind or peer.lag_seconds > LAG_S_MAX or entries > LAG_ENTRIES_MAX
     return _why_blocked(leader, voter.node, nodes) or (f"node {voter.node} is far behind" if behind else "")
 
@@ -159,7 +165,7 @@ def _bottleneck(nodes: Mapping[int, NodeSnapshot], peers: Sequence[PeerSnapshot]
     if not any(node.gauges.get("push_streams") for node in nodes.values()):
         return ""
     behind = {peer.node for peer in peers if peer.left_behind}
-    awaited = {peer.node for peer in peers if peer.limiting} - behind
+    awaited = {peer.node for peer in peers if peer.limiting and not peer.left_behind}
     uses = []
     for number in awaited or nodes.keys() - behind:
         if number in nodes and (pace := nodes[number].pace):

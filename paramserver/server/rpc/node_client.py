@@ -77,6 +77,7 @@ class GrpcNodeClient:
             {node: status.zone for node, status in answers.items()},
             {(state.group, node): state.replica for node, status in answers.items() for state in status.groups},
             frozenset(node for node, status in answers.items() if not status.can_rebalance),
+            volumes={node: status.pace.volume_bytes for node, status in answers.items() if not status.disk_full},
         )
 
     async def look(self, group: GroupId) -> ObservedGroup:

@@ -1,7 +1,7 @@
-"""Computes the memory that models need in each data group, and checks that a new model fits on every node.
+"""Computes the memory and disk that models need in each data group, and checks that a new model fits on every node.
 
 The figures are derived from the models' specs. They therefore assume that every embedding table is full, and include
-models whose values have not arrived yet. The check uses the memory that the nodes report, and runs before the model is
+models whose values have not arrived yet. The check uses the sizes that the nodes report, and runs before the model is
 proposed. It is not part of the replicated state machine.
 """
 
@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.consensus.runtime.disk_budget import volume_bytes_min
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.numerics.types import FLOAT
@@ -30,6 +31,8 @@ class Footprint:
 
     dense: Counter[GroupId]
     tables: Counter[GroupId]
+    dense_on_disk: Counter[GroupId]
+    """The part of `dense` that a snapshot contains, which excludes the summed gradients."""
 
 
 def dense_copies(spec: ModelSpec) -> int:
@@ -40,9 +43,11 @@ def dense_copies(spec: ModelSpec) -> int:
 
 
 def footprint(spec: ModelSpec, shards: tuple[ShardRecord, ...]) -> Footprint:
-    layout, found = Layout(spec), Footprint(Counter(), Counter())
+    layout, found = Layout(spec), Footprint(Counter(), Counter(), Counter())
     for part, shard in enumerate(shards):
-        found.dense[shard.group] = layout.elements_in(shard.numbers) * FLOAT.itemsize * dense_copies(spec)
+        weights = layout.elements_in(shard.numbers) * FLOAT.itemsize
+        found.dense[shard.group] = weights * dense_copies(spec)
+        found.dense_on_disk[shard.group] = weights * max(1, dense_copies(spec) - 1)
         found.tables[shard.group] = sum(table.memory_bytes(table.part(part, len(shards))) for table in spec.tables)
     return found
 
@@ -53,7 +58,7 @@ class Footprints:
     def __init__(self) -> None:
         self._known: dict[ModelId, tuple[ModelSpec, Footprint]] = {}
 
-    def total(self, models: Iterable[ModelRecord], *, replaced: ModelId = 0) -> Counter[GroupId]:
+    def total(self, models: Iterable[ModelRecord], *, replaced: ModelId = 0, on_disk: bool = False) -> Counter[GroupId]:
         """Return the bytes that one replica of each group needs, excluding the tables of model `replaced`."""
         known, self._known = self._known, {}
         total: Counter[GroupId] = Counter()
@@ -66,7 +71,7 @@ class Footprints:
             if entry is None or entry[0] is not model.spec:
                 entry = model.spec, footprint(model.spec, model.shards)
             self._known[model.model] = entry
-            total.update(entry[1].dense)
+            total.update(entry[1].dense_on_disk if on_disk else entry[1].dense)
             total.update(entry[1].tables if model.model != replaced else ())
         return total
 
@@ -104,6 +109,30 @@ def check_memory(
             field="max_rows",
             hint=f"lower max_rows or dim, use rowwise_adagrad, {grow}",
         )
+
+
+def check_disk(
+    spec: ModelSpec,
+    new: Footprint,
+    others: Mapping[GroupId, int],
+    hosted: Mapping[NodeId, Iterable[GroupId]],
+    volumes: Mapping[NodeId, int],
+) -> None:
+    """Like `check_memory`, but for the snapshots and the log. `others` gives the other models' bytes in a snapshot."""
+    stored = new.dense_on_disk + new.tables
+    for node, volume in sorted(volumes.items()):
+        own, taken = (sum(sizes.get(group, 0) for group in hosted.get(node, ())) for sizes in (stored, others))
+        if own and 0 < volume < (needed := volume_bytes_min(own + taken)):
+            state = f"its state of {gigabytes(own)}{' (with full tables)' * bool(spec.tables)}"
+            state += f" and {gigabytes(taken)} of other models" if taken else ""
+            raise Refusal(
+                Reason.INVALID,
+                f"model {spec.name!r} does not fit on disk: node {node} needs {gigabytes(needed)} for the snapshots "
+                f"and log of {state}, but its data directory has room for {gigabytes(volume)}",
+                field="max_rows" if new.tables.total() > new.dense_on_disk.total() else "tensors",
+                hint=f"{'lower max_rows, ' * bool(spec.tables)}enlarge the volume, delete other models, or add nodes "
+                "and run paramserver rebalance (see paramserver plan)",
+            )
 
 
 def gigabytes(size: int) -> str:

@@ -31,7 +31,7 @@ from paramserver.server.catalogue.commands import (
 )
 from paramserver.server.catalogue.interface import ClientRequests
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.models.footprint import Footprints, check_memory, footprint
+from paramserver.server.catalogue.models.footprint import Footprints, check_disk, check_memory, footprint
 from paramserver.server.catalogue.models.mismatch import mismatch
 from paramserver.server.catalogue.models.sharding import ShardingRule
 from paramserver.server.catalogue.models.table import load_problems
@@ -62,8 +62,8 @@ delay.
 """
 
 
-UNCHECKED_BYTES = 64 * 10**6
-"""Any server can hold this many bytes, so the memory check is skipped while all models together are smaller."""
+UNCHECKED_BYTES = 16 * 10**6
+"""Any server can hold this many bytes, so the checks are skipped while all models together are smaller."""
 SURVEY_MS = 30_000
 """The memory check needs a *survey*, in which all nodes report their memory. For models without tables, a survey is
 reused for this long. Without reuse, every published version would wait for its own survey, because each version is
@@ -72,7 +72,7 @@ stored as a new model. A survey can be slow, because it waits for dead nodes.
 
 
 class MemoryAdmission:
-    """Rejects a model that would not fit in the memory of a node, before the leader proposes it."""
+    """Rejects a model that would not fit in the memory or on the disk of a node, before the leader proposes it."""
 
     def __init__(
         self, machine: CatalogueMachine, survey: Callable[[], Awaitable[Survey]], now_ms: Callable[[], int]
@@ -85,7 +85,7 @@ class MemoryAdmission:
         """The last survey, as (version of the node list, time in ms, survey)."""
 
     async def check(self, spec: ModelSpec, shards: tuple[ShardRecord, ...], *, grows: bool = False) -> None:
-        """Raise `Refusal` if the model would not fit in the memory of some node.
+        """Raise `Refusal` if the model would not fit in the memory or on the disk of some node.
 
         When a checkpoint replaces a model of the same name, the old model stays in memory until the new one is open, so
         the check includes both. With `grows`, `spec` describes the existing model with higher row limits, so the check
@@ -93,15 +93,18 @@ class MemoryAdmission:
         """
         new, machine = footprint(spec, shards), self._machine
 
-        def others() -> dict[int, int]:
+        def others(*, on_disk: bool = False) -> dict[int, int]:
             old = machine.named(spec.name)
             models = [
                 one for one in machine.models.values() if one.spec.name != spec.name or (one is old and not grows)
             ]
-            return self._footprints.total(models, replaced=old.model if old is not None else 0)
+            return self._footprints.total(models, replaced=old.model if old is not None else 0, on_disk=on_disk)
 
         def check(survey: Survey) -> None:
-            check_memory(spec, new, others(), hosted(machine.placement, survey), survey.memory)
+            places = hosted(machine.placement, survey)
+            check_memory(spec, new, others(), places, survey.memory)
+            if new.dense.total() + new.tables.total() + sum(others().values()) > UNCHECKED_BYTES:
+                check_disk(spec, new, others(on_disk=True), places, survey.volumes)
 
         if not spec.tables:
             if new.dense.total() + sum(others().values()) <= UNCHECKED_BYTES:

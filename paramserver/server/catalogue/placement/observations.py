@@ -97,6 +97,8 @@ class Survey:
     """The nodes that run a release without support for rebalancing."""
     reserved: Mapping[GroupId, int] = field(default_factory=dict)
     """The bytes of memory that one replica of each group needs, according to the models' specs."""
+    volumes: Mapping[NodeId, int] = field(default_factory=dict)
+    """The bytes that each node's data directory may use, or 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)

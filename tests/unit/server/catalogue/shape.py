@@ -66,6 +66,7 @@ class FakeCluster:
         self.down: set[int] = set()
         self.zones: dict[int, str] = {}
         self.memory: dict[int, int] = {}
+        self.volumes: dict[int, int] = {}
         self.older: set[int] = set()
         self.directory_versions: dict[bytes, int] = {}
         self.calls = 0
@@ -116,6 +117,7 @@ class FakeCluster:
             memory={node: self.memory.get(node, 0) for node in up},
             zones={node: self.zones.get(node, "") for node in up},
             replicas={(group, node): replica for node in up for group, replica in self.replicas[self.folders[node]]},
+            volumes=self.volumes,
             older=up & self.older,
         )
 

@@ -272,6 +272,21 @@ def test_a_model_needs_memory_only_on_the_nodes_of_its_groups():
         admit(cluster, dense("m", 6))  # A load needs room for both generations.
 
 
+def test_a_model_must_fit_the_smallest_volume():
+    """Node 1 does not report its volume. Existing models and the final size of tables count against the others."""
+    cluster = cluster_of(3)
+    cluster.volumes = {1: 0, 2: 100 * GB, 3: 4 * GB}
+    table = paramserver.table(32, paramserver.adagrad(0.1), max_rows=10**7)
+    admit(cluster, dense("m", 1))
+    with pytest.raises(Refusal, match=r"does not fit on disk: node 3 needs .* state of 1.6 GB, .* room for 4.0 GB"):
+        admit(cluster, dense("m", 2))
+    with pytest.raises(Refusal, match="with full tables"):
+        admit(cluster, paramserver.Spec({}, paramserver.sgd(1.0), tables={"ids": table}).named("tables"))
+    create(cluster, dense("m", 1))
+    with pytest.raises(Refusal, match=r"and 0.80 GB of other models"):
+        admit(cluster, dense("second", 1))
+
+
 def test_memory_check_reuses_its_survey_of_the_nodes():
     """A small model needs no survey. Larger models share one survey until a node is added."""
     cluster, surveys = cluster_of(3), []

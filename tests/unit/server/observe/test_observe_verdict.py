@@ -45,7 +45,7 @@ def test_only_harmful_lag_is_a_warning(peer, cause):
     leader, second, third = healthy_nodes()
     verdict = judge([seeing(leader, peer), seeing(second, PeerSnapshot(3)), third])
     assert verdict.problems == ([f"{FRAGILE}node 3 {cause}"] if cause else [])
-    assert verdict.lag_seconds == {3: peer.lag_seconds}
+    assert verdict.lag_seconds == {1: 0, 2: 0, 3: peer.lag_seconds if peer.connected else None}
     leader, *others = healthy_nodes(5, 5)
     assert judge([seeing(leader, peer), *others]).level == "OK"
 
@@ -99,3 +99,9 @@ def test_the_bottleneck_is_named_while_workers_are_connected(peer, pace, expecte
     assert judge([leader, *others]).bottleneck == ""
     training = replace(leader, gauges={"push_streams": 1})
     assert judge([training, *others]).bottleneck == f"training is limited by {expected}"
+
+
+def test_a_node_limits_training_until_every_leader_has_left_it_behind():
+    leader, second, third = (replace(node, gauges={"push_streams": 1}) for node in healthy_nodes())
+    nodes = seeing(leader, PeerSnapshot(3, left_behind=True)), seeing(second, PeerSnapshot(3, limiting=True)), third
+    assert "limited by node 3" in judge(nodes).bottleneck
