@@ -12,7 +12,7 @@ import tempfile
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -30,7 +30,7 @@ from hypothesis.stateful import (
 
 import paramserver
 from paramserver import Change, cli
-from paramserver.errors import ParameterServerError
+from paramserver.errors import InvalidArgument, ParameterServerError, SpecMismatch
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.numerics.tables.optimizers import rule_of, updated
 from paramserver.numerics.tables.spec import Member
@@ -51,6 +51,7 @@ class Script:
 
     layers: dict
     tables: dict
+    workers: int
     changes: dict = field(default_factory=dict)
 
 
@@ -68,9 +69,12 @@ class Expected:
     layers: dict = field(default_factory=dict)
     tables: dict = field(default_factory=dict)
     had: dict = field(default_factory=dict)
+    scripts: list = field(default_factory=list)
     step: int = 0
 
     def migrate(self, script):
+        if script not in self.scripts:
+            self.scripts.append(script)
         for number, change in script.changes.items():
             if self.had.setdefault(number, None) is None:
                 self.had[number] = change
@@ -129,8 +133,8 @@ class ChangeSequences(RuleBasedStateMachine):
     @initialize(workers=st.integers(1, 3), mode=st.sampled_from(["bsp", "asp", "ssp"]), source=RANDOM)
     def create(self, workers, mode, source):
         """Every sequence starts with a step and a change."""
-        self.workers, self.mode, self.shares = workers, mode, source.random() < 0.5
-        self.script = Script({"low": 1500, "top": 3}, {"user": {}, "item": {}})
+        self.toggled, self.mode, self.shares = set(), mode, source.random() < 0.5
+        self.script = Script({"low": 1500, "top": 3}, {"user": {}, "item": {}}, workers)
         self.subscribers = [
             paramserver.Subscriber(self.lab.reader, self.name, copy_tables=True, refresh_interval=0),
             paramserver.Subscriber(self.lab.reader, self.name, refresh_interval=3600),
@@ -140,16 +144,20 @@ class ChangeSequences(RuleBasedStateMachine):
         self.train([0, 1, 2])
         self.change(source)
 
-    def open(self, rank):
-        script, plain = self.script, paramserver.table(DIM, ADAM, max_rows=60, init_scale=0.0, buckets=4)
+    @property
+    def workers(self):
+        return self.script.workers
+
+    def open(self, rank, script=None, client=None):
+        script, plain = script or self.script, paramserver.table(DIM, ADAM, max_rows=60, init_scale=0.0, buckets=4)
         tables = {name: replace(plain, **options) for name, options in script.tables.items()}
         if self.shares and len(names := sorted(name for name in tables if not script.tables[name])) > 1:
             tables = {name: one for name, one in tables.items() if name not in names}
             tables[shared_name(DIM, names)] = replace(plain, members=tuple(Member(one, 6, 0.0, 1) for one in names))
         dense = {name: np.ones(size, np.float32) for name, size in script.layers.items()}
         mode = {"bsp": paramserver.bsp(), "asp": paramserver.asp(), "ssp": paramserver.ssp(2)}[self.mode]
-        options = {"ranks": self.workers, "mode": mode, "block_bytes": 4096, "change": list(script.changes.values())}
-        client = self.lab.workers[rank]
+        options = {"ranks": script.workers, "mode": mode, "block_bytes": 4096, "change": list(script.changes.values())}
+        client = client or self.lab.workers[rank]
         return client.model(self.name, dense, optimizer=ADAM, initial=dense, rank=rank, tables=tables, **options)
 
     def stop(self):
@@ -202,15 +210,42 @@ class ChangeSequences(RuleBasedStateMachine):
         assert self.lab.reader.describe(self.name).generation == generation
         self.counts["restart"] += 1
 
+    @rule()
+    def start_a_process_that_only_reads(self):
+        """It runs the workers' script without a rank, and they continue afterwards."""
+        with paramserver.connect(self.lab.cluster.endpoints, timeout=100) as client:
+            weights = self.open(None, client=client).pull(consistency=paramserver.LINEARIZABLE)
+            assert {name: one.tolist() for name, one in weights.items()} == self.contents()[0]
+        self.train([2])
+        self.counts["only read"] += 1
+
     @rule(source=RANDOM)
-    def change(self, source):
+    def run_an_older_script(self, source):
+        """It is rejected, or opens the model as it is."""
+        generation = self.lab.reader.describe(self.name).generation
+        self.stop()
+        with suppress(InvalidArgument, SpecMismatch):
+            self.open(0, source.choice(self.expected.scripts[:-1])).close()
+        assert self.lab.reader.describe(self.name).generation == generation
+        self.start()
+        self.counts["run an older script"] += 1
+
+    @precondition(lambda self: self.mode == "bsp")
+    @rule(source=RANDOM)
+    def change_the_number_of_workers(self, source):
+        self.change(source, source.choice([one for one in (1, 2, 3) if one != self.workers]))
+        self.counts["change the workers"] += 1
+
+    @rule(source=RANDOM)
+    def change(self, source, ranks=None):
         """A seed decides the details, because Hypothesis rarely completes a rule with many draws."""
         weights = [88, 8, 4] if "," not in self.lab.cluster.endpoints else [60, 10, 30]  # Replicas allow a failover.
         keeps, fault = source.random() < 0.5, source.choices([None, "worker", "leader"], weights)[0]
         script, number = copy.deepcopy(self.script), next(self.numbers)
-        rename, remove, fresh = {}, [], []
+        rename, remove, fresh, reverts = {}, [], [], False
+        script.workers = ranks or script.workers
         kinds = ["add table", "add layer", "fresh", "widen", "rename", "remove table", "remove layer", "set"]
-        for kind in sorted(source.sample(kinds, source.randint(1, 3))):
+        for kind in sorted(source.sample(kinds, source.randint(0 if ranks else 1, 3))):
             old = sorted(set(script.tables) & set(self.script.tables))
             table = source.choice(old) if old else None
             layer = source.choice(sorted(set(script.layers) & set(self.script.layers)))
@@ -232,11 +267,14 @@ class ChangeSequences(RuleBasedStateMachine):
                 del script.tables[table]
             elif kind == "set" and table:
                 key, value = source.choice([("admit_after", 2), ("expire_after_steps", EXPIRY)])
+                reverts = (table, key) in self.toggled
+                self.toggled.add((table, key))
                 if script.tables[table].pop(key, None) is None:
                     script.tables[table][key] = value
         script.changes = script.changes if keeps else {}
-        change, had = Change(rename, remove, fresh), self.expected.had
+        change, had = Change(rename, remove, fresh, ranks=ranks), self.expected.had
         repeats = any(set(fresh) & set(one.fresh) for at, one in had.items() if at not in script.changes)
+        repeats |= reverts or bool(ranks and any(one.ranks == ranks for one in had.values()))
         if repeats or (any(declared(change)[0]) and declared(change) in map(declared, had.values())):
             change = replace(change, name=f"change {number}")
         script.changes[number] = change

@@ -111,6 +111,10 @@ def test_a_new_model_has_had_its_scripts_changes(client):
         (Change(remove=["usr"]), {}, "no table or tensor 'usr'"),
         (Change({"usr": "buyer"}), {"tables": ["buyer"]}, "no table 'usr'"),
         (Change(remove=["user"]), {}, "'user' is to be removed, but the script has it"),
+        (Change(remove=["low"]), {}, "'low' is to be removed, but the script has it"),
+        ([Change(remove=["low"]), Change(name="next")], {}, "'low' is to be removed, but the script has it"),
+        (Change(), {"tables": ["user", "shop"]}, "'shop', which .* lost at step 2"),
+        (Change(fresh=["top"]), {"tables": ["user", "city"]}, "lacks its latest change"),
         (Change(fresh=["top", "low"]), {}, "reset the trained tensor 'top' again"),
         (Change(fresh=["top"]), {"sizes": {"low": 3, "top": 4}}, "'top' has the shape.*name="),
         (Change(fresh=["top"]), {"tables": ["user", "shop"]}, "'shop', which .* lost at step 2"),
@@ -130,6 +134,19 @@ def test_a_doubtful_change_is_rejected_by_name(client, change, options, cause):
         opened(client, name, change, **options)
     assert "delete" not in str(error.value)
     assert day(client, name) == {"low": 4, "top": 3}
+
+
+def test_an_earlier_setting_returns_only_with_a_new_change(client):
+    def run(steps, change):
+        with client.model(name, tables={"user": replace(TABLE, expire_after_steps=steps)}, change=change) as model:
+            return model.spec.tables[0].expire_after_steps
+
+    name = next(NAMES)
+    assert [run(steps, Change()) for steps in (5, 50, 0)] == [5, 50, 0]
+    for steps in (5, 50):
+        with pytest.raises(InvalidArgument, match="run the newer script"):
+            run(steps, Change())
+    assert run(5, Change(name="expire again")) == 5
 
 
 def test_more_and_fewer_ranks_continue_like_an_unchanged_model(client):

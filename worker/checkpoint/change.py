@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -30,7 +31,7 @@ class Change:
 
     Attributes:
         rename: The new name of each renamed table, by its old name.
-        remove: The tables, tensors or submodules whose stored values may be deleted.
+        remove: The tables, tensors or submodules that the script no longer has. Their stored values are deleted.
         fresh: The tensors or submodules that start from the script's values, without optimizer state.
         name: Identifies the change in place of its other arguments. To repeat a change, give it a new name.
         ranks: The new number of ranks of a synchronous model. `name` then has a default, such as `"8 ranks"`.
@@ -178,6 +179,12 @@ def _covers(given: Collection[str], name: str) -> bool:
     return any(f"{name}.".startswith(f"{one}.") for one in given)
 
 
+def _reverts(setting: str, earlier: str) -> bool:
+    """Return whether `setting` may restore the value that `earlier` replaced. 0.7.0 did not record that value."""
+    new, old = (re.fullmatch(r"(\w+)=(\w+) for (.*?)(?: instead of (\w+))?", one) for one in (setting, earlier))
+    return bool(new and old and new.group(1, 3) == old.group(1, 3) and old[4] in (None, new[2]))
+
+
 class Plan:
     """The new spec, and the source of each of its tables and tensors. The constructor raises InvalidArgument.
 
@@ -201,11 +208,13 @@ class Plan:
             sure = bool(change.name) or found.history is not None
             if sure:
                 self._check_names(change, new_changes[:at], new_changes[at + 1 :])
-            self._change_tables(change, sure=sure, last=change is new_changes[-1])
-            self._change_tensors(change, dropped, sure=sure)
+            self._change_tables(change, new_changes[at + 1 :], sure=sure)
+            self._change_tensors(change, new_changes[at + 1 :], dropped, sure=sure)
         self._check_nothing_is_lost(recorded=len(new_changes) < len(changes))
         self.spec = replace(asked, tables=tuple(map(self._table, asked.tables)), history=found.history)
         self.entry = self._entry(new_changes)
+        if not any(map(any, new_changes)):
+            self._check_nothing_is_undone(changes, new=bool(new_changes))
         self.recorded = bool(changes)
         """Whether the history gets the entry."""
 
@@ -225,7 +234,7 @@ class Plan:
         """Return whether the script has a table for the rows that now have this name."""
         return name in self._new and self._new[name].spec.dim == self._old[self.sources[name]].spec.dim
 
-    def _change_tables(self, change: Declared, *, sure: bool, last: bool) -> None:
+    def _change_tables(self, change: Declared, later: Sequence[Declared], *, sure: bool) -> None:
         """Rename and remove tables. Unless the change is `sure` to be new, do only what the script makes necessary."""
         live = self.sources
         renamed = {full_name(name, live): full_name(to, self._new) for name, to in change.rename}
@@ -240,7 +249,8 @@ class Plan:
                 if not sure:
                     self.spared.add(name)
                     continue
-                if last:
+                # A reset names the table itself, or is followed by a change that has no other purpose.
+                if not any(name in removed or not (any(one[1:]) or isinstance(one, _Resize)) for one in later):
                     hint = "omit it from remove=; to add it again without rows, list another Change after this one"
                     raise InvalidArgument(f"table {name!r} is to be removed, but the script has it", hint)
             del live[name]
@@ -250,11 +260,20 @@ class Plan:
                 raise InvalidArgument(f"table {name!r} cannot be renamed to {to!r}, {why}", "choose another name")
             live[to] = live.pop(name)
 
-    def _change_tensors(self, change: Declared, dropped: Sequence[Declared], *, sure: bool) -> None:
+    def _change_tensors(
+        self, change: Declared, later: Sequence[Declared], dropped: Sequence[Declared], *, sure: bool
+    ) -> None:
         """Reset and remove tensors. A layer whose shapes differ from the script's proves that its change is new."""
         layers = {name: name.rpartition(".")[0] or name for name in self._had}
         reshaped = {layers[name] for name, shape in self._had.items() if self._shapes.get(name) != shape}
         for name in sorted(name for name in self.kept if _covers([*change.fresh, *change.remove], name)):
+            fresh = any(_covers(one.fresh, name) for one in (change, *later))
+            if not fresh and self._shapes.get(name) == self._had[name]:
+                if sure:
+                    hint = "list only what the script has dropped in remove=, or reset this tensor with fresh="
+                    raise InvalidArgument(f"tensor {name!r} is to be removed, but the script has it", hint)
+                self.spared.add(name)
+                continue
             if layers[name] not in reshaped and not change.name:
                 if not sure:
                     self.spared.add(name)
@@ -277,6 +296,21 @@ class Plan:
                 hint = f"list it in Change({'fresh' if name in self._shapes else 'remove'}=){again}"
                 raise InvalidArgument(f"tensor {name!r} has the shape {shape}, but the script has {now}", hint)
 
+    def _check_nothing_is_undone(self, changes: Sequence[Declared], *, new: bool) -> None:
+        """Reject an older script. This script has no new change, except for an empty one if `new` is set."""
+        history, hint = self._found.history or (), f"run the newer script, or if this is intended, {_NEW}"
+        for entry in history:
+            back = [repr(name) for name in self.entry.added if name in entry.removed or name in dict(entry.renamed)]
+            pairs = ((one, other) for one in self.entry.settings for other in entry.settings)
+            back += [one.partition(" instead")[0] for one, other in pairs if _reverts(one, other)]
+            if back and not (new and entry.changes and set(entry.changes) <= set(changes)):
+                cause = f"the script has {back[0]}, which model {self._found.name!r} lost at {entry}"
+                raise InvalidArgument(cause, hint)
+        had = [one for entry in history for one in entry.changes if any(one)]
+        if any(self.entry[2:]) and any(map(any, changes)) and had[-1] not in changes:
+            cause = f"the script differs from model {self._found.name!r}, and lacks its latest change, {had[-1]}"
+            raise InvalidArgument(cause, hint)
+
     def _table(self, table: TableSpec) -> TableSpec:
         members = []
         for one in table.separate:
@@ -298,15 +332,11 @@ class Plan:
     def _entry(self, changes: Sequence[Declared]) -> Entry:
         had, shapes, sources = self._had, self._shapes, self.sources
         added = (*(one for one in self._new if one not in sources), *(one for one in shapes if one not in had))
-        for entry in () if changes else self._found.history or ():
-            if back := [name for name in added if name in entry.removed or name in dict(entry.renamed)]:
-                cause = f"the script has {back[0]!r}, which model {self._found.name!r} lost at {entry}"
-                raise InvalidArgument(cause, f"run the newer script, or to add it again, {_NEW}")
         settings = (
-            f"{key}={getattr(self._new[name].spec, key) or None} for {name}"
+            f"{key}={now or None} for {name} instead of {was or None}"
             for name, source in sources.items()
             for key in _SETTINGS
-            if getattr(self._new[name].spec, key) != getattr(self._old[source].spec, key)
+            if (now := getattr(self._new[name].spec, key)) != (was := getattr(self._old[source].spec, key))
         )
         return Entry(
             0,
