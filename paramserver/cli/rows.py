@@ -75,13 +75,15 @@ def _given(values: flags.Values, *names: str) -> list[Any]:
 def _write(values: flags.Values) -> int:
     given = _given(values, "keys", "rows")
     with _table(values) as table:
-        return _done(values, "wrote", table.write(*given, timeout=values["timeout"]))
+        return _done(values, "wrote", table.write(*given, key_column=values["key_column"], timeout=values["timeout"]))
 
 
 def _delete(values: flags.Values) -> int:
     given = _given(values, "keys")
     with _table(values) as table:
-        return _done(values, "deleted", table.delete(*given, timeout=values["timeout"]))
+        return _done(
+            values, "deleted", table.delete(*given, key_column=values["key_column"], timeout=values["timeout"])
+        )
 
 
 def _save(values: flags.Values) -> int:
@@ -93,6 +95,7 @@ TABLE = Flag("TABLE", "the table's name", flags.name_value, metavar="TABLE", req
 KEYS = Flag("--keys", "the keys, separated by commas", _keys, metavar="KEYS", repeats=True)
 ROWS = Flag("--rows", "one row per key, such as '0.1,0.2;0.3,0.4'", _rows, metavar="ROWS")
 FILE = Flag("--file", "a Parquet or CSV file to read them from instead", flags.path, metavar="PATH")
+COLUMN = Flag("--key-column", "the file's column of keys, if several could hold them", str, metavar="NAME")
 PATH = Flag("PATH", "the Parquet file to write", flags.path, metavar="PATH", required=True)
 
 
@@ -105,7 +108,14 @@ READ = _verb(
     "read", "Print rows. A key without a row has its initial value.", "--keys 7,8", _read, KEYS._replace(required=True)
 )
 WRITE = _verb(
-    "write", "Replace rows and reset their optimizer state.", "--keys 7 --rows 0.1,0.2", _write, KEYS, ROWS, FILE
+    "write",
+    "Replace rows and reset their optimizer state.",
+    "--keys 7 --rows 0.1,0.2",
+    _write,
+    KEYS,
+    ROWS,
+    FILE,
+    COLUMN,
 )
-DELETE = _verb("delete", "Delete rows, and print how many existed.", "--keys 7,8", _delete, KEYS, FILE)
+DELETE = _verb("delete", "Delete rows, and print how many existed.", "--keys 7,8", _delete, KEYS, FILE, COLUMN)
 SAVE = _verb("save", "Save all stored rows of one step as Parquet.", "user.parquet", _save, PATH)

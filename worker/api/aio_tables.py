@@ -42,13 +42,15 @@ class Table:
         """Find rows. It takes the same arguments and raises the same errors as [`paramserver.Table.contains`][]."""
         return await settled(self._table._start_contains(keys, timeout))
 
-    async def write(self, keys: Any, rows: Any = None, *, timeout: float | None = None) -> int:
+    async def write(
+        self, keys: Any, rows: Any = None, *, key_column: str | None = None, timeout: float | None = None
+    ) -> int:
         """Replace rows. It takes the same arguments and raises the same errors as [`paramserver.Table.write`][]."""
-        return await settled(self._table._start_write(keys, rows, timeout))
+        return await settled(self._table._start_write(keys, rows, key_column, timeout))
 
-    async def delete(self, keys: Any, *, timeout: float | None = None) -> int | None:
+    async def delete(self, keys: Any, *, key_column: str | None = None, timeout: float | None = None) -> int | None:
         """Delete rows. It takes the same arguments and raises the same errors as [`paramserver.Table.delete`][]."""
-        return await settled(self._table._start_delete(keys, timeout))
+        return await settled(self._table._start_delete(keys, key_column, timeout))
 
 
 class Tables(Mapping[str, Table]):

@@ -135,7 +135,7 @@ class Table:
 
         return handle.calls.start(work(), timeout, f"lookup in table {self.name!r}")
 
-    def write(self, keys: Any, rows: Any = None, *, timeout: float | None = None) -> int:
+    def write(self, keys: Any, rows: Any = None, *, key_column: str | None = None, timeout: float | None = None) -> int:
         """Replace the rows of some keys and reset their optimizer state, even during training.
 
         Each data group applies its share exactly once, as one command per 2 MiB. A step in flight may then update it.
@@ -143,6 +143,7 @@ class Table:
         Args:
             keys: Distinct integers of any shape, or the path of a file with keys and rows, as for `initial_rows`.
             rows: Finite floats of shape `keys.shape + (dim,)`. Omit them with a file.
+            key_column: The file's column of keys, if several could hold them.
             timeout: Seconds. The default is the client's timeout.
 
         Returns:
@@ -154,13 +155,13 @@ class Table:
             FailedPrecondition: The model was replaced, or a server runs an older version.
             DeadlineExceeded: The call timed out. Some rows may have been written.
         """
-        return self._tables._model.calls.result(self._start_write(keys, rows, timeout))
+        return self._tables._model.calls.result(self._start_write(keys, rows, key_column, timeout))
 
-    def _start_write(self, keys: Any, rows: Any, timeout: float | None) -> Future[int]:
+    def _start_write(self, keys: Any, rows: Any, key_column: str | None, timeout: float | None) -> Future[int]:
         place = self._place
 
         def of_file() -> Iterator[Page]:
-            place.stored_keys((file := imported(self.spec, keys, "rows")).keys)
+            place.stored_keys((file := imported(self.spec, keys, "rows", key_column)).keys)
             yield from pages_of(place.stored, lambda: ((place.stored_keys(own), one) for own, one in file()), "rows")
 
         if rows is None and isinstance(keys, str | os.PathLike):
@@ -170,22 +171,22 @@ class Table:
             pages = list(pages_of(place.stored, (stored, rows), "rows"))
         return self._edit(iter(pages), timeout)
 
-    def delete(self, keys: Any, *, timeout: float | None = None) -> int | None:
+    def delete(self, keys: Any, *, key_column: str | None = None, timeout: float | None = None) -> int | None:
         """Delete the rows of some keys, which then read as their initial values.
 
         `keys` may also be the path of a Parquet or CSV file. The timeout is in seconds. The call takes effect like
-        `write`, and raises the same errors.
+        `write`, takes the same `key_column`, and raises the same errors.
 
         Returns:
             How many of the keys had a row, or None if a server is too old to report that.
         """
-        return self._tables._model.calls.result(self._start_delete(keys, timeout))
+        return self._tables._model.calls.result(self._start_delete(keys, key_column, timeout))
 
-    def _start_delete(self, keys: Any, timeout: float | None) -> Future[int | None]:
+    def _start_delete(self, keys: Any, key_column: str | None, timeout: float | None) -> Future[int | None]:
         stored = None if isinstance(keys, str | os.PathLike) else self._place.stored_keys(keys).copy()
 
         def pages() -> Iterator[Page]:
-            own = self._place.stored_keys(imported_keys(self.spec, keys)) if stored is None else stored
+            own = self._place.stored_keys(imported_keys(self.spec, keys, key_column)) if stored is None else stored
             hashes = distinct(own).hashes
             empty = Page(hashes[:0], np.empty(0, np.int64), np.empty((0, self.spec.dim), np.float32))
             yield from (replace(empty, evicted=hashes[at : at + KEYS_MAX]) for at in range(0, len(hashes), KEYS_MAX))

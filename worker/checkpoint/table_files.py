@@ -1,7 +1,7 @@
-"""Writes the rows of a table as Parquet, and reads them from Parquet or CSV files in the forms that pandas writes.
+"""Writes the rows of a table as Parquet, and reads them from Parquet or CSV as pandas, Polars and Spark write them.
 
 A file has a column of keys, or has the keys as its index. The other columns hold one value each, or a list per row.
-Columns of text, and any columns alongside the lists, are ignored.
+Any further columns are ignored. If several columns could hold the keys, the user has to choose one.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import codecs
 import csv
 import gzip
 import io
+import logging
 import lzma
 import os
 import re
@@ -32,10 +33,13 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 
-KEY_NAME = re.compile(r"(^|[^a-z])(keys?|ids?|index|indexes|indices)$", re.IGNORECASE)
-_INDEX = re.compile(r"|Unnamed: \d+(\.\d+)?|__index_level_\d+__")
-"""The names that pandas gives to an index without a name."""
+KEY_NAME = re.compile(r"(?i:(^|[^a-z])(keys?|ids?|index|indexes|indices))$|[a-z](Key|Id|ID)s?$")
+_INDEX = re.compile(r"|Unnamed: \d+(\.\d+)?|__index_level_\d+__|__null_dask_index__")
+"""The names that pandas and Dask give to an index without a name."""
 _INTEGER = re.compile(r"[+-]?\d+")
+_LOST = "<lost>"
+"""The cells of an index whose stored range does not describe the file's rows."""
+_WHOLE = re.compile(rf"([+-]?\d+([.,]0+|([.,]\d+)?[eE]\+\d+)?|{_LOST})$")
 _LIST = re.compile(r"\[|\(.*,")
 _NUMBER = re.compile(r"(?!\d{4}-\d\d-)[(+−-]?(inf|[.,]?\d[\d\s.,eE+−)-]*)$")
 """Also matches forms that are then rejected, such as "(1.5)". It does not match a date."""
@@ -73,13 +77,22 @@ def write(path: str | os.PathLike[str], dim: int, batches: Callable[[], Iterable
     return count
 
 
-def read(path: Path, spec: TableSpec, *, keys_only: bool = False) -> Iterator[tuple[Keys, Flat]]:
+def read(
+    path: Path, spec: TableSpec, key_column: str | None = None, *, keys_only: bool = False
+) -> Iterator[tuple[Keys, Flat]]:
     """Yield batches of keys and rows. With `keys_only`, the rows may be empty. Raises CheckpointError or OSError."""
-    with path.open("rb") as file:
-        reader = _parquet if file.read(4) == b"PAR1" else _csv
-    layout: tuple[int, list[int] | None] | None = None
+    reader = _directory
+    if not path.is_dir():
+        with path.open("rb") as file:
+            reader = _parquet if file.read(4) == b"PAR1" else _csv
+    first: Sequence[str] = ()
     for names, columns in reader(path, max(1, PAGE_BYTES // (16 + 4 * spec.dim))):
-        key, others = layout = layout or _layout(spec, names, columns, keys_only=keys_only)
+        if not first:
+            first, (key, others) = names, _layout(spec, names, columns, key_column, keys_only=keys_only)
+            level = logging.INFO if names[key] in (key_column, "key") else logging.WARNING
+            logging.getLogger("paramserver").log(level, "%s: the keys are in column %s", path, _shown([names[key]]))
+        if names != first:
+            raise CheckpointError(f"one part has the columns {_shown(first)}, but another has {_shown(names)}")
         keys = _keys(names[key], columns[key])
         values = [_values(names[at], columns[at], keys) for at in others or ()]
         rows = np.concatenate([np.empty((len(keys), 0), FLOAT), *values], axis=1)
@@ -89,20 +102,54 @@ def read(path: Path, spec: TableSpec, *, keys_only: bool = False) -> Iterator[tu
         yield keys, rows
 
 
+def _directory(path: Path, size: int) -> Iterator[Batch]:
+    """Read the parts of a Parquet data set. A subdirectory `NAME=VALUE` adds a column."""
+    for mark in ("_temporary", "_delta_log", ".hoodie"):
+        if (path / mark).exists():
+            raise CheckpointError(
+                f"the directory has {mark}, so parts may be missing or outdated", "export it as Parquet"
+            )
+    if not (parts := sorted(path.glob("[!._]*"))):
+        raise CheckpointError(f"the directory {path.name!r} has no Parquet files")
+    for part in parts:
+        name, partitioned, value = part.name.partition("=") if part.is_dir() else ("", "", "")
+        for names, columns in (_directory if part.is_dir() else _parquet)(part, size):
+            if partitioned and name not in names:
+                names, columns = [*names, name], [*columns, np.full(len(columns[0]), value, object)]
+            yield names, columns
+
+
 def _parquet(path: Path, size: int) -> Iterator[Batch]:
     arrow, parquet = _arrow()
     try:
-        with parquet.ParquetFile(path) as file:
-            # pandas stores an index of evenly spaced numbers only in the metadata.
-            indexes = (file.schema_arrow.pandas_metadata or {}).get("index_columns", ())
-            ranges, done = [one for one in indexes if isinstance(one, dict)], 0
+        # With the default buffering, pyarrow reads complete row groups, and keeps them all.
+        with parquet.ParquetFile(path, pre_buffer=False, buffer_size=1 << 16) as file:
+            # pandas stores an index of evenly spaced numbers only in the metadata, where it can become outdated.
+            ranges, done, rows = {}, 0, file.metadata.num_rows
+            for one in (file.schema_arrow.pandas_metadata or {}).get("index_columns", ()):
+                if isinstance(one, dict):
+                    ranges[str(one["name"] or "")] = range(one["start"], one["stop"], one["step"])
+            if (unnamed := ranges.get("")) and unnamed == range(len(unnamed)) != range(rows):
+                del ranges[""]  # These are the row numbers of the first chunk.
             for batch in file.iter_batches(size):
-                numbers, done = np.arange(done, done + len(batch)), done + len(batch)
-                columns = [one["start"] + one["step"] * numbers for one in ranges]
-                columns += [one.to_numpy(zero_copy_only=False) for one in batch.columns]
-                yield [*(str(one["name"] or "") for one in ranges), *batch.schema.names], columns
+                at, done = slice(done, done + len(batch)), done + len(batch)
+                columns = [np.array(one[at] if len(one) == rows else [_LOST] * len(batch)) for one in ranges.values()]
+                yield [*ranges, *batch.schema.names], [*columns, *map(_cells, batch.columns)]
     except arrow.ArrowException as error:
-        raise CheckpointError(f"invalid Parquet file: {str(error)[:200]}", "the file is corrupt") from None
+        raise CheckpointError(
+            f"invalid Parquet file {path.name!r}: {str(error)[:200]}", "the file is corrupt"
+        ) from None
+
+
+def _cells(column: Any) -> Any:
+    """Convert an Arrow column. Spark ML stores a vector as a struct, which has indices if it is sparse."""
+    cells = column.to_numpy(zero_copy_only=False)
+    for at, cell in enumerate(cells if str(column.type).startswith("struct") else ()):
+        if cell and cell.keys() == {"type", "size", "indices", "values"}:
+            cells[at] = cell["values"]
+            if cell["indices"] is not None:
+                cells[at] = np.bincount(cell["indices"], cell["values"], int(cell["size"]))
+    return cells
 
 
 def _csv(path: Path, size: int) -> Iterator[Batch]:
@@ -122,7 +169,7 @@ def _csv(path: Path, size: int) -> Iterator[Batch]:
             if names == [str(at) for at in range(len(names))]:
                 raise CheckpointError(f"the first line, {head[0].strip()[:40]!r}, may be a header or a row", _LAYOUT)
             if _INTEGER.fullmatch(names[0]):
-                rows, names = chain([names], rows), ["key", *map(str, range(1, len(names)))]
+                rows, names = chain([names], rows), ["first", *map(str, range(1, len(names)))]
             while batch := list(islice(rows, size)):
                 if odd := next((row for row in batch if len(row) != len(names)), None):
                     cause = f"the line {separator.join(odd)[:40]!r} has {len(odd)} fields, but the first line"
@@ -132,27 +179,58 @@ def _csv(path: Path, size: int) -> Iterator[Batch]:
         raise CheckpointError(f"neither Parquet nor CSV in UTF-8: {error}", "save it in one of these formats") from None
 
 
-def _layout(spec: TableSpec, names: Sequence[str], columns: Sequence[Any], *, keys_only: bool) -> tuple[int, Any]:
-    """Return the positions of the keys and of the values. With `keys_only`, values only confirm a guess."""
-    named = [at for at, name in enumerate(names) if not _INDEX.fullmatch(name)]
-    whole = [at for at in named if all(_INTEGER.fullmatch(str(cell)) for cell in columns[at][:100])]
-    certain = (
-        [at for at in named if names[at].lower() in ("key", "keys")]
-        or [at for at in named if KEY_NAME.search(names[at]) or f".{spec.name}".endswith(f".{names[at]}")]
-        or ([0] if len(names) == 1 else whole if len(named) == 1 else [])
-    )
-    if len(found := certain or whole or [at for at in range(len(names)) if at not in named]) != 1:
-        raise CheckpointError(f"cannot tell which column has the keys: {listed(map(repr, names), ', ')}", _LAYOUT)
-    if certain and keys_only:
-        return found[0], None
-    others = [at for at in named if at != found[0]]
-    lists = [at for at in others if _mostly(_LIST, columns[at])]
+def _layout(
+    spec: TableSpec, names: Sequence[str], columns: Sequence[Any], key_column: str | None, *, keys_only: bool
+) -> tuple[int, list[int] | None]:
+    """Return the positions of the keys and of the values. With `keys_only`, values only confirm an index."""
+    every = range(len(names))
+    named = [at for at in every if not _INDEX.fullmatch(names[at])]
+    like_keys = [at for at in named if KEY_NAME.search(names[at]) or f".{spec.name}".endswith(f".{names[at]}")]
+    if key_column is None:
+        found = [at for at in named if names[at].lower() in ("key", "keys")]
+    elif not (found := [at for at in every if names[at] == key_column]):
+        raise CheckpointError(f"there is no column {key_column!r}", f"there are {_shown(names)}")
+    values, certain = _value_columns(spec.dim, names, columns, [at for at in named if at not in found + like_keys])
+    if not found:
+        certain |= bool(like_keys) and len(values) == spec.dim and not keys_only  # The rows need all other numbers.
+        certain &= not (keys_only and names[0] == "first")  # Without a header, the numbered names prove nothing.
+        rest = [at for at in every if not (certain and at in values)]
+        found = [at for at in rest if at in like_keys or at not in named or _mostly(_WHOLE, columns[at])]
+        # pandas adds row numbers to most files. In the result of `value_counts()`, they can be ids.
+        if "count" not in names:
+            found = [at for at in found if at in named or not _counts_rows(columns[at])] or found
+        if all(at not in like_keys or names[at].lower() == "index" for at in found):  # The ids may be text.
+            found += [
+                at for at in named if at not in found + values and not _mostly(_NUMBER, columns[at], if_empty=True)
+            ]
+    if len(found) != 1:
+        cause = f"cannot tell which column has the keys: {_shown(names[at] for at in found or every)}"
+        raise CheckpointError(
+            cause, "name the column of keys 'key', or pass key_column= (--key-column) to write or delete"
+        )
+    unconfirmed = found[0] not in named and key_column is None and len(names) > 1
+    return found[0], None if keys_only and not unconfirmed else [at for at in values if at != found[0]]
+
+
+def _value_columns(dim: int, names: Sequence[str], columns: Sequence[Any], among: list[int]) -> tuple[list[int], bool]:
+    """Return the columns that may hold the values, and whether their form proves that."""
+    if lists := [at for at in among if _mostly(_LIST, columns[at])]:
+        return lists, True
     # An empty column is ignored, unless its name is like that of a value, such as e0.
-    values = lists or [at for at in others if _mostly(_NUMBER, columns[at], if_empty=names[at][-1] in digits)]
-    # Columns such as e0, e1, e10, e2 are in the order of their numbers, however the file has sorted them.
-    if len({names[at].rstrip(digits) for at in values}) == 1 and all(names[at][-1] in digits for at in values):
-        values.sort(key=lambda at: int(names[at][len(names[at].rstrip(digits)) :]))
-    return found[0], values
+    numeric = [at for at in among if _mostly(_NUMBER, columns[at], if_empty=names[at][-1] in digits)]
+    stems = {at: names[at].rstrip(digits) for at in numeric if names[at][-1] in digits}
+    if len(stems) == dim > 1 == len(set(stems.values())):
+        # Columns such as e0, e1, e10, e2 are in the order of their numbers, however the file has sorted them.
+        return sorted(stems, key=lambda at: int(names[at][len(stems[at]) :])), True
+    return numeric, False
+
+
+def _counts_rows(cells: Any) -> bool:
+    return all(str(cell) in (str(at), "") for at, cell in enumerate(cells))
+
+
+def _shown(names: Iterable[str]) -> str:
+    return listed((repr(name) + " (the index)" * bool(_INDEX.fullmatch(name)) for name in names), ", ")
 
 
 def _mostly(form: re.Pattern[str], cells: Any, *, if_empty: bool = False) -> bool:
@@ -164,6 +242,9 @@ def _mostly(form: re.Pattern[str], cells: Any, *, if_empty: bool = False) -> boo
 def _keys(name: str, cells: Any) -> Keys:
     if cells.dtype.kind in "iu":
         return np.asarray(cells.astype(np.int64))
+    if str(cells[0]) == _LOST:
+        cause = f"the keys in {_shown([name])} are lost: pandas stored a range that does not match the number of rows"
+        raise CheckpointError(cause, "call reset_index() before you write chunks or filter the table")
     keys, exact = [], 2**53 if cells.dtype.kind != "f" else 2 ** (np.finfo(cells.dtype).nmant + 1)
     for text in map(str, cells.tolist()):
         # pandas writes integers as floats once a column has had a gap. A large float has lost its last digits.

@@ -128,17 +128,21 @@ def _member_of(rows: ImportedRows, number: int) -> Iterator[tuple[Keys, Flat]]:
         yield keys[own] - (number << MEMBER_BITS), values[own]
 
 
-def imported(spec: TableSpec, path: str | os.PathLike[str], what: str = "initial_rows") -> ImportedRows:
+def imported(
+    spec: TableSpec, path: str | os.PathLike[str], what: str = "initial_rows", key_column: str | None = None
+) -> ImportedRows:
     """Open and validate a file of rows. Raises InvalidArgument for a bad path, and CheckpointError for bad contents."""
     with _opened(f"{what} of table {spec.name!r}", path) as path:
         if path.suffix.lower() != SAFETENSORS:
             keys, rows = (Spool(Path(tempfile.gettempdir()), *form) for form in (((), np.int64), ((spec.dim,), FLOAT)))
-            for batch in table_files.read(path, spec):
+            for batch in table_files.read(path, spec, key_column):
                 keys.append(batch[0])
                 rows.append(batch[1])
             return _checked(spec, keys.array(), rows.array())
         arrays, metadata = open_safetensors(path)
         key_name, weights = _chosen(spec, arrays)
+        if key_column not in (None, key_name):
+            raise CheckpointError("key_column applies only to Parquet and CSV", f"name the array {KEYS!r}")
         digests = _digests(metadata)
         for name in filter(None, (key_name, weights)):
             if name in digests and arrays[name].shape and digests[name] != arrays[name].digest():
@@ -146,17 +150,19 @@ def imported(spec: TableSpec, path: str | os.PathLike[str], what: str = "initial
         return _checked(spec, None if key_name is None else arrays[key_name], arrays[weights])
 
 
-def imported_keys(spec: TableSpec, path: str | os.PathLike[str]) -> Keys:
+def imported_keys(spec: TableSpec, path: str | os.PathLike[str], key_column: str | None = None) -> Keys:
     """Return the keys of a Parquet or CSV file, which need not have rows. It raises like `imported`."""
     with _opened(f"keys of table {spec.name!r}", path) as path:
-        batches = table_files.read(path, spec, keys_only=True)
+        batches = table_files.read(path, spec, key_column, keys_only=True)
         return np.concatenate([np.empty(0, np.int64), *(keys for keys, _ in batches)])
 
 
 @contextlib.contextmanager
 def _opened(where: str, given: str | os.PathLike[str]) -> Iterator[Path]:
     """Check the path, and name it in the errors of the body."""
-    if not (path := Path(os.path.expanduser(given))).is_file() or path.suffix.lower() in table_files.UNREADABLE:
+    path = Path(os.path.expanduser(given))
+    has_parts = given and path.is_dir() and (path.suffix == ".parquet" or any(path.rglob("*.parquet")))
+    if not (path.is_file() or has_parts) or path.suffix.lower() in table_files.UNREADABLE:
         problem = "is not a file of rows" if path.exists() else "does not exist"
         raise InvalidArgument(f"{where}: {str(path)!r} {problem}", f"pass a Parquet, CSV or {SAFETENSORS} file")
     try:

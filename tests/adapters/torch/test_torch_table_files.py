@@ -2,12 +2,15 @@
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import paramserver
 from paramserver import cli
 from paramserver.errors import CheckpointError, InvalidArgument
 from paramserver.numerics.tables.spec import Member, TableSpec
+from paramserver.worker.checkpoint import table_files
 from paramserver.worker.checkpoint.table_import import imported, imported_keys
 from paramserver.worker.tables.names import shared_name
 
@@ -24,7 +27,7 @@ FRAMES = {
     "sorted by name": WIDE.add_prefix("e").assign(key=KEYS, title="Up", day=pd.Timestamp(0)).sort_index(axis=1),
     "odd text": WIDE.add_prefix("e").assign(key=KEYS, a=["1984", "Up", "Heat"], b=["[REC]", "2 Guns", "#1"]),
     "missing text": WIDE.add_prefix("e").assign(key=KEYS, title=[None, "Up", None], note=None),
-    "more columns": pd.DataFrame({"User Id": KEYS, "clicks": 3, "row": list(ROWS)}),
+    "more columns": pd.DataFrame({"userId": KEYS, "score": 0.5, "title": "Up", "row": list(ROWS)}),
     "unsigned": WIDE.add_prefix("e").assign(key=KEYS.astype(np.uint64)),
     "text keys": WIDE.add_prefix("e").assign(id=KEYS.astype(str)),
     "index": WIDE.set_axis(KEYS),
@@ -39,9 +42,11 @@ WRITERS = {
 }
 
 
-def contents(path):
+def contents(path, **options):
     return {
-        int(key): row.tolist() for keys, rows in imported(SPEC, path)() for key, row in zip(keys, rows, strict=True)
+        int(key): row.tolist()
+        for keys, rows in imported(SPEC, path, **options)()
+        for key, row in zip(keys, rows, strict=True)
     }
 
 
@@ -74,7 +79,7 @@ def test_a_range_index_a_missing_header_and_a_series_give_the_keys(tmp_path):
         (FRAMES["arrays"].assign(key=KEYS.astype(float)), "not an exact 64-bit integer"),
         (FRAMES["wide"].assign(e3=["1.5", "(1.5)", "1.5"]), "not a number"),
         (FRAMES["wide"].assign(e3=["N/A", "1", "1"], score=0.5), "column 'e3' has 'N/A' for key -5"),
-        (FRAMES["wide"].assign(e3=np.nan, score=0.5), "found 13|not a number"),
+        (FRAMES["wide"].assign(e3=np.nan, score=0.5), "not finite|not a number"),
         (FRAMES["arrays"].assign(key=list("abc")), "'a' is not an exact 64-bit integer"),
         (FRAMES["lists"].assign(item_id=KEYS), "cannot tell which column has the keys"),
     ],
@@ -85,13 +90,70 @@ def test_a_bad_file_is_rejected_with_its_cause(tmp_path, file, frame, cause):
         contents(tmp_path / file)
 
 
+@pytest.mark.parametrize("file", ["a.parquet", "a.csv"])
+@pytest.mark.parametrize("values", [WIDE, FRAMES["arrays"][["row"]]], ids=["wide", "lists"])
+@pytest.mark.parametrize(
+    ("name", "altered", "other"),
+    [
+        ("movieId", pd.DataFrame.reset_index, "'index'"),
+        ("movie", lambda frame: frame.astype({"movie": float}).assign(genre_id=[4, 5, 7]), "'genre_id'"),
+        ("movieId", lambda frame: frame.assign(clicks=3), "'clicks'"),
+        ("movieId", lambda frame: frame.set_axis([9, 2, 4]), "the index"),
+        ("movie", lambda frame: frame.assign(code=list("abc")), "'code'"),
+    ],
+)
+def test_the_user_chooses_among_several_candidates(tmp_path, file, values, name, altered, other):
+    WRITERS[file](altered(values.rename(columns=str).assign(**{name: [11, 25, 32]})), path := tmp_path / file)
+    for read in (imported, imported_keys):
+        with pytest.raises(CheckpointError, match=f"has the keys: (?=.*'{name}').*{other}"):
+            read(SPEC, path)
+    assert contents(path, key_column=name) == dict(zip([11, 25, 32], ROWS.tolist(), strict=True))
+
+
+def test_row_numbers_replace_neither_text_ids_nor_lost_ones(tmp_path):
+    WIDE.add_prefix("e").assign(code=list("abc")).to_parquet(path := tmp_path / "a.parquet")
+    with pytest.raises(CheckpointError, match="'code'"):
+        contents(path)
+    assert list(contents(path, key_column="")) == [0, 1, 2]
+    pq.write_table(pa.Table.from_pandas(FRAMES["lists"]).slice(2), path)
+    assert list(contents(path)) == [7]
+    pq.write_table(pa.Table.from_pandas(WIDE.set_axis(pd.RangeIndex(5, 8))).slice(1), path)
+    with pytest.raises(CheckpointError, match="are lost"):
+        contents(path)
+
+
+def test_a_partitioned_directory_of_spark_vectors_is_read(tmp_path, caplog):
+    dense = {"type": 1, "size": None, "indices": None, "values": ROWS[0].tolist()}
+    sparse = {"type": 0, "size": DIM, "indices": [1], "values": [0.5]}
+    table = pa.table({"id": [4, 6, 8], "features": [dense, sparse, sparse | {"indices": [], "values": []}]})
+    pq.write_to_dataset(table, tmp_path, partition_cols=["id"])
+    (tmp_path / "_SUCCESS").touch()
+    assert contents(tmp_path) == {4: ROWS[0].tolist(), 6: [0, 0.5] + [0] * (DIM - 2), 8: [0] * DIM}
+    assert "the keys are in column 'id'" in caplog.text
+    pq.write_table(table, tmp_path / "other.parquet")
+    with pytest.raises(CheckpointError, match="but another has"):
+        contents(tmp_path)
+    (tmp_path / "_delta_log").mkdir()
+    with pytest.raises(CheckpointError, match="outdated"):
+        contents(tmp_path)
+
+
+def test_a_large_row_group_is_read_in_slices(tmp_path):
+    rows = pa.FixedSizeListArray.from_arrays(np.random.default_rng(0).random(10_000 * 1024, np.float32), 1024)
+    pq.write_table(pa.table({"key": np.arange(len(rows)), "row": rows}), path := tmp_path / "a", use_dictionary=False)
+    before, spec = pa.total_allocated_bytes(), TableSpec(1024, SPEC.optimizer, len(rows))
+    assert max(pa.total_allocated_bytes() - before for _ in table_files.read(path, spec)) < path.stat().st_size / 2
+
+
 def test_a_line_above_the_header_is_named(tmp_path):
     (tmp_path / "a.csv").write_text("sep=,\n" + FRAMES["wide"].to_csv())
     with pytest.raises(CheckpointError, match="the first line, 'sep=,', has 2"):
         contents(tmp_path / "a.csv")
 
 
-@pytest.mark.parametrize("text", ["0\n5\n", ",name,mail\n0,Ann,a\n", "name,age\nAnn,31\n"])
+@pytest.mark.parametrize(
+    "text", ["0\n5\n", ",name,mail\n0,Ann,a\n", "name,age\nAnn,31\n", "0,7\n1,9\n", ",count\n0,9\n1,4\n"]
+)
 def test_no_row_is_deleted_on_a_guess(tmp_path, text):
     (tmp_path / "keys.csv").write_text(text)
     with pytest.raises(CheckpointError, match="name the column of keys"):
@@ -108,7 +170,10 @@ def test_a_saved_table_starts_writes_and_deletes_rows(servers, tmp_path, capsys)
             table.save(tmp_path / "b.csv")
         table.save(path)
         table = client.model("files-again", tables=tables, initial_rows={"b": path}).tables["b"]
+        pd.read_parquet(path).rename(columns={"key": "movieId"}).reset_index().to_parquet(path)
         for verb, stored in (("delete", False), ("write", True)):
-            assert cli.main(["table", verb, "files-again", "b", "--file", str(path), "--servers", servers]) == 0
+            command = ["table", verb, "files-again", "b", "--file", str(path), "--servers", servers]
+            assert cli.main(command) != 0
+            assert cli.main([*command, "--key-column", "movieId"]) == 0
             assert (table.contains([1, 2, 8]).tolist(), capsys.readouterr().out.split()[1]) == ([stored] * 3, "3")
         assert table.lookup([1, 2, 8], consistency=paramserver.LINEARIZABLE).tolist() == ROWS.tolist()
