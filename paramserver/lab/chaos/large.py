@@ -60,6 +60,7 @@ def train(client: paramserver.Client, name: str, expected: Expected, lines: Line
         optimizer=OPTIMIZER,
         rank=0,
         ranks=1,
+        timeout=3600,  # Filling a table can take minutes. The run has its own limit for the first step.
         initial=lambda: {"w": np.zeros(expected.shape, np.float32)},
         tables={"rows": paramserver.table(DIM, paramserver.sgd(1.0), max_rows=count)} if count else None,
         initial_rows={"rows": lambda: map(expected.window, range(expected.windows))} if count else None,

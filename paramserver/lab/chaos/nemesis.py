@@ -155,7 +155,7 @@ class _Nemesis:
             self._scene().await_whole(SETTLE_S)
             self._mark()
             time.sleep(self._plan.baseline_s)
-            if not self._load.await_steps(1, time.monotonic(), self._plan.hang_s):
+            if self._plan.large and not self._load.await_steps(1, time.monotonic(), self._plan.hang_s):
                 raise ProcessError("training stopped before the first fault", f"logs are in {self._cluster.folder}")
             self._load.await_steps(margin, self._since_s, self._plan.hang_s, large=3)
             for planned in faults:

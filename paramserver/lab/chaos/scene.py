@@ -246,7 +246,7 @@ class Scene:
                     (state.problem, state.problem),
                     (state.forgetful, "forgetful"),
                     (state.distrusted, state.distrusted),
-                    (state.storage_stalled, "its disk is stalled"),
+                    (state.storage_stalled or (one.pace and one.pace.disk_stalled), "its disk is stalled"),
                     (one.disk_full, "its disk is full"),
                 ):
                     if wrong:
