@@ -35,7 +35,7 @@ NODES = (1, 2, 3)
 STEPS = "10"
 """The value for the STEPS variable in the deployment files."""
 BIN = Path(sys.executable).parent
-PLACE = re.compile(r"(0\.0\.0\.0|127\.0\.0\.1|(?:server|paramserver|ps)-(\d)(?:\.paramserver|\.default\.svc)?)(:\d+)?")
+PLACE = re.compile(r"(0\.0\.0\.0|127\.0\.0\.1|(?:server|paramserver|ps)-(\d)(?:\.paramserver|\.default\.svc)*)(:\d+)?")
 SMALL = {
     "PARAMSERVER_SEGMENT_BYTES": str(4 << 20),
     "PARAMSERVER_ELECTION_TIMEOUT_MS": "5000",
