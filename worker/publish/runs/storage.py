@@ -13,6 +13,7 @@ import os
 import re
 import secrets
 import shutil
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -154,12 +155,18 @@ class Storage:
 
         return self._do("write", name, work)
 
-    def _create_remote(self, path: str, data: bytes) -> None:
+    def _create_remote(self, path: str, data: bytes, retries: int = 6) -> None:
         pipe = getattr(self._remote, "_pipe_file", self._remote.pipe_file)
         try:
             if "mode" in inspect.signature(pipe).parameters:
                 return self._remote.pipe_file(path, data, mode="create")
-        except Exception as error:  # The store, or an old botocore, rejects the condition itself.
+            if "overwrite" in inspect.signature(pipe).parameters:  # This is how adlfs takes the condition.
+                return self._remote.pipe_file(path, data, overwrite=False)
+        except Exception as error:
+            if retries and "ConditionalRequestConflict" in f"{error} {error.__cause__}":  # S3 asks for a retry.
+                time.sleep(2 / 2**retries)
+                return self._create_remote(path, data, retries - 1)
+            # The store, or an old botocore, may reject the condition itself.
             if getattr(error, "errno", None) != errno.ENOSYS and "IfNoneMatch" not in str(error):
                 raise
         if self._remote.exists(path):
@@ -198,7 +205,11 @@ class Storage:
         def unlink(path: str) -> None:
             # fsspec's `rm` would expand patterns in the path, and s3fs would ignore a refusal.
             with contextlib.suppress(FileNotFoundError):
-                os.unlink(path) if self._remote is None else self._remote.rm_file(path)
+                try:
+                    os.unlink(path) if self._remote is None else self._remote.rm_file(path)
+                except NotImplementedError:
+                    hint = f"upgrade the package {type(self._remote).__module__.partition('.')[0]}"
+                    raise CheckpointError(f"cannot delete {path}: its file system lacks rm_file", hint) from None
 
         if name and not VERSION.fullmatch(name):
             return self._do("delete", name, unlink)
