@@ -63,6 +63,17 @@ def test_a_schedule_can_be_repeated_after_restarts_and_a_load(client, name, tmp_
     assert weight(client, loaded) == 6.5
 
 
+def test_a_schedule_continues_with_another_number_of_ranks(client, name):
+    scheduled(client, name, 7)
+    with ThreadPoolExecutor(2) as pool:
+        list(
+            pool.map(
+                lambda rank: scheduled(client, name, 8, ranks=2, rank=rank, change=paramserver.Change(ranks=2)), (0, 1)
+            )
+        )
+    assert weight(client, name) == 6.5
+
+
 def test_all_ranks_can_set_the_schedule_at_once(cluster, client, name):
     def train(rank):
         with paramserver.connect(cluster.endpoints) as own:
