@@ -14,6 +14,7 @@ import torch
 import paramserver
 from benchmarks.recipe.optimizers import Lion
 from paramserver import errors
+from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.api.model_shares import Shares
 from tests.adapters.forked.python import python
@@ -251,3 +252,21 @@ def test_the_example_ends_with_the_same_weights_after_kills(servers, tmp_path):
         assert launcher.wait() == 0
         digests = re.findall(r"digest (\w+)", launcher.output)
         assert (len(list(tmp_path.glob("killed-*"))), len(digests), len(set(digests))) == (3, 7, 1)
+
+
+@pytest.mark.long
+def test_a_rescued_directory_resumes_exactly(expected, tmp_path):
+    """The ranks die before an upload of their state, and the server is killed. `backup rescue` moves both runs."""
+    with Cluster(1) as cluster, Cluster(1) as other:
+        kills = [(0, 4, "state"), (1, 4, "state")]
+        runs = {place: Run(cluster.endpoints, kills=list(kills), **PLACES[place]) for place in PLACES}
+        for run in runs.values():
+            run.restarts = False
+            run.train(STEPS)
+        cluster.kill(1)
+        assert entry.run(["backup", "rescue", str(tmp_path), "--data-dir", str(cluster.data_folder(1))]) == 0
+        assert entry.run(["backup", "restore", str(tmp_path), "--servers", other.endpoints]) == 0
+        for place, run in runs.items():
+            run.servers = other.endpoints
+            run.acknowledged.clear()
+            assert_same(run.train(STEPS)[0], expected[place])
