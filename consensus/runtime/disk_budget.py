@@ -62,7 +62,8 @@ class DiskBudget:
         self._groups = groups
         self.volume_bytes = 0
         """The latest measurement, or 0 before the first."""
-        self._largest_volume_bytes = 0
+        self._workable_volume_bytes = 0
+        """The latest measurement that left room for the live log and the next snapshots."""
         self._measuring = False
         self._measured_at_bytes = self._measured_ms = self._compacted_ms = 0
 
@@ -89,7 +90,6 @@ class DiskBudget:
 
     def _measured(self, volume_bytes: int) -> None:
         self._measuring, self.volume_bytes = False, volume_bytes
-        self._largest_volume_bytes = max(self._largest_volume_bytes, volume_bytes)
 
     def _limit(self, replicas: Mapping[GroupId, SnapshotManager]) -> None:
         """Keep the room that is needed to replace all snapshots, one at a time."""
@@ -98,8 +98,10 @@ class DiskBudget:
         needed = sum(max(pair) for pair in sizes) + max((min(pair) for pair in sizes), default=0)
         needed += needed // 256 + space.segment_bytes // 64  # The files have headers, and fill whole blocks.
         bytes_max = self.volume_bytes - needed
-        # The spares exist for the moment when other files fill the volume, so they must not shrink with it.
-        spares = _extra_spares(sum(state for state, _ in sizes), self._largest_volume_bytes, space.segment_bytes)
+        if bytes_max > (len(space.closed) + 2) * space.segment_bytes:
+            self._workable_volume_bytes = self.volume_bytes
+        # The spares exist for the moment when other files fill the volume, so they must outlast that.
+        spares = _extra_spares(sum(state for state, _ in sizes), self._workable_volume_bytes, space.segment_bytes)
         if (bytes_max, spares) != (space.bytes_max, space.extra_spares):
             space.bytes_max, space.extra_spares, space.changed = bytes_max, spares, True
 

@@ -27,9 +27,7 @@ DENSE = {"w": np.ones(24_000, np.float32)}
 def cause_snapshots(cluster, client):
     """Write just enough for a first snapshot of each data group, so that no later step causes another."""
     zeros = {"w": np.zeros(3 * 32768, np.float32)}
-    with client.model(
-        "filler", zeros, optimizer=paramserver.sgd(1), rank=0, initial=zeros, block_bytes=65536
-    ) as model:
+    with client.model("filler", zeros, optimizer=paramserver.sgd(1), rank=0, initial=zeros, block_bytes=65536) as model:
         while not all(any(cluster.data_folder(1).glob(f"snapshots/group-{group}/*")) for group in (1, 2, 3)):
             model.push_pull(zeros).result()
 

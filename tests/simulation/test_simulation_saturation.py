@@ -141,3 +141,11 @@ def test_replica_moves_to_a_slower_server_and_leadership_moves_during_training(p
     job.steps(2, within_s=10)
     leader.transfer(4, outcomes.append)
     job.until(lambda: job.cluster.leader_of(1) == 4, within_s=5)
+
+
+def test_training_continues_in_the_space_that_other_files_have_left():
+    job = Job(model_mb=12)
+    job.steps(3, within_s=10)
+    for node in job.nodes.values():
+        node.filesystem.volume_bytes = node.filesystem.used_bytes()
+    job.steps(30, within_s=15)

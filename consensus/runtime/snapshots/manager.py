@@ -169,7 +169,7 @@ class SnapshotManager:
             return
         with self._services.input():
             if newest is None or newest.index < index:
-                self.want()
+                self.writer.want(urgent=urgent)
             elif urgent or (self._needed_from() or index + 1) > index:
                 self.writer.release_log(newest, index + 1)
                 self.sender.abandon_before(index)

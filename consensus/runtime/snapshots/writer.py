@@ -143,9 +143,13 @@ class SnapshotWriter:
     def _has_shrunk(self) -> bool:
         return self._services.options.has_shrunk(self._stored_bytes, self.state_bytes)
 
-    def want(self) -> None:
-        """Write a snapshot as soon as no other group of the node is writing one."""
-        if self._wanted or self.active or self._services.clock.now_ms() < self._not_before_ms:
+    def want(self, *, urgent: bool = False) -> None:
+        """Write a snapshot as soon as no other group of the node is writing one.
+
+        After a failure, an `urgent` request waits for only a tenth of `snapshot_retry_ms`.
+        """
+        earlier_ms = self._services.options.snapshot_retry_ms * 9 // 10 if urgent else 0
+        if self.pending or self._services.clock.now_ms() < self._not_before_ms - earlier_ms:
             return
         self._wanted = True
         self._services.writing.acquire(self._begin)
