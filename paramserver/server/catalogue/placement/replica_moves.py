@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
@@ -150,7 +151,8 @@ class Mover:
                 except Exception as error:  # A bug must not end this task or make it spin.
                     log.exception("%s failed", _named(key))
                     trouble = type(error).__name__
-                if trouble != self._troubles.get(key):
+                # A replica that is catching up reports other numbers at every attempt.
+                if re.sub(r"\d+", "", trouble) != re.sub(r"\d+", "", self._troubles.get(key, "")):
                     log.info("%s: %s", _named(key), trouble)
                 self._troubles[key] = trouble
                 await asyncio.sleep(BACK_OFF_MS[min(failures, len(BACK_OFF_MS) - 1)] / 1000)
