@@ -27,7 +27,7 @@ EPILOG = (
     "  paramserver chaos report raft/chaos.json paxos/chaos.json --html both.html\n"
 )
 FLAGS = (
-    Flag("RESULT", "the JSON file of each run", flags.text_value, required=True, repeats=True),
+    Flag("RESULT", "the JSON file of each run", flags.path, required=True, repeats=True),
     Flag("--html", "the HTML file to write", flags.path, metavar="FILE", required=True),
 )
 

@@ -114,7 +114,7 @@ class _Loop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         super().__init__(BatchingSelector())
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         try:
             return super().run_in_executor(executor, func, *args)
         except RuntimeError:  # Python stops all thread pools before it exits, but a last push may still need a thread.

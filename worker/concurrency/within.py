@@ -15,6 +15,7 @@ async def within(budget: Budget, work: Coroutine[Any, Any, T], why: Callable[[],
     """Return the result of `work`. If `budget` expires first, raise DeadlineExceeded with `why()` as the cause."""
     loop, blocks = asyncio.get_running_loop(), set[Hashable]()
     TRANSFERRED.set(blocks)
+    timer: asyncio.TimerHandle | None
 
     def look() -> None:
         nonlocal timer

@@ -6,7 +6,7 @@ and receive them without another copy.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter, eq, is_
 from typing import Any
@@ -64,7 +64,7 @@ class Tensors(dict[str, Array]):
 def shows_flat(tensors: Tensors, layout: Layout, names: Sequence[str] | None = None) -> bool:
     """Return whether `tensors` consists of exactly the views of its flat buffer that `layout` has for `names`."""
     specs, views = getattr(tensors, "_origin", None) or (None, {})
-    wanted = views if names is None else names
+    wanted: Collection[str] = views if names is None else names
     return (
         specs == layout.spec.tensors
         and len(tensors) == len(wanted)
