@@ -80,6 +80,7 @@ nav:
           - benchmarks/faults.md
           - benchmarks/tables.md
           - benchmarks/push-pull.md
+          - benchmarks/real-size.md
           - benchmarks/deployed.md
           - benchmarks/network.md
   - Keep your DDP job:

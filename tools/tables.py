@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks import export, gallery, report
+from benchmarks import export, gallery, real_size, report
 from benchmarks.common.results import stored
 from benchmarks.deployed import long_job
 from benchmarks.deployed import report as deployed
@@ -36,6 +36,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "headline": headline,
     "failover": faults.failover,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
+    "real-size": lambda: real_size.table(stored("real_size")),
     "deployed": lambda: deployed.table(stored("deployed")),
     "long-job": lambda: long_job.table(stored("long_job")),
     "dlrm-prefetch": lambda: dlrm.steps_table(stored("dlrm-prefetch")),
