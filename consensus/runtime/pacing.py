@@ -156,8 +156,8 @@ class Pacing:
         led.positions = {one: (at, at - status.unapplied[one]) for one, at in led.core.positions().items()}
 
         def lacking_bytes(stored: int, applied: int) -> int:
-            # A peer with a long backlog to apply soon stops storing, so the excess of that backlog counts as lacking.
-            return max(above(stored), above(applied) - self._options.applying_bytes_max // 2)
+            # A peer cannot lead before it has applied its log, so the excess of a long backlog counts as lacking.
+            return max(above(stored), above(applied) - self._options.applying_bytes_max // 2 // len(self._led))
 
         if not led.commits or (commit > led.commits[-1][1] and now_ms - led.commits[-1][0] >= HISTORY_MS):
             led.commits.append((now_ms, commit))

@@ -90,7 +90,7 @@ class Alarms:
             if peer.left_behind and peer.connected:  # The verdict and the alerts report a disconnected node.
                 found[f"the alarm that node {peer.node} was left behind has ended"] = (
                     f"node {peer.node} was left behind and lags by {peer.lag_seconds:.0f} s: training no longer waits "
-                    "for it; check its disk and network, or raise --slowdown-max"
+                    "for it; unless it is just starting, check its disk and network, or raise --slowdown-max"
                 )
         return found
 
