@@ -1,4 +1,7 @@
-"""`backup rescue` turns the data directories of killed servers into the backup that a running cluster would give."""
+"""`backup rescue` turns the data directories of killed servers into the backup that a running cluster would give.
+
+It leaves them unchanged (W10 rescue-only-reads).
+"""
 
 import random
 import shutil

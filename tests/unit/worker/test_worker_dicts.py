@@ -1,4 +1,4 @@
-"""The dictionaries that the client returns behave like plain dictionaries with the same entries."""
+"""The dictionaries that the client returns behave like plain dictionaries with the same entries (S23 shown-is-sent)."""
 
 import copy
 import pickle
