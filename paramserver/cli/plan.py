@@ -105,13 +105,15 @@ def run(values: flags.Values, problems: list[str]) -> int:
     else:
         print(f"servers  {found.servers}")
         print(f"groups   {found.groups} (pass --groups {found.groups} when you create the cluster)")
-        print(f"memory   {size(found.memory_bytes)} per server ({size(found.recovery_memory_bytes)} for a recovery)")
+        recovery = size(found.recovery_memory_bytes)
+        print(f"memory   {size(found.memory_bytes)} per server (including {recovery} for a recovery)")
         print(f"disk     {size(found.disk_bytes)} per server (at least {size(found.disk_bytes_min)})")
         per_step, per_day = size(found.written_bytes_per_step), size(found.written_bytes_per_day)
         print(f"writes   {per_step} per step and server; up to {per_day} per day at {values['disk_mb_per_s']:g} MB/s")
         print(f"streams  up to {found.streams:,} per server")
         print(
-            f"step     {size(found.step_bytes)} in at least {found.step_seconds:.3g} s, limited by {found.limited_by}"
+            f"step     {size(found.step_bytes)} of traffic in at least {found.step_seconds:.3g} s, "
+            f"limited by {found.limited_by}"
         )
     if found.memory_bytes > memory:
         cause = f"{found.servers} servers need {size(found.memory_bytes)} each, but --memory-gb is {memory / 1e9:g}"
