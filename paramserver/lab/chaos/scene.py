@@ -251,7 +251,8 @@ class Scene:
                 ):
                     if wrong:
                         return f"group {group} on node {one.node}: {said}"
-                if state.applied_index + BEHIND_MAX < needed[group]:
+                # A few entries of a large model can be many steps, so only the slack in time applies to it.
+                if state.applied_index + (0 if self.extra_s else BEHIND_MAX) < needed[group]:
                     return f"group {group} on node {one.node} is at {state.applied_index} of {there.commit_index}"
         return ""
 
