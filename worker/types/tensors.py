@@ -63,8 +63,7 @@ class Tensors(dict[str, Array]):
 
 def shows_flat(tensors: Tensors, layout: Layout, names: Sequence[str] | None = None) -> bool:
     """Return whether `tensors` consists of exactly the views of its flat buffer that `layout` has for `names`."""
-    views: Mapping[str, Array]
-    specs, views = getattr(tensors, "_origin", None) or (None, {})
+    specs, views = getattr(tensors, "_origin", None) or (None, dict[str, Array]())
     wanted: Collection[str] = views if names is None else names
     return (
         specs == layout.spec.tensors
