@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 42532d4828dd65370e540025301355c025602cde0c9ae229993106a3f52c96c4
+# chart: 202e43bcec8b0f9f1af45271786db1058ba0839e5d23a68a57562d5c561c5fe5
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
