@@ -158,6 +158,11 @@ def client_of(
     return Client(addresses, name=name or default_name(), timeout=timeout, policy=policy, zone=zone, network=network)
 
 
+def budget_of(client: Client, timeout: float | None, what: str) -> Budget:
+    """Return the time limit for a wait of a framework adapter. Without `timeout`, the client's default applies."""
+    return client._calls.budget(timeout, what)
+
+
 class Client(ClientLocks, ModelAdmin):
     """A connection to a cluster, as returned by `connect`. Use it as a context manager.
 

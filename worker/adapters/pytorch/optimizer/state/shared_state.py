@@ -25,7 +25,7 @@ from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker.adapters.pytorch.common.connection import once_free
 from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, difference, restored
 from paramserver.worker.api import plain_data
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client import Client, budget_of
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.model_shares import Shares
 from paramserver.worker.checkpoint.shared_state import KEY
@@ -218,7 +218,7 @@ class SharedState:
         Ranks whose states differ in size create different stores. Without the check, they would wait for each other
         until the timeout.
         """
-        budget = self._client._calls.budget(self._timeout, "storing the ranks' shared state")
+        budget = budget_of(self._client, self._timeout, "storing the ranks' shared state")
         while True:
             try:
                 with self.explaining():

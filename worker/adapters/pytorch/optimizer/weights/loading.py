@@ -22,7 +22,7 @@ from paramserver.common.checksum import digest
 from paramserver.model.spec import Mode
 from paramserver.wire.records import Record
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client import Client, budget_of
 from paramserver.worker.api.model import Model, steps_of
 from paramserver.worker.api.model_gather import gather_once
 from paramserver.worker.checkpoint.contents import STEP_MAX, Checkpoint, initial_scalars
@@ -87,7 +87,7 @@ def replace_once(client: Client, model: Model, load: Callable[[], Description], 
     loader = min(held, default=model.rank) if model.spec.mode is Mode.ELASTIC else 0
     if described.model == current.model and model.rank == loader:
         described = load()
-    budget = client._calls.budget(timeout, "loading weights")
+    budget = budget_of(client, timeout, "loading weights")
     while described.model == current.model:
         if budget.expired:
             raise different(
