@@ -96,6 +96,8 @@ def build(directory: Path = DIRECTORY, *, force: bool = False) -> Path | None:
 
 
 def main(*, force: bool = False) -> int:
+    if force or not (DIRECTORY / binary_name()).exists():
+        print("compiling the C extension ...", flush=True)
     return 0 if build(force=force) else 1
 
 
