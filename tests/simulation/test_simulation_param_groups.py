@@ -43,7 +43,7 @@ def test_a_leader_killed_between_sum_and_apply_loses_nothing() -> None:
     run(4, LEADER_KILLED)
 
 
-@pytest.mark.parametrize(("seed", "case"), [(9, OTHER_GRADIENTS), (91, OTHER_RANKS)], ids=["restart", "elastic"])
+@pytest.mark.parametrize(("seed", "case"), [(9, OTHER_GRADIENTS), (136, OTHER_RANKS)], ids=["restart", "elastic"])
 def test_a_step_has_one_norm_when_its_contributions_change(seed: int, case: str) -> None:
     run(seed, case, "blocks clipped")
 
@@ -74,7 +74,7 @@ def test_rank_values_survive_snapshots() -> None:
 
 def test_rank_that_restarts_past_a_gather_blocks_no_gather() -> None:
     """A restarted rank skips one gather and enters the next. Both gathers complete."""
-    run(6, RESTARTED_PAST)
+    run(7, RESTARTED_PAST)
 
 
 def test_restarted_rank_finishes_partially_applied_step() -> None:

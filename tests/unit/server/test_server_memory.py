@@ -71,11 +71,13 @@ def test_documented_default_overhead_matches_the_formula() -> None:
 
 def test_snapshot_threshold_grows_with_the_state_size() -> None:
     """A snapshot is due when the log is eight times the state's size, clamped to 8 to 512 MiB. A larger state allows
-    a log of its own size.
+    a log of three times its size, unless the operator has asked for a short log.
     """
     due = CONFIG.runtime_options().snapshot_due_bytes
     assert due(0) == 8 * MIB
     assert due(10 * MIB) == 80 * MIB
     assert due(100 * MIB) == 512 * MIB
-    assert due(10_000 * MIB) == 10_000 * MIB
+    assert due(10_000 * MIB) == 30_000 * MIB
+    short = NodeConfig(node=1, snapshot_log_bytes_max=64 * MIB).runtime_options()
+    assert short.snapshot_due_bytes(10_000 * MIB) == 10_000 * MIB
     assert replace(CONFIG, snapshot_log_bytes_max=20 * MIB).runtime_options().snapshot_due_bytes(10 * MIB) == 20 * MIB

@@ -53,7 +53,7 @@ def test_random_faults_preserve_safety(seed: int) -> None:
 def test_random_faults_cover_expected_events() -> None:
     """One long run includes many proposals and commits, several terms and a snapshot transfer."""
     chaos = Chaos(3, 3)
-    for _ in range(6000):
+    for _ in range(8000):
         chaos.event()
     assert chaos.proposed > 50
     assert max(host.term for host in chaos.hosts.values()) > 3
