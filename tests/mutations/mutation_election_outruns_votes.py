@@ -1,8 +1,8 @@
-"""The election timer runs while a vote is being written."""
+"""An election does not wait for its votes to be written."""
 
 import pytest
 
-from paramserver.consensus.core.replica.election import Election
+from paramserver.consensus.core.replica import election
 
 NAME = "election_outruns_votes"
 HAZARD = "58: each election ends before its votes are stored"
@@ -12,4 +12,5 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Election, "_awaits_disk", lambda self: False)
+    monkeypatch.setattr(election.Election, "_awaits_disk", lambda self: False)
+    monkeypatch.setattr(election, "BACK_OFF_MAX", 0)
