@@ -18,6 +18,7 @@ from paramserver.server.config import NodeConfig
 SCALE = 128
 MB = (1 << 20) // SCALE
 BLOCK = bytes(2 * MB)
+DELETE = b"delete"
 WINDOW_BLOCKS = 16
 SECOND = 1000 * MS
 
@@ -36,6 +37,8 @@ class Weights:
 
     def apply(self, entry):
         self.updates += 1
+        if entry.payload == DELETE:
+            self.size = 0
 
     def snapshot(self):
         return iter([self.updates.to_bytes(8, "little"), *[bytes(MB)] * (self.size // MB)])
@@ -138,6 +141,12 @@ class Job:
         """Move all leadership away from the node."""
         self._avoided = (node,)
         self.until(lambda: all(self.cluster.leader_of(group) not in (None, node) for group in self.groups), 30)
+
+    def delete_model(self):
+        self._propose = lambda group, node: None
+        for group in self.groups:
+            leader = self.nodes[self.cluster.leader_of(group)].handles[group]
+            leader.propose(DELETE, crc32c(DELETE), lambda _: None, urgent=True)
 
     def lag_steps(self):
         running = [node for node in self.nodes.values() if node.machines]

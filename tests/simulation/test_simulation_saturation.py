@@ -149,3 +149,13 @@ def test_training_continues_in_the_space_that_other_files_have_left():
     for node in job.nodes.values():
         node.filesystem.volume_bytes = node.filesystem.used_bytes()
     job.steps(30, within_s=15)
+
+
+def test_deleting_the_model_frees_volumes_that_other_files_filled_during_a_step():
+    job = Job(volume_mb=2000)
+    job.steps(2, within_s=10)
+    for node in job.nodes.values():
+        node.filesystem.volume_bytes = node.filesystem.used_bytes()
+    job.until(lambda: job.rejected_as_full > 1000, within_s=10)
+    job.delete_model()
+    job.until(lambda: not any(node._runtime._writer.full() for node in job.nodes.values()), within_s=5)
