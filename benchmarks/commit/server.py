@@ -164,7 +164,7 @@ class CommitService:
 
     def _propose(self, data: bytes, put: Callable[[int, int], None]) -> None:
         handle = self._group()
-        with self._runtime.input():
+        with self._runtime.event_scope():
             for number, payload, crc in wire.decode_commands(data):
                 handle.propose(payload, crc, partial(_respond, put, number))
 

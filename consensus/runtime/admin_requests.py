@@ -11,7 +11,7 @@ Invariants:
 * If the `GroupListener` is told that a transfer has started, it is also told when the transfer ends. This includes
   transfers that the core starts on its own.
 
-All methods run on the event loop thread, inside `NodeRuntime.input`, while the replica is running.
+All methods run on the event loop thread, inside `NodeRuntime.event_scope`, while the replica is running.
 """
 
 from __future__ import annotations

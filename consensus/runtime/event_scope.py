@@ -1,9 +1,9 @@
 """Provide the context managers that wrap the handling of each event, such as a message, tick or proposal.
 
-Handling an event only updates state in memory. When the scope exits, it calls `carry_out`, which performs the resulting
+Handling an event only updates state in memory. On exit, the scope calls `process_ready`, which performs the resulting
 writes and sends together. Scopes can be nested.
 
-* Only the outermost scope calls `carry_out`, and only if its body did not raise.
+* Only the outermost scope calls `process_ready`, and only if its body did not raise.
 * An exception that reaches the outermost scope is passed to `fatal` before it propagates to the caller.
 
 These are classes because `contextlib.contextmanager` is slower, and a scope is entered for every event.
@@ -21,11 +21,11 @@ Fatal = Callable[[BaseException], None]
 class EventScope:
     """A reusable, reentrant context manager. Entering it returns the result of `running()`."""
 
-    __slots__ = ("_carry_out", "_depth", "_running", "fatal")
+    __slots__ = ("_depth", "_process_ready", "_running", "fatal")
 
-    def __init__(self, *, running: Callable[[], bool], carry_out: Callable[[], None], fatal: Fatal | None) -> None:
+    def __init__(self, *, running: Callable[[], bool], process_ready: Callable[[], None], fatal: Fatal | None) -> None:
         self._running = running
-        self._carry_out = carry_out
+        self._process_ready = process_ready
         self.fatal = fatal
         self._depth = 0
 
@@ -40,7 +40,7 @@ class EventScope:
             if self._depth > 1:
                 return
             if error is None:
-                self._carry_out()
+                self._process_ready()
             elif isinstance(error, Exception) and self.fatal is not None:
                 self.fatal(error)
         except Exception as raised:

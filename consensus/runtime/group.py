@@ -20,7 +20,7 @@ Invariants:
 * Every proposal gets exactly one outcome.
 * Each batch of committed entries is one job on the apply thread.
 * A replica that cannot run reports the reason in `problem`, and the node's other groups keep running.
-* The core is changed only on the event loop thread, inside `NodeRuntime.input`. That scope calls `carry_out` on exit.
+* The core is changed only on the event loop, inside `NodeRuntime.event_scope`, which ends in `process_ready`.
 """
 
 from __future__ import annotations
@@ -114,8 +114,8 @@ class GroupHandle:
         self._locations = ReplicaLocations(nodes, configuration)
         self.problem = problem
         """The reason why this replica cannot run, or an empty string."""
-        part = ReplicaEventScope(services.input(), mark=mark, stopped=lambda: self._stopped)
-        self._services = replace(services, input=lambda: part)
+        part = ReplicaEventScope(services.event_scope(), mark=mark, stopped=lambda: self._stopped)
+        self._services = replace(services, event_scope=lambda: part)
         self._members = Members(configuration, self._locations, on_configuration)
         self._listener = listener
         self._mark = mark
@@ -175,7 +175,7 @@ class GroupHandle:
 
         An `urgent` command does not wait for lagging followers. If it is small, it is accepted even on a full disk.
         """
-        with self._services.input() as running:
+        with self._services.event_scope() as running:
             core = self._core
             if core is None or not running:
                 done(Refused(0, 0))
@@ -191,7 +191,7 @@ class GroupHandle:
 
     def want_snapshot(self) -> None:
         """Write a snapshot as soon as possible, even if the log is short."""
-        with self._services.input() as running:
+        with self._services.event_scope() as running:
             if running and self._snapshots is not None:
                 self._snapshots.want()
 
@@ -213,7 +213,7 @@ class GroupHandle:
         * `Refused`, with a reason. If `busy` is set, the same change may succeed later.
         * `Unknown`, if this replica lost leadership in the meantime.
         """
-        with self._services.input() as running:
+        with self._services.event_scope() as running:
             core = self._core
             if core is None or not running:
                 done(Refused(0, 0, reason=self.problem or "this replica is not running"))
@@ -226,7 +226,7 @@ class GroupHandle:
         `done` is called exactly once. It receives `ReadIndex` on success, or `Refused` if no leader can confirm the
         read.
         """
-        with self._services.input() as running:
+        with self._services.event_scope() as running:
             core = self._core
             if core is None or not running:
                 done(Refused(0, 0, reason=self.problem or "this replica is not running"))
@@ -245,7 +245,7 @@ class GroupHandle:
 
         `done` is called exactly once within `catch_up_ms` + `transfer_ms`, with either `Transferred` or `Refused`.
         """
-        with self._services.input() as running:
+        with self._services.event_scope() as running:
             core = self._core
             if core is None or not running:
                 done(Refused(0, 0, reason=self.problem or "this replica is not running"))
@@ -305,7 +305,7 @@ class GroupHandle:
 
         Reports can be sent only between a leader and its followers. The receiver drops a report from a different term.
         """
-        with self._services.input() as running:
+        with self._services.event_scope() as running:
             core = self._core
             if core is not None and running:
                 self._notes.send_report(core, replica, content)
@@ -317,7 +317,7 @@ class GroupHandle:
         this replica's snapshot, its state would match and so would appear to confirm this replica's state. With the log
         kept, the follower can compute its state independently instead.
         """
-        with self._services.input() as running:
+        with self._services.event_scope() as running:
             if running and self._snapshots is not None:
                 self._snapshots.hold(held=held)
 
@@ -327,7 +327,7 @@ class GroupHandle:
         Until `GroupListener.restored` is called, the replica does not lead or serve. It still votes and appends
         entries.
         """
-        with self._services.input() as running:
+        with self._services.event_scope() as running:
             if self._snapshots is not None and running and not self.distrusted:
                 self._snapshots.distrust(reason)
                 self.admission.forget(self._leads_term)
@@ -364,7 +364,7 @@ class GroupHandle:
     # --- starting and stopping --------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Restore the newest snapshot and then start the replica. Call this inside `NodeRuntime.input`."""
+        """Restore the newest snapshot and then start the replica. Call this inside `NodeRuntime.event_scope`."""
         if not self.problem:
             self._startup.begin()
 
@@ -503,7 +503,7 @@ class GroupHandle:
 
     # --- performing the core's work ---------------------------------------------------------------------------------
 
-    def carry_out(self) -> None:
+    def process_ready(self) -> None:
         """Perform all the work that the core has ready."""
         core, snapshots = self._core, self._snapshots
         if core is None or snapshots is None:
@@ -602,7 +602,7 @@ class GroupHandle:
             snapshots.install()
 
         def durable() -> None:
-            with self._services.input() as running:
+            with self._services.event_scope() as running:
                 if running:
                     core.persisted(ready.persist_number)
                     if ready.install is not None:

@@ -3,7 +3,7 @@
 Invariants:
 
 * Each callback runs once, on the event loop thread, in the order of posting.
-* The callbacks that are pending when the loop wakes run inside one `NodeRuntime.input` scope, so the messages and log
+* The callbacks that are pending when the loop wakes run inside one `NodeRuntime.event_scope`, so the messages and log
   writes that they cause are batched.
 * Callbacks posted in the meantime run in the next iteration of the loop, so that other tasks are not starved.
 * A callback posted with `wake=False` runs by the next tick at the latest.
@@ -26,13 +26,13 @@ class PostLetter(Protocol):
 
 
 class Mailbox:
-    """A queue of callbacks that any thread may post to. Set `together` to `NodeRuntime.input` once the node exists."""
+    """A queue of callbacks for any thread to post to. The server sets `batch_scope` to `NodeRuntime.event_scope`."""
 
     def __init__(self, wake: Post) -> None:
         self._wake = wake
         self._letters: deque[Callable[[], None]] = deque()
         self._woken = False
-        self.together: Callable[[], AbstractContextManager[Any]] = nullcontext
+        self.batch_scope: Callable[[], AbstractContextManager[Any]] = nullcontext
 
     def post(self, letter: Callable[[], None], *, wake: bool = True) -> None:
         """Queue a callback. Raises `RuntimeError` if the event loop is closed.
@@ -61,7 +61,7 @@ class Mailbox:
     def _read(self) -> None:
         self._woken = False
         try:
-            with self.together():
+            with self.batch_scope():
                 for _ in range(len(self._letters)):
                     self._letters.popleft()()
         finally:

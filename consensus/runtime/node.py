@@ -1,12 +1,12 @@
 """Run all consensus groups of a node, routing their messages and driving their timers.
 
-Every event, such as a message, tick, completed disk write or proposal, is handled inside the `input` scope. When the
+Every event, such as a message, tick, completed disk write or proposal, is handled inside the `event_scope`. When the
 outermost scope exits, the node performs the resulting work of all groups. It sends the outgoing messages in one call
 per destination node and channel.
 
 Invariants:
 
-* Every callback runs inside an `input` scope. An exception there is a bug, and is passed to `fatal`.
+* Every callback runs inside an `event_scope`. An exception there is a bug, and is passed to `fatal`.
 * After a pause of the process, waiting messages are handled before the lost time is counted. At most one election
   timeout of that time is counted (C1 timing).
 
@@ -82,7 +82,7 @@ class NodeRuntime:
     ) -> None:
         """Create the runtime. Raises `ValueError` if the options are invalid.
 
-        `fatal` receives any exception raised inside `input`, such as a broken invariant or a bug in a listener, before
+        `fatal` receives any exception inside `event_scope`, such as a broken invariant or a bug in a listener, before
         the exception propagates. It should exit the process, because event loops swallow exceptions from callbacks.
         """
         options = options or RuntimeOptions()
@@ -121,7 +121,7 @@ class NodeRuntime:
         )
         self._dirty: dict[GroupId, GroupHandle] = {}
         self._outbox: dict[tuple[NodeId, Channel], list[Envelope]] = {}
-        self._scope = EventScope(running=lambda: self._running, carry_out=self._carry_out, fatal=fatal)
+        self._scope = EventScope(running=lambda: self._running, process_ready=self._process_ready, fatal=fatal)
         self._running = False
         self._stopped = False
         self._ticked_ms = clock.now_ms()
@@ -137,7 +137,7 @@ class NodeRuntime:
             store=snapshots,
             threads=threads,
             send=self._queue,
-            input=self.input,
+            event_scope=self.event_scope,
             dropped=self.dropped,
             log_busy=lambda: self._writer.busy,
             writing=writing,
@@ -237,7 +237,7 @@ class NodeRuntime:
         self._groups[group] = self._awake[group] = handle
         handle.storage(stalled=self._writer.unfit)
         if self._running:
-            with self.input():
+            with self.event_scope():
                 handle.start()
         return handle
 
@@ -278,7 +278,7 @@ class NodeRuntime:
 
         `done` is called exactly once. If the request is rejected, `done` is called before this returns.
         """
-        with self.input() as running:
+        with self.event_scope() as running:
             problem = self._problem_of(group, replica, configuration, {})
             if not problem and group in self._recovered:
                 problem = "the log holds a replica of this group; add it, or delete it first"
@@ -297,7 +297,7 @@ class NodeRuntime:
             self._creating[group] = (replica, done)
 
             def durable() -> None:
-                with self.input() as running:
+                with self.event_scope() as running:
                     if not running:
                         return  # `stop` has already called `done`.
                     del self._creating[group]
@@ -320,7 +320,7 @@ class NodeRuntime:
         The tombstone is written even if the replica is not on this node. A different replica of the same group is not
         affected. Repeating the call is safe. `done` is called exactly once.
         """
-        with self.input() as running:
+        with self.event_scope() as running:
             if not running:
                 done(Refused(0, 0, reason="this node is not running"))
             elif (group, replica) in self._deleting:
@@ -386,7 +386,7 @@ class NodeRuntime:
                 waiting(ReplicaDeleted(group, replica))
 
         def durable() -> None:
-            with self.input() as running:
+            with self.event_scope() as running:
                 if running and thread:
                     # Jobs run in order, so this empty job completes after all the replica's earlier jobs.
                     run(thread, lambda: None, remove_files)
@@ -421,7 +421,7 @@ class NodeRuntime:
 
         If the data directory is new, call this only after all members of the cluster have stored the directory's UUID.
         """
-        with self.input():
+        with self.event_scope():
             self._running = True
             self._ticked_ms = self._clock.now_ms()
             for handle in self._groups.values():
@@ -435,7 +435,7 @@ class NodeRuntime:
         """
         if self._stopped:
             return
-        with self.input():
+        with self.event_scope():
             for handle in list(self._groups.values()):
                 handle.stop()
             self._running = False
@@ -450,7 +450,7 @@ class NodeRuntime:
 
     # --- inputs -----------------------------------------------------------------------------------------------------
 
-    def input(self) -> EventScope:
+    def event_scope(self) -> EventScope:
         """Return the context manager that must wrap the handling of every external event.
 
         Scopes may be nested, and the resulting work is performed when the outermost scope exits. Wrap several proposals
@@ -460,7 +460,7 @@ class NodeRuntime:
         return self._scope
 
     def received(self, node: NodeId, envelopes: Sequence[Envelope]) -> None:
-        with self.input() as running:
+        with self.event_scope() as running:
             if not running:
                 self.dropped["not_running"] += len(envelopes)
                 return
@@ -487,14 +487,14 @@ class NodeRuntime:
         """
         for row in message.rows:
             self._group_received(node, row)
-        self._carry_out_groups()
+        self._process_ready_groups()
         if isinstance(message, NodeHeartbeat):
             self.heartbeats.handle_heartbeat(node, message)
         else:
             self.heartbeats.handle_answer(node, message)
 
     def connection(self, node: NodeId, *, closed: bool) -> None:
-        with self.input() as running:
+        with self.event_scope() as running:
             if not running:
                 return
             for handle in self._groups.values():
@@ -504,7 +504,7 @@ class NodeRuntime:
         """Advance the timers. Call this about every `tick_ms`."""
         now_ms = self._clock.now_ms()
         elapsed_ms, self._ticked_ms = now_ms - self._ticked_ms, now_ms
-        with self.input() as running:
+        with self.event_scope() as running:
             if running:
                 self._pass(elapsed_ms, now_ms)
 
@@ -547,8 +547,8 @@ class NodeRuntime:
     def _queue(self, node: NodeId, channel: Channel, envelope: Envelope) -> None:
         self._outbox.setdefault((node, channel), []).append(envelope)
 
-    def _carry_out(self) -> None:
-        self._carry_out_groups()
+    def _process_ready(self) -> None:
+        self._process_ready_groups()
         while True:
             for node in self.heartbeats.due():
                 self._outbox.setdefault((node, Channel.CONTROL), [])
@@ -560,13 +560,13 @@ class NodeRuntime:
             self.heartbeats.sent()
             if not self._dirty:
                 return
-            self._carry_out_groups()
+            self._process_ready_groups()
 
-    def _carry_out_groups(self) -> None:
+    def _process_ready_groups(self) -> None:
         while self._dirty:
             group = next(iter(self._dirty))
             handle = self._dirty.pop(group)
-            handle.carry_out()
+            handle.process_ready()
             self._follow_sleep(group, handle)
 
     # --- quiescent (sleeping) groups --------------------------------------------------------------------------------

@@ -73,7 +73,7 @@ class Admission:
         """Append the oldest delayed command. Return False if there is none, or if the core cannot take it now."""
         if not self.delayed:
             return False
-        with self._services.input():
+        with self._services.event_scope():
             try:
                 self._append(core, *self.delayed[0])
             except (NotLeader, Busy):

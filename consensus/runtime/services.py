@@ -64,7 +64,7 @@ class Slots:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Services:
-    """The resources of a node. `send` only queues a message, which is sent when the outermost `input` scope exits."""
+    """The resources of a node. `send` only queues a message, which is sent when the outermost `event_scope` exits."""
 
     node: NodeId
     incarnation: int
@@ -76,8 +76,8 @@ class Services:
     store: SnapshotStore
     threads: WorkerThreads
     send: Callable[[NodeId, Channel, Envelope], None]
-    input: Callable[[], AbstractContextManager[bool]]
-    """See `NodeRuntime.input`. Entering the scope returns False if the node has stopped."""
+    event_scope: Callable[[], AbstractContextManager[bool]]
+    """See `NodeRuntime.event_scope`. Entering the scope returns False if the node has stopped."""
     dropped: Counter[str]
     """The number of dropped messages and operations, by reason."""
     writing: Slots
@@ -89,13 +89,13 @@ class Services:
     """The nodes that should not lead a group if another voter can. `NodeRuntime.avoid` updates this set in place."""
 
     def run(self, thread: str, work: Callable[[], T], done: Callable[[T], None]) -> None:
-        """Run `work` on a worker thread, and pass its result to `done` inside an `input` scope.
+        """Run `work` on a worker thread, and pass its result to `done` inside an `event_scope`.
 
         `done` is not called if the node has stopped in the meantime.
         """
 
         def finished(result: T) -> None:
-            with self.input() as running:
+            with self.event_scope() as running:
                 if running:
                     done(result)
 

@@ -122,7 +122,7 @@ class ReplicaStartup:
         _log.error("group %d will be resynchronized from its leader: %s", self._group, left.damage)
 
         def durable() -> None:
-            with self._services.input() as running:
+            with self._services.event_scope() as running:
                 if running:
                     self._recovered = left
                     self._run(None)

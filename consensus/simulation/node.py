@@ -282,7 +282,7 @@ class SimulatedNode:
             random=self._raft_random,
             options=context.runtime_options,
         )
-        writer.together = runtime.input
+        writer.batch_scope = runtime.event_scope
         self._runtime = runtime
         self.damaged = recovery.damage
         self.handles, self.machines = {}, {}

@@ -122,7 +122,7 @@ class SimulatedLogWriter:
         self._releases: list[tuple[GroupId, int]] = []
         self._busy = False
         self._last_work = 0
-        self.together: Callable[[], AbstractContextManager[Any]] = nullcontext
+        self.batch_scope: Callable[[], AbstractContextManager[Any]] = nullcontext
         """The context in which all callbacks of one flush run, as in `paramserver.consensus.runtime.mailbox`."""
 
     def submit(self, append: GroupAppend, done: Callable[[], None]) -> None:
@@ -220,7 +220,7 @@ class SimulatedLogWriter:
             self._synced(append)
 
         def report() -> None:
-            with self.together():
+            with self.batch_scope():
                 for _, done in batch:
                     done()
 

@@ -169,7 +169,7 @@ class Node:
             options=options,
             fatal=end_process,
         )
-        mailbox.together = self._runtime.input
+        mailbox.batch_scope = self._runtime.event_scope
         self._ticker = Ticker(self._runtime, tick_ms=options.tick_ms, read_rest=mailbox.read_rest)
         limits = config.limits()
         limits = replace(limits, connections_max=file_limit.for_clients(limits.connections_max))

@@ -368,7 +368,7 @@ class Script:
             core, busy = machine.core, True
             while core is not None and busy:
                 while (ready := core.ready()) is not None:
-                    self._carry_out(machine, core, ready)
+                    self._process_ready(machine, core, ready)
                 busy = bool(machine.writing) and not machine.holds
                 while machine.writing and not machine.holds:
                     ready = machine.writing.pop(0)
@@ -377,7 +377,7 @@ class Script:
                     if ready.install is not None:
                         core.installed(ready.install)
 
-    def _carry_out(self, machine: Machine, core: RaftCore, ready: Ready) -> None:
+    def _process_ready(self, machine: Machine, core: RaftCore, ready: Ready) -> None:
         if ready.persist_number:
             machine.writing.append(ready)
         for message in filter(None, map(machine.disk.whole, ready.messages)):

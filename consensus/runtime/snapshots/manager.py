@@ -12,7 +12,7 @@ Invariants:
   available.
 * A distrusted state is never sent to a peer.
 
-All methods run on the event loop thread, inside `NodeRuntime.input`.
+All methods run on the event loop thread, inside `NodeRuntime.event_scope`.
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ class SnapshotManager:
         status, newest = self._core.status(), self.newest
         if self._installing or self.distrusted or not self.writer.releases_log or status.applied_index < index:
             return
-        with self._services.input():
+        with self._services.event_scope():
             if newest is None or newest.index < index:
                 self.writer.want(urgent=urgent)
             elif urgent or (self._needed_from() or index + 1) > index:

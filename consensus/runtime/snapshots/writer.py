@@ -310,7 +310,7 @@ class SnapshotWriter:
         """
 
         def recorded() -> None:
-            with self._services.input() as running:
+            with self._services.event_scope() as running:
                 if running:
                     self._recorded(meta, done)
 

@@ -284,7 +284,7 @@ class Wal:
         except StorageFull:
             return
         self._rewrite()
-        self._cover()
+        self._write_durability_marker()
         self._pool.rest()
 
     def close(self) -> None:
@@ -293,7 +293,7 @@ class Wal:
         After a failure, this only closes the files.
         """
         if not self._failed:
-            self._cover()
+            self._write_durability_marker()
             self._failed = "closed"
         if self._active is not None:
             self._active.prepared.file.close()
@@ -559,7 +559,7 @@ class Wal:
         """
         self._io("syncing the log", self._usable().prepared.file.datasync)
 
-    def _cover(self) -> None:
+    def _write_durability_marker(self) -> None:
         """Write an empty batch, which records that the last non-empty batch is durable.
 
         Suppose that recovery later finds an invalid byte in the non-empty batch. The empty batch lets it report

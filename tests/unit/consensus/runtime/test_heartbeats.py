@@ -188,7 +188,7 @@ def test_hash_mismatch_wakes_leader_of_active_follower() -> None:
     wait_for_quiescence(cluster)
     follower = cluster.followers()[0]
     before = follower.handle.leader()
-    with follower.runtime.input():
+    with follower.runtime.event_scope():
         follower.handle.wake()
     cluster.run(350)
     assert follower.handle.leader() == before
@@ -205,7 +205,7 @@ def test_followers_wake_after_woken_leaders_heartbeats_are_lost() -> None:
     leader = cluster.leader()
     for node in cluster.followers():
         cluster.network.cut(leader.runtime.node, node.runtime.node)
-    with leader.runtime.input():
+    with leader.runtime.event_scope():
         leader.handle.wake()
     cluster.network.heal()
     cluster.run(200)

@@ -27,8 +27,8 @@ def test_three_nodes_elect_replicate_and_apply_everywhere() -> None:
 def test_a_calm_group_is_not_asked_for_work_after_every_tick(monkeypatch) -> None:
     cluster = Cluster()
     kind, asked = type(cluster.leader().handle), []
-    carry_out = kind.carry_out
-    monkeypatch.setattr(kind, "carry_out", lambda handle: (asked.append(handle), carry_out(handle)))
+    process_ready = kind.process_ready
+    monkeypatch.setattr(kind, "process_ready", lambda handle: (asked.append(handle), process_ready(handle)))
     cluster.run(1000)
     assert 0 < max(map(asked.count, cluster.handles())) < 100
 
@@ -123,7 +123,7 @@ def test_burst_of_tiny_commands_is_replicated() -> None:
     """All nodes apply 10,000 empty commands that were proposed in one batch."""
     cluster = Cluster()
     leader = cluster.leader()
-    with leader.runtime.input():
+    with leader.runtime.event_scope():
         for _ in range(10_000):
             cluster.propose(b"", at=leader)
     cluster.run(100)
@@ -169,7 +169,7 @@ def test_committed_entries_are_applied_in_one_job() -> None:
     leader = cluster.leader()
     cluster.quiet()
     leader.threads.held.add("apply")
-    with leader.runtime.input():
+    with leader.runtime.event_scope():
         for number in range(50):
             cluster.propose(b"%d" % number, at=leader)
     cluster.quiet()
@@ -185,7 +185,7 @@ def test_batched_proposals_cause_one_send_per_peer() -> None:
     leader = cluster.leader()
     sent = []
     leader.runtime._transport.send = lambda node, channel, envelopes: sent.append((node, channel, len(envelopes)))
-    with leader.runtime.input():
+    with leader.runtime.event_scope():
         for _ in range(10):
             cluster.propose(b"x", at=leader)
     others = [node for node in cluster.members if node != leader.runtime.node]
@@ -374,7 +374,7 @@ def test_listener_exception_is_fatal() -> None:
     cluster = Cluster(nodes=1)
     node = cluster.nodes[1]
     seen: list[BaseException] = []
-    node.runtime.input().fatal = seen.append
+    node.runtime.event_scope().fatal = seen.append
 
     def broken(term: int) -> None:
         raise KeyError("a bug")

@@ -117,7 +117,7 @@ def test_entries_compacted_during_read_are_replaced_by_snapshot() -> None:
     assert core is not None
     meta = leader.handle._snapshots.newest  # type: ignore[union-attr]
     assert meta is not None
-    with leader.runtime.input():
+    with leader.runtime.event_scope():
         core.compact(meta, keep_from=meta.index + 1)
         leader.writer.release(1, meta.index + 1)
     leader.threads.held.clear()
@@ -214,7 +214,7 @@ class MockNode:
     def run(self, thread: str, work: Callable[[], Any], done: Callable[[Any], None]) -> None:
         self.threads.run(thread, work, done)
 
-    def input(self) -> AbstractContextManager[bool]:
+    def event_scope(self) -> AbstractContextManager[bool]:
         return nullcontext(True)
 
 

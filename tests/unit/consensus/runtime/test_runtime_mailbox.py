@@ -21,7 +21,7 @@ class Host:
         self.wakeups: list[Callable[[], None]] = []
         self.events: list[str] = []
         self.mailbox = Mailbox(self.wakeups.append)
-        self.mailbox.together = self.batch
+        self.mailbox.batch_scope = self.batch
 
     @contextmanager
     def batch(self) -> Iterator[bool]:

@@ -371,7 +371,7 @@ def test_rebuild_retries_when_core_rejects_snapshot() -> None:
     assert status is not None
     meta = SnapshotMeta(status.last_index + 5, status.term, cluster.configuration, "of-a-leader-of-the-past")
     late = SnapshotOffer(sender=status.leader, to=node.handle.replica, term=status.term - 1, incarnation=1, meta=meta)
-    with node.runtime.input():
+    with node.runtime.event_scope():
         rebuilding.arrived(late)
     assert not rebuilding.has_arrived
     cluster.until(lambda: is_repaired(cluster), ms=5000)

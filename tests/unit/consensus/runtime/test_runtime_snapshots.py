@@ -46,7 +46,7 @@ def test_shrinking_state_triggers_new_snapshot(while_written: bool) -> None:
     cluster.commit(*numbered(100))
     if while_written:
         node.threads.held.add("files")
-    with node.runtime.input():
+    with node.runtime.event_scope():
         node.handle._snapshots.want()
     cluster.run(50)
     cluster.commit(b"delete")

@@ -57,7 +57,7 @@ def single_node(options: RuntimeOptions = PIECES) -> tuple[Cluster, Node]:
 def start_blocked_snapshot(cluster: Cluster, node: Node) -> None:
     """Start a snapshot with the files thread blocked, so that nothing is written yet."""
     node.threads.held.add("files")
-    with node.runtime.input():
+    with node.runtime.event_scope():
         node.handle._snapshots.want()
     cluster.quiet()
 
@@ -239,7 +239,7 @@ def test_corrupt_manifest_found_during_cleanup_triggers_new_snapshot() -> None:
     (name,) = cluster.disks[1].listdir("snapshots/group-1")
     path = f"snapshots/group-1/{name}"
     cluster.disks[1].flip_bit(path, len(cluster.disks[1].read(path)) - 20)
-    with node.runtime.input():
+    with node.runtime.event_scope():
         node.handle._snapshots._tidy()
     cluster.run(50)
     assert node.runtime.dropped["snapshot_unreadable"] == 1
