@@ -33,20 +33,25 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "paramserver with three blocks in three groups": {"block_bytes": 640 << 10},
 }
 _TORCH, _SHARD = "paramserver.worker.adapters.pytorch", "paramserver.server.shard"
-_WAL, _SEND = "paramserver.consensus.storage.wal.wal:Wal", "paramserver.server.rpc.lanes:PushLane._sent"
+_WAL, _SEND = "paramserver.consensus.storage.wal.wal:Wal", "paramserver.server.rpc.lane_server:PushLane._sent"
 EVENTS = (
     ("worker", "main", "Forward and backward pass are done", "torch:Tensor.backward"),
     ("worker", "main", "Gradient is checked and copied", f"{_TORCH}.optimizer.server_update:ServerUpdate._submit"),
-    ("worker", "lane writer", "Gradient is sent", "paramserver.worker.transport.lanes:LanePushStream._one_sent"),
-    ("leader", "lane reader", "Last gradient is received", "paramserver.server.rpc.lanes:PushLane._received"),
-    ("leader", "sum", "Sum and norm are computed", f"{_SHARD}.open_sum:OpenSum.take"),
-    ("leader", "event loop", "Entry is proposed", f"{_SHARD}.leader:ShardLeader.propose"),
+    (
+        "worker",
+        "lane writer",
+        "Gradient is sent",
+        "paramserver.worker.transport.lane_push_client:LanePushStream._one_sent",
+    ),
+    ("leader", "lane reader", "Last gradient is received", "paramserver.server.rpc.lane_server:PushLane._received"),
+    ("leader", "sum", "Sum and norm are computed", f"{_SHARD}.leader.open_sum:OpenSum.take"),
+    ("leader", "event loop", "Entry is proposed", f"{_SHARD}.leader.leader:ShardLeader.propose"),
     ("leader", "log", "Entry is written", f"{_WAL}.write"),
     ("leader", "log", "Log is synced", f"{_WAL}.sync"),
     ("follower", "reader", "Entry is received", "paramserver.consensus.transport.sockets.threads:FrameReader._deliver"),
     ("follower", "log", "Entry is written", f"{_WAL}.write"),
     ("follower", "log", "Log is synced", f"{_WAL}.sync"),
-    ("leader", "apply", "Entry is committed and applied", f"{_SHARD}.machine:ShardMachine._update"),
+    ("leader", "apply", "Entry is committed and applied", f"{_SHARD}.machine.machine:ShardMachine._update"),
     ("leader", "lane writer", "Weights are sent to both workers", _SEND),
     ("worker", "event loop", "Weights are received and verified", "paramserver.worker.push.engine:Engine._finish"),
     ("worker", "main", "Weights are in the module", f"{_TORCH}.optimizer.weights.transfer:WeightTransfer.copy_step"),

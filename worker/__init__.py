@@ -11,8 +11,8 @@ The packages are, in reading order:
 - `concurrency/` runs the client's event loop on a background thread.
 - `adapters/` integrates PyTorch, JAX and other frameworks.
 
-`GroupStep._frame` in `push/group_step.py` encodes a gradient to bytes. `Lane.send` in `paramserver/net/lanes.py` writes
-those bytes to the socket. `push/__init__.py` lists the calls that lead to both functions.
+`GroupStep._frame` in `push/group_step.py` encodes a gradient to bytes. `LaneThreads.send` in
+`paramserver/net/lane_threads.py` writes those bytes to the socket. `push/__init__.py` lists the calls in between.
 """
 
 import os

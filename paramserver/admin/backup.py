@@ -48,8 +48,8 @@ from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec, NonFinite
 from paramserver.numerics.tables.keys import HASHES_END
 from paramserver.numerics.types import FLOAT
-from paramserver.server.shard.tables.store.arrays import fingerprint_of
-from paramserver.server.shard.tables.store.state import PartCounters, digest_of
+from paramserver.server.shard.machine.tables.store.arrays import fingerprint_of
+from paramserver.server.shard.machine.tables.store.state import PartCounters, digest_of
 from paramserver.wire.block_runs import blocks_in
 from paramserver.worker.api.client import Client
 from paramserver.worker.checkpoint import files

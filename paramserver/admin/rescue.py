@@ -35,11 +35,11 @@ from paramserver.numerics.optimizers import Replace
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import ModelRecord
-from paramserver.server.shard.commands import ApplyStaged, EditRows, UpdateBlock
-from paramserver.server.shard.errors import MalformedCommand
-from paramserver.server.shard.kinds import decode
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.rank_values import PutState
+from paramserver.server.shard.machine.commands import ApplyStaged, EditRows, UpdateBlock
+from paramserver.server.shard.machine.errors import MalformedCommand
+from paramserver.server.shard.machine.kinds import decode
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.rank_values import PutState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import build
 from paramserver.wire.records import Record

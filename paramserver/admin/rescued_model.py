@@ -16,9 +16,9 @@ from paramserver.numerics.optimizers import Replace
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.catalogue.state import ModelRecord
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.rank_values import RECORDS_KEPT
-from paramserver.server.shard.tables.shard import TableShard
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.rank_values import RECORDS_KEPT
+from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.wire.block_runs import runs_of
 from paramserver.wire.records import RUN_KEY
 from paramserver.worker.checkpoint.contents import Checkpoint, PartialStep, initial_scalars
@@ -36,7 +36,9 @@ class RescuedModel:
         self._shards = shards = sorted(found.values(), key=lambda one: one.info.create.part)
         self._parts = [one for one in shards if isinstance(one, TableShard)]
         self._blocks = {
-            block: (one.published[at], one.private[at]) for one in shards for at, block in enumerate(one.info.numbers)
+            block: (one.block_versions[at], one.private[at])
+            for one in shards
+            for at, block in enumerate(one.info.numbers)
         }
         if not shards or len(self._blocks) < self._layout.blocks or len(self._parts) < shards[0].info.create.parts:
             groups = ", ".join(str(group) for group in model.groups if group not in found)
@@ -56,7 +58,7 @@ class RescuedModel:
         """Return whether exactly this step can be saved. A dense block also keeps its previous weights."""
         return self._spec.mode.asynchronous or (
             all(block.at(step) for block, _ in self._blocks.values())
-            and all(one.published[-1].version == step for one in self._parts)
+            and all(one.block_versions[-1].version == step for one in self._parts)
             and all(own[0].step <= step or len(own) < RECORDS_KEPT for _, own in self._tracked)
         )
 
@@ -81,7 +83,7 @@ class RescuedModel:
                 flat[layout.block_slice(number)] = values
         ahead = runs_of(number for number, (block, _) in sorted(self._blocks.items()) if block.version > step)
         unfinished = ahead and exact and not isinstance(spec.optimizer, Replace)
-        ticks = clocks.lowest(block.clocks for one in self._shards for block in one.published)
+        ticks = clocks.lowest(block.clocks for one in self._shards for block in one.block_versions)
         steps = ticks or (records_step,) * spec.ranks
         records = (values.newest(one.key, one.rank, steps[one.rank]) for values, (one, *_) in self._tracked)
         rates = max((one.info.steps for one in self._shards), key=lambda one: one.rate_number).rates
@@ -99,7 +101,7 @@ class RescuedModel:
                 asyncio.run(spooled(table, self._pages(at), scratch, lambda _: None, weights_only=False))
                 for at, table in enumerate(spec.tables)
             ),
-            part_clocks=() if exact else tuple(one.published[-1].clocks for one in self._parts),
+            part_clocks=() if exact else tuple(one.block_versions[-1].clocks for one in self._parts),
         )
 
     async def _pages(self, table: int) -> AsyncIterator[Page]:

@@ -34,7 +34,7 @@ from paramserver.server.rpc.data import DataService
 from paramserver.server.rpc.execute import Executor, InternalService
 from paramserver.server.rpc.freshness import Freshness
 from paramserver.server.rpc.groups import Groups, propose
-from paramserver.server.rpc.lanes import LaneListener
+from paramserver.server.rpc.lane_server import LaneListener
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.locks import LocksService
 from paramserver.server.rpc.node_client import WAITING, GrpcNodeClient
@@ -46,12 +46,12 @@ from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.rpc.watch import LeadershipBoard, LeadershipListener, WatchService
 from paramserver.server.security.clock import ClusterClock
-from paramserver.server.shard.leader import ShardLeader
-from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.leader.leader import ShardLeader
+from paramserver.server.shard.leader.step_metrics import StepObserver
+from paramserver.server.shard.leader.window import SumWindow
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.state import Shard
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.server.shard.spectator import StepObserver
-from paramserver.server.shard.state import Shard
-from paramserver.server.shard.window import SumWindow
 from paramserver.v1 import paramserver_pb2 as pb
 
 
@@ -261,7 +261,7 @@ class Assembly:
             options=self._options.leader,
             lacking=self._network.nodes_without,
             sum_window=self.sum_window,
-            spectator=self._observers.steps,
+            step_metrics=self._observers.steps,
             address_of=lambda member: self._address_of(group, member),
             on_alarm=self._observers.on_alarm,
             on_leading=lambda term: self._observers.on_leading(group, term),

@@ -28,7 +28,7 @@ from paramserver.numerics.tables.optimizers import RowOptimizer, ftrl, rowwise_a
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.features import ELASTIC, GROUPS, REVISED_TABLES, ROUNDS, SUMS, TABLES
-from paramserver.server.shard.tables.store.row_store import RowStore
+from paramserver.server.shard.machine.tables.store.row_store import RowStore
 
 _EXPECTED = {
     SUMS: "b57621db716ba195e39e699a3d23002f",

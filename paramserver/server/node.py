@@ -64,15 +64,15 @@ from paramserver.server.rpc.admin import ServerInfo, StatusSources
 from paramserver.server.rpc.admission import Admission
 from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.connections import Connection
-from paramserver.server.rpc.lanes import LaneListener
+from paramserver.server.rpc.lane_server import LaneListener
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.security import expiry
 from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.proposer import SUM_THREAD
-from paramserver.server.shard.tables.alarms import full_tables
+from paramserver.server.shard.leader.proposer import SUM_THREAD
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.tables.alarms import full_tables
 from paramserver.server.start_errors import CannotStart, cannot_bind
 
 log = logging.getLogger("paramserver")

@@ -20,7 +20,7 @@ from paramserver.server.rpc import pull as pull_module
 from paramserver.server.rpc.calls import UNARY_BYTES_MAX
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.pull import PullService
-from paramserver.server.shard.reads import BlockRead
+from paramserver.server.shard.reads.blocks import BlockRead
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 from tests.process.raw_client import BLOCK_ELEMENTS, Client, detail, spec

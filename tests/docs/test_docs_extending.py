@@ -14,7 +14,7 @@ from paramserver.numerics.optimizers import OPTIMIZERS
 from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.server.catalogue import commands as catalogue_commands
 from paramserver.server.features import KNOWN_TO_ALL
-from paramserver.server.shard import commands as shard_commands
+from paramserver.server.shard.machine import commands as shard_commands
 from paramserver.v1 import paramserver_pb2 as pb
 
 ROOT = Path(__file__).parents[2]

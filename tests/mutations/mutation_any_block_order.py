@@ -2,12 +2,12 @@
 
 import pytest
 
-from paramserver.server.shard.aggregation import GradientAggregator
+from paramserver.server.shard.leader.aggregation import GradientAggregator
 
 NAME = "any_block_order"
 HAZARD = "36: each rank sends blocks in its own order into a bounded window"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_leader.py::test_out_of_order_blocks_are_rejected_to_prevent_deadlock",
+    "tests/unit/server/shard/leader/test_shard_leader.py::test_out_of_order_blocks_are_rejected_to_prevent_deadlock",
 ]
 
 

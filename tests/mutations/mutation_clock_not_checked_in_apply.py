@@ -2,12 +2,12 @@
 
 import pytest
 
-from paramserver.server.shard.machine import ShardMachine, StepOrder
+from paramserver.server.shard.machine.machine import ShardMachine, StepOrder
 
 NAME = "clock_not_checked_in_apply"
 HAZARD = "39: an asynchronous push is deduplicated in the leader only (Y1)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_async.py::test_a_push_that_is_in_the_log_twice_counts_once",
+    "tests/unit/server/shard/leader/test_shard_async.py::test_a_push_that_is_in_the_log_twice_counts_once",
 ]
 
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.shard import snapshots
-from paramserver.server.shard.state import Shard
+from paramserver.server.shard.machine import snapshots
+from paramserver.server.shard.machine.state import Shard
 
 NAME = "clocks_not_in_snapshot"
 HAZARD = "39: the clocks of asynchronous pushes are missing from snapshots (Y1)"
@@ -20,7 +20,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def without_clocks(reader: Any, shard: Shard, index: int) -> None:
         load(reader, shard, index)
-        block = shard.published[index]
-        shard.published[index] = replace(block, clocks=(0,) * len(block.clocks))
+        block = shard.block_versions[index]
+        shard.block_versions[index] = replace(block, clocks=(0,) * len(block.clocks))
 
     monkeypatch.setattr(snapshots, "_load_block", without_clocks)

@@ -2,12 +2,12 @@
 
 import pytest
 
-from paramserver.server.shard.machine import ShardMachine, StepOrder
+from paramserver.server.shard.machine.machine import ShardMachine, StepOrder
 
 NAME = "duplicate_not_checked_in_apply"
 HAZARD = "34: only the leader detects duplicates, and the state machine does not"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_machine.py::test_update_logged_twice_is_applied_once",
+    "tests/unit/server/shard/machine/test_shard_machine.py::test_update_logged_twice_is_applied_once",
 ]
 
 

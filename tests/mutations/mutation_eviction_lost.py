@@ -2,8 +2,8 @@
 
 import pytest
 
-from paramserver.server.shard.tables.store.row_store import RowStore
-from paramserver.server.shard.tables.store.state import Undo
+from paramserver.server.shard.machine.tables.store.row_store import RowStore
+from paramserver.server.shard.machine.tables.store.state import Undo
 
 NAME = "eviction_lost"
 HAZARD = "41: an expired table row is still served"

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from paramserver.server.rpc.rank_values import RankValuesService
-from paramserver.server.shard.rank_values import AddGathered, RankValues
+from paramserver.server.shard.machine.rank_values import AddGathered, RankValues
 from paramserver.wire.messages import read
 
 NAME = "gather_changes_when_repeated"

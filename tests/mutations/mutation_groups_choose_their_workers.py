@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.server.shard.commands import SetView
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import StatusResult
+from paramserver.server.shard.machine.commands import SetView
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import StatusResult
 
 NAME = "groups_choose_their_workers"
 HAZARD = "38: data groups disagree on the set of workers"

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.server.shard.aggregation import GradientAggregator
-from paramserver.server.shard.streams import RankStream
+from paramserver.server.shard.leader.aggregation import GradientAggregator
+from paramserver.server.shard.leader.streams import RankStream
 from paramserver.wire.frames import PushFrame
 
 NAME = "held_sum_applied_early"
@@ -16,9 +16,9 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    take = GradientAggregator._take
+    take = GradientAggregator._add_to_sum
 
     def without_hold(self: GradientAggregator, stream: RankStream, frame: PushFrame, index: int, wants: bool) -> None:
         take(self, stream, replace(frame, hold=False), index, wants)
 
-    monkeypatch.setattr(GradientAggregator, "_take", without_hold)
+    monkeypatch.setattr(GradientAggregator, "_add_to_sum", without_hold)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import RejectReason
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import RejectReason
 
 NAME = "hold_is_advice"
 HAZARD = "34: only the leader enforces a hold on updates, and the state machine does not (S9, S11)"

@@ -2,12 +2,12 @@
 
 import pytest
 
-from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.machine.machine import ShardMachine
 
 NAME = "initial_values_after_open"
 HAZARD = "41: a restarted worker resets the model"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_machine.py::test_initial_values_are_rejected_after_open",
+    "tests/unit/server/shard/machine/test_shard_machine.py::test_initial_values_are_rejected_after_open",
 ]
 
 

@@ -5,16 +5,16 @@ The mutation combines both bugs, because random runs detect neither bug alone.
 
 import pytest
 
-from paramserver.server.shard import aggregation
-from paramserver.server.shard.leader import ShardLeader
+from paramserver.server.shard.leader import aggregation
+from paramserver.server.shard.leader.leader import ShardLeader
 
 NAME = "judge_before_no_op"
 HAZARD = "35: a new leader rejects valid pushes because it has not applied its log yet"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_leader.py::test_new_leader_holds_pushes_until_its_no_op_is_applied",
+    "tests/unit/server/shard/leader/test_shard_leader.py::test_new_leader_holds_pushes_until_its_no_op_is_applied",
 ]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ShardLeader, "_may_judge", lambda self: True)
-    monkeypatch.setattr(aggregation, "OF_OLD_STATE", frozenset())
+    monkeypatch.setattr(ShardLeader, "_has_applied_no_op", lambda self: True)
+    monkeypatch.setattr(aggregation, "NEEDS_CONFIRMED_LEADER", frozenset())

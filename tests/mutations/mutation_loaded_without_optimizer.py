@@ -3,12 +3,12 @@
 import pytest
 
 from paramserver.numerics.types import Flat
-from paramserver.server.shard.state import Shard
+from paramserver.server.shard.machine.state import Shard
 
 NAME = "loaded_without_optimizer"
 HAZARD = "37: a loaded model has the checkpoint's weights but the initial optimizer state (M1)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_loading.py::test_training_from_a_checkpoint_is_bit_identical",
+    "tests/unit/server/shard/machine/test_shard_loading.py::test_training_from_a_checkpoint_is_bit_identical",
     "tests/simulation/test_simulation_checkpoints.py::test_each_generation_resumes_exactly_from_its_checkpoint",
 ]
 

@@ -6,7 +6,7 @@ import pytest
 
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.types import Flat
-from paramserver.server.shard.tables.shard import TableShard
+from paramserver.server.shard.machine.tables.shard import TableShard
 
 NAME = "lookup_sees_half_a_step"
 HAZARD = "37: a lookup has some rows before a step and some after it (T3)"

@@ -2,13 +2,13 @@
 
 import pytest
 
-from paramserver.server.shard.digests import DigestVerdict
-from paramserver.server.shard.divergence import DivergenceMonitor
+from paramserver.server.shard.integrity.digests import DigestVerdict
+from paramserver.server.shard.integrity.divergence import DivergenceMonitor
 
 NAME = "odd_digest_only_alarms"
 HAZARD = "23: memory corruption is detected but not repaired"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_divergence.py::test_divergent_follower_rejects_reads_until_it_is_rebuilt",
+    "tests/unit/server/shard/integrity/test_shard_divergence.py::test_divergent_follower_rejects_reads_until_it_is_rebuilt",
     "tests/simulation/test_simulation_diverging.py::test_corrupt_follower_is_rebuilt_and_weights_are_bit_identical",
 ]
 

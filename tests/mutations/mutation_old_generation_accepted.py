@@ -2,13 +2,13 @@
 
 import pytest
 
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import RejectReason
-from paramserver.server.shard.state import Shard
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import RejectReason
+from paramserver.server.shard.machine.state import Shard
 
 NAME = "old_generation_accepted"
 HAZARD = "41: a recreated model accepts delayed pushes for the old model"
-CAUGHT_BY = ["tests/unit/server/shard/test_shard_machine.py::test_mismatched_update_is_rejected_without_effect"]
+CAUGHT_BY = ["tests/unit/server/shard/machine/test_shard_machine.py::test_mismatched_update_is_rejected_without_effect"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from paramserver.server.shard.commands import UpdateBlock
-from paramserver.server.shard.state import BlockVersion
-from paramserver.server.shard.tables.commands import UpdateRows
-from paramserver.server.shard.tables.shard import TableShard
+from paramserver.server.shard.machine.commands import UpdateBlock
+from paramserver.server.shard.machine.state import BlockVersion
+from paramserver.server.shard.machine.tables.commands import UpdateRows
+from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.wire.table_frames import joined, unpack
 
 NAME = "piece_applied_twice"

@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.server.shard import snapshots
-from paramserver.server.shard.step_state import StepState
+from paramserver.server.shard.machine import snapshots
+from paramserver.server.shard.machine.step_state import StepState
 from paramserver.v1 import paramserver_pb2 as pb
 
 NAME = "pin_not_in_snapshot"
 HAZARD = "9: a snapshot omits the pin (R4)"
-CAUGHT_BY = ["tests/unit/server/shard/test_shard_pins.py::test_snapshot_preserves_the_pin"]
+CAUGHT_BY = ["tests/unit/server/shard/machine/test_shard_pins.py::test_snapshot_preserves_the_pin"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,12 +2,12 @@
 
 import pytest
 
-from paramserver.server.shard.state import Shard
+from paramserver.server.shard.machine.state import Shard
 
 NAME = "pinned_slots_in_place"
 HAZARD = "37: a pinned version has the optimizer state of a later version (R4)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_pins.py::test_pin_keeps_weights_and_optimizer_state",
+    "tests/unit/server/shard/machine/test_shard_pins.py::test_pin_keeps_weights_and_optimizer_state",
 ]
 
 

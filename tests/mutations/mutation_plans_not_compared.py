@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.server.shard.aggregation import GradientAggregator
-from paramserver.server.shard.streams import RankStream
+from paramserver.server.shard.leader.aggregation import GradientAggregator
+from paramserver.server.shard.leader.streams import RankStream
 from paramserver.wire.frames import PushFrame
 
 NAME = "plans_not_compared"
@@ -16,10 +16,10 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    judge = GradientAggregator._judge
+    admit = GradientAggregator._admit_frame
 
     def first_plan(self: GradientAggregator, stream: RankStream, frame: PushFrame) -> bool:
-        round_ = self._rounds[self._checked(frame)]
-        return judge(self, stream, frame if round_ is None else replace(frame, plan=round_.plan))
+        block_sum = self._block_sums[self._validate(frame)]
+        return admit(self, stream, frame if block_sum is None else replace(frame, plan=block_sum.plan))
 
-    monkeypatch.setattr(GradientAggregator, "_judge", first_plan)
+    monkeypatch.setattr(GradientAggregator, "_admit_frame", first_plan)

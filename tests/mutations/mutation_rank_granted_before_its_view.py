@@ -2,14 +2,14 @@
 
 import pytest
 
-from paramserver.server.shard.commands import Small
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import StatusResult
+from paramserver.server.shard.machine.commands import Small
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import StatusResult
 
 NAME = "rank_granted_before_its_view"
 HAZARD = "35: a rank is granted before the data groups have applied its view (S9)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_machine.py::test_repeated_command_gets_its_result_without_a_log_entry",
+    "tests/unit/server/shard/machine/test_shard_machine.py::test_repeated_command_gets_its_result_without_a_log_entry",
 ]
 
 

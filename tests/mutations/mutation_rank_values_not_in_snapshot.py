@@ -2,8 +2,8 @@
 
 import pytest
 
-from paramserver.server.shard import snapshots
-from paramserver.server.shard.rank_values import NO_VALUES
+from paramserver.server.shard.machine import snapshots
+from paramserver.server.shard.machine.rank_values import NO_VALUES
 
 NAME = "rank_values_not_in_snapshot"
 HAZARD = "37: a snapshot has the weights but not the values of the ranks (S17, S18)"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.shard.step_state import StepState
+from paramserver.server.shard.machine.step_state import StepState
 
 NAME = "rate_changes_when_told"
 HAZARD = "37: blocks switch to a new learning rate at different steps (S11)"

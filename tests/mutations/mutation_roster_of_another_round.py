@@ -2,12 +2,12 @@
 
 import pytest
 
-from paramserver.server.shard.state import ShardInfo
+from paramserver.server.shard.machine.state import ShardInfo
 
 NAME = "roster_of_another_round"
 HAZARD = "38: a round is applied before the metadata group has decided its members (E2)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_rounds.py::test_roster_is_valid_for_one_round_only",
+    "tests/unit/server/shard/leader/test_shard_rounds.py::test_roster_is_valid_for_one_round_only",
 ]
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.shard.tables.store.row_store import PartView
+from paramserver.server.shard.machine.tables.store.row_store import PartView
 
 NAME = "snapshot_mixes_two_steps"
 HAZARD = "37: a snapshot has some rows of one step and some of a later one (T2)"

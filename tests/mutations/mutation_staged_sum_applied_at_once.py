@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.machine.machine import ShardMachine
 
 NAME = "staged_sum_applied_at_once"
 HAZARD = "34: a staged sum is applied before its release (S19)"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.shard.staging import ReleasedSums
+from paramserver.server.shard.leader.staging import ReleasedSums
 
 NAME = "staged_sum_applied_before_it_is_logged"
 HAZARD = "34: a release carries the norm of one sum but applies a different sum (S19)"

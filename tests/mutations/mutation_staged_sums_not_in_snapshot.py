@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.shard import snapshots
+from paramserver.server.shard.machine import snapshots
 
 NAME = "staged_sums_not_in_snapshot"
 HAZARD = "35: a replica that is restored between the two commits of a step misses the step (S19)"

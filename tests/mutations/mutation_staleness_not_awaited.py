@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.shard.async_pushes import AsyncPushes
+from paramserver.server.shard.leader.async_pushes import AsyncPushes
 
 NAME = "staleness_not_awaited"
 HAZARD = "39: SSP returns weights that are too stale (Y3)"

@@ -4,28 +4,28 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.server.shard.aggregation import GradientAggregator
-from paramserver.server.shard.machine import ShardMachine, StepOrder
-from paramserver.server.shard.streams import RankStream
+from paramserver.server.shard.leader.aggregation import GradientAggregator
+from paramserver.server.shard.leader.streams import RankStream
+from paramserver.server.shard.machine.machine import ShardMachine, StepOrder
 from paramserver.wire.frames import PushFrame
 
 NAME = "steps_not_told_apart"
 HAZARD = "31: a retry after a timeout applies twice"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_leader.py::test_step_is_applied_once_across_a_leader_change",
-    "tests/unit/server/shard/test_shard_machine.py::test_update_logged_twice_is_applied_once",
+    "tests/unit/server/shard/leader/test_shard_leader.py::test_step_is_applied_once_across_a_leader_change",
+    "tests/unit/server/shard/machine/test_shard_machine.py::test_update_logged_twice_is_applied_once",
 ]
 
-judge = GradientAggregator._judge
+admit = GradientAggregator._admit_frame
 
 
 def as_the_next(self: GradientAggregator, stream: RankStream, frame: PushFrame) -> bool:
     index = self.info.index_of(frame.block)
     if index is not None and frame.step < self._versions[index]:
         frame = replace(frame, step=self._versions[index])
-    return judge(self, stream, frame)
+    return admit(self, stream, frame)
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(GradientAggregator, "_judge", as_the_next)
+    monkeypatch.setattr(GradientAggregator, "_admit_frame", as_the_next)
     monkeypatch.setattr(ShardMachine, "_step_order", lambda self, version, step: StepOrder.TAKE)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.shard.rank_values import RankValues
+from paramserver.server.shard.machine.rank_values import RankValues
 
 NAME = "tracked_state_one_step_off"
 HAZARD = "37: the weights and the tracked state come from different steps (S17)"

@@ -4,12 +4,12 @@ import pytest
 
 from paramserver.numerics.codecs import Values
 from paramserver.numerics.sum_tree import weighted
-from paramserver.server.shard import open_sum
+from paramserver.server.shard.leader import open_sum
 
 NAME = "weight_counted_twice"
 HAZARD = "38: a round's mean does not use the member weights that the metadata group decided (E5)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_rounds.py::test_round_applies_the_weighted_mean",
+    "tests/unit/server/shard/leader/test_shard_rounds.py::test_round_applies_the_weighted_mean",
     "tests/simulation/test_simulation_rounds.py::test_rounds_continue_as_members_join_and_leave",
 ]
 

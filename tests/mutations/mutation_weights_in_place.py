@@ -3,12 +3,12 @@
 import pytest
 
 from paramserver.numerics.types import Flat
-from paramserver.server.shard.state import BlockVersion, Shard
+from paramserver.server.shard.machine.state import BlockVersion, Shard
 
 NAME = "weights_in_place"
 HAZARD = "37: weights are overwritten in place"
 CAUGHT_BY = [
-    "tests/unit/server/shard/test_shard_machine.py::test_update_preserves_the_previous_version",
+    "tests/unit/server/shard/machine/test_shard_machine.py::test_update_preserves_the_previous_version",
 ]
 
 

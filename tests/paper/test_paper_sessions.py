@@ -18,8 +18,8 @@ from paramserver.server.catalogue import commands, sessions
 from paramserver.server.catalogue.commands import ClaimRank, ClientCommand, CommandEnvelope, CreateModel, OpenSession
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.sessions import ANSWERS_MAX, CommandResult
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import Duplicate, Updated
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import Duplicate, Updated
 from tests.unit.consensus.core.harness import AppendRequest, Cluster, Host
 from tests.unit.server.catalogue.machine_helpers import GROUPS, Driver, secret, spec
 from tests.unit.server.shard.kit import as_entry, model_spec, opening_commands, update_command
@@ -223,8 +223,8 @@ def test_6_3_step_logged_twice_updates_the_weights_once(retries: int) -> None:
     for machine in group.machines():
         assert isinstance(machine, ShardMachine)
         (shard,) = machine.shards.values()
-        assert shard.published[0].weights is not None
-        published.append((shard.published[0].version, shard.published[0].weights.tobytes()))
+        assert shard.block_versions[0].weights is not None
+        published.append((shard.block_versions[0].version, shard.block_versions[0].weights.tobytes()))
     assert [version for version, _ in published] == [1, 1]
     assert len(set(published)) == 1
     for responses in group.responses.values():

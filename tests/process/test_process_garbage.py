@@ -15,10 +15,10 @@ from tests.process.small import SMALL
 
 SERVER = """
 import gc, runpy, signal, sys
-from paramserver.server.rpc.lane_threads import LaneThreadPool, _Shared
+from paramserver.server.rpc.lane_pool import LaneThreadPool, _Shared
 from paramserver.server.rpc.outbox import StreamOutbox
-from paramserver.server.rpc.pull_lanes import ServedPullLane
-from paramserver.server.shard.state import Shard
+from paramserver.server.rpc.lane_pull_server import ServedPullLane
+from paramserver.server.shard.machine.state import Shard
 
 LARGE = Shard, StreamOutbox, ServedPullLane, _Shared
 

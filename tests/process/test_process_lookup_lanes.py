@@ -5,7 +5,7 @@ import pytest
 
 import paramserver
 from paramserver.lab.cluster import Cluster, wait_for
-from paramserver.worker.tables import lanes
+from paramserver.worker.tables import lane_lookups
 from tests.process.tables_helpers import opened, table
 
 FEW_KEYS, MANY_KEYS = np.arange(10), np.arange(40_000)
@@ -14,9 +14,9 @@ FEW_KEYS, MANY_KEYS = np.arange(10), np.arange(40_000)
 @pytest.mark.parametrize("first_keys", [FEW_KEYS, MANY_KEYS], ids=["event loop", "threads"])
 def test_lane_serves_every_size_whichever_lookup_opened_it(first_keys, monkeypatch):
     """The first lookup's size decides how the server serves the lane. Both ways return the same rows as a gRPC call."""
-    monkeypatch.setattr(lanes, "SILENCE_S", 60)
-    grpc_reads, real_read = [], lanes.LaneRowReader.read
-    monkeypatch.setattr(lanes.LaneRowReader, "read", lambda *args: grpc_reads.append(1) or real_read(*args))
+    monkeypatch.setattr(lane_lookups, "SILENCE_S", 60)
+    grpc_reads, real_read = [], lane_lookups.LaneRowReader.read
+    monkeypatch.setattr(lane_lookups.LaneRowReader, "read", lambda *args: grpc_reads.append(1) or real_read(*args))
     with Cluster(1) as cluster, paramserver.connect(cluster.endpoints, timeout=100) as client:
         ids = opened(client, "lanes", tables={"ids": table(dim=32)}, ranks=1).tables["ids"]
 

@@ -11,7 +11,7 @@ from paramserver.errors import FailedPrecondition
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.numerics.tables.spec import Member
 from paramserver.processes.child import Child
-from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.worker.checkpoint import files
 from paramserver.worker.tables.names import shared_name
 from tests.compat.archives import unpack

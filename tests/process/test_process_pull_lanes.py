@@ -18,7 +18,7 @@ from paramserver.net.lanes import Lane, LaneBroken, LaneOffer
 from paramserver.server.catalogue.leader import HOLD_MS
 from paramserver.worker.publish.held import VersionCache
 from paramserver.worker.pull import blocks
-from paramserver.worker.transport.pull_lanes import PullLane
+from paramserver.worker.transport.lane_pull_client import PullLane
 from tests.process.small import SMALL
 
 ELEMENTS = 5_000_000
@@ -34,7 +34,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture(autouse=True)
 def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Extend the timeouts so that a brief server stall does not close a lane."""
-    monkeypatch.setattr("paramserver.worker.transport.lanes.CONNECT_S", 30.0)
+    monkeypatch.setattr("paramserver.worker.transport.lane_push_client.CONNECT_S", 30.0)
     monkeypatch.setattr("paramserver.worker.pull.puller.SILENCE_S", 30.0)
 
 

@@ -28,7 +28,7 @@ from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_
 from paramserver.model.spec import Mode, NonFinite
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import ModelRecord
-from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, RankTaken
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import packed

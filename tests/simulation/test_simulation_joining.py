@@ -9,8 +9,8 @@ import pytest
 
 from paramserver.common.errors import Reason
 from paramserver.lab.simulation.campaign import COUNTING, ELASTIC, RECIPE, SYSTEM, TABLES, run_one
-from paramserver.server.shard.aggregation import GradientAggregator
-from paramserver.server.shard.streams import StreamState
+from paramserver.server.shard.leader.aggregation import GradientAggregator
+from paramserver.server.shard.leader.streams import StreamState
 from paramserver.worker.push.engine import Engine
 
 RUNS = [
@@ -34,7 +34,7 @@ def watch(monkeypatch):
         for stream in streams:
             if view.lease_epochs[stream.rank] == stream.hello.lease_epoch:
                 counts["ended" if stream.state is StreamState.ENDED else "rewound" if stream.rewinding else "kept"] += 1
-        counts["sums carried over"] += sum(round_.carried for round_ in self._rounds if round_ is not None)
+        counts["sums carried over"] += sum(block_sum.carried for block_sum in self._block_sums if block_sum is not None)
 
     async def resolving(self, hello, rejection):
         if rejection.reason is Reason.VIEW_CHANGED:

@@ -6,10 +6,10 @@ A model is split into fixed-size blocks, which are spread over several Raft grou
 2. `Engine.begin` (`engine.py`) creates one `GroupStep` per Raft group.
 3. `GroupStep._frame` (`group_step.py`) encodes one block. This is where the gradient becomes bytes.
 4. `GroupPusher._write` (`stream.py`) sends each frame on the stream to the group's leader.
-5. `LanePushStream.send` (`transport/lanes.py`) passes the frame to a TCP data connection (a lane), or else to gRPC.
+5. `LanePushStream.send` (`transport/lane_push_client.py`) passes the frame to a data connection (lane), or to gRPC.
 
-A data connection has its own writer thread, on which `Lane.send` (`paramserver/net/lanes.py`) writes the frame to the
-socket with `sendmsg`. Responses return through `GroupPusher._read` and `GroupStep.handle_answer`.
+`LaneThreads.send` (`paramserver/net/lane_threads.py`) writes the frame to the socket with `sendmsg`, on the lane's
+writer thread if the frame is large. Responses return through `GroupPusher._read` and `GroupStep.handle_answer`.
 
 The other modules add optional features:
 

@@ -50,7 +50,7 @@ from paramserver.worker.push.group_step import GroupStep, ranges
 from paramserver.worker.push.local_update import LocalCopy, LocalStep, ReturnedSum
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.push.stream import GroupPusher
-from paramserver.worker.tables.lanes import LaneRowReader
+from paramserver.worker.tables.lane_lookups import LaneRowReader
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error

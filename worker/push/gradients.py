@@ -201,7 +201,7 @@ class GradientPreparer:
             return self._staged(self._from_device(gradients, number), step)
         else:
             flat = self._all(gradients)
-        return self._judged(flat, part, step)
+        return self._validate_and_clip(flat, part, step)
 
     def accumulate(self, gradients: Mapping[str, Any], weight: float) -> None:
         """Add `weight * gradients` to the accumulated sum, rounding each operation to float32."""
@@ -351,13 +351,13 @@ class GradientPreparer:
                 "push_pull() without gradients pushes the sum, discard() drops it",
             )
         if not isinstance(staged.values, Encoded):
-            return self._judged(staged.values, self._trained, step)
+            return self._validate_and_clip(staged.values, self._trained, step)
         kind = PushKind.GRADIENT if staged.beyond is None else self.by_policy(*staged.beyond, step, UNSENT)
         if kind is PushKind.SKIP:
             self.counts.skipped += 1
         return PreparedGradient(kind, None if kind is PushKind.SKIP else staged.values, self._trained)
 
-    def _judged(self, flat: Flat, part: Part | None, step: int) -> PreparedGradient:
+    def _validate_and_clip(self, flat: Flat, part: Part | None, step: int) -> PreparedGradient:
         spans = (slice(0, self._layout.elements),) if part is None else part.spans
         kind = self._finite(flat, spans, step)
         if kind is PushKind.SKIP:

@@ -23,9 +23,9 @@ from paramserver.net.tls import Certificates
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push
 from paramserver.worker.environment import AUTO, transport_from_environment
-from paramserver.worker.transport.lanes import LanePushStream, UnreachableLanePorts, opened
+from paramserver.worker.transport.lane_pull_client import PullLanes
+from paramserver.worker.transport.lane_push_client import LanePushStream, UnreachableLanePorts, opened
 from paramserver.worker.transport.network import READS, Method, PushMethod, PushStream, StreamEnded
-from paramserver.worker.transport.pull_lanes import PullLanes
 
 MESSAGE_BYTES_MAX = 8 << 20
 KEEPALIVE_MS = 10_000
@@ -213,7 +213,7 @@ class GrpcPushStream:
     def cancel(self) -> None:
         self._call.cancel()
 
-    # --- The methods of `paramserver.worker.transport.lanes.Call`
+    # --- The methods of `paramserver.worker.transport.lane_push_client.Call`
 
     async def write(self, data: bytes) -> None:
         try:

@@ -31,7 +31,7 @@ from paramserver.lab.simulation.worker import REST_S, STEP_TIMEOUT_S, SimulatedW
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import momentum, sgd
 from paramserver.numerics.types import Flat
-from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.wire.frames import PushKind
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import Catalogue, Description
@@ -216,7 +216,7 @@ class CountingLoad(SystemLoad):
                     self._check_counts(host.node, machine)
 
     def _check_counts(self, node: NodeId, machine: ShardMachine) -> None:
-        for block in (block for shard in machine.shards.values() for block in shard.published):
+        for block in (block for shard in machine.shards.values() for block in shard.block_versions):
             assert block.weights is not None
             counts = counts_in(block.weights, self._count, f"node {node}")[0].tolist()
             for rank, count in enumerate(counts):

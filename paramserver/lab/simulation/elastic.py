@@ -16,8 +16,8 @@ from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation.reference import Codecs, Training
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.server.catalogue.state import RoundRecord
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import Result, Updated, each
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import Result, Updated, each
 from paramserver.wire.block_runs import blocks_in
 from paramserver.wire.frames import PushKind
 from paramserver.wire.protos import RankView

@@ -20,8 +20,8 @@ from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.numerics.types import Flat
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.state import Shard
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.state import Shard
 
 AFTERMATH_MS = 2000
 """Wrong values may still arrive this long after the replica was rebuilt."""
@@ -109,7 +109,7 @@ def _parts(machine: ShardMachine) -> list[tuple[str, Flat]]:
     """
     found: list[tuple[str, Flat]] = []
     for shard in machine.shards.values():
-        for index, block in enumerate(shard.published):
+        for index, block in enumerate(shard.block_versions):
             if shard.info.is_open and block.weights is not None:
                 name = f"block {shard.info.block_at(index)}"
                 found.append((f"weights of {name}", block.weights))

@@ -13,8 +13,8 @@ from paramserver.lab.simulation.reference import Codecs
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import adam, momentum, sgd
 from paramserver.numerics.types import Codec
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.rank_values import RankValues
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.rank_values import RankValues
 
 
 def draw_spec(source: random.Random) -> ModelSpec:
@@ -49,7 +49,7 @@ def shard_digest(machine: StateMachine) -> bytes:
         for model, shard in sorted(machine.shards.items())
         for part in (
             repr((model, shard.info.create, shard.info.view, shard.info.open_epoch, shard.info.steps)).encode(),
-            *(known for block in shard.published for _, known in block.digests),
+            *(known for block in shard.block_versions for _, known in block.digests),
             *(b"" if one is None else one.payload for one in shard.staged),
             values_digest(shard.values),
         )

@@ -28,9 +28,9 @@ from paramserver.lab.simulation.system import SystemLoad, run_load
 from paramserver.model.spec import Mode, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec, adagrad, adam, adamw, momentum, rmsprop, sgd
 from paramserver.server.catalogue.state import ModelRecord
-from paramserver.server.shard.commands import UpdateBlock
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import BlockResults, Result, Updated
+from paramserver.server.shard.machine.commands import UpdateBlock
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import BlockResults, Result, Updated
 
 AMBUSH_PROBABILITY = 0.1
 
@@ -138,7 +138,7 @@ class RecipeLoad(SystemLoad):
         server = self._servers.get(node)
         if server is not None:
             aggregators = (one for leader in server.shards.values() for one in leader._aggregators.values())
-            held = any(one and one.summed for each in aggregators for one in each._rounds)
+            held = any(one and one.summed for each in aggregators for one in each._block_sums)
             self.cluster.counts["leaders killed between sum and apply"] += held
             staged = any(
                 any(one.staged) for leader in server.shards.values() for one in leader._machine.shards.values()

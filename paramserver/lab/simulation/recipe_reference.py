@@ -30,7 +30,7 @@ from paramserver.numerics.norms import NO_NORM, SKIPPED
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.optimizers.adam import Adam
 from paramserver.numerics.optimizers.interface import State
-from paramserver.server.shard.commands import UpdateBlock
+from paramserver.server.shard.machine.commands import UpdateBlock
 from paramserver.wire.protos import RankView
 
 

@@ -30,7 +30,7 @@ from paramserver.lab.simulation.worker import REST_S, STEP_TIMEOUT_S, SimulatedW
 from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode
 from paramserver.numerics.codecs import floats
-from paramserver.server.shard.rank_values import GATHER_STEPS_KEPT
+from paramserver.server.shard.machine.rank_values import GATHER_STEPS_KEPT
 from paramserver.wire.frames import BlockFrame, PushKind
 from paramserver.wire.records import Record
 from paramserver.worker.errors import Gone, ParameterServerError

@@ -29,7 +29,7 @@ from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.groups import Hosted
 from paramserver.server.rpc.unary_client import Answer, UnaryClient
 from paramserver.server.security.clock import ClusterClock
-from paramserver.server.shard.leader import ShardLeader
+from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.v1 import paramserver_pb2 as pb
 
 

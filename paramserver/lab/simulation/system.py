@@ -45,9 +45,9 @@ from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.records import Move
 from paramserver.server.catalogue.state import ModelRecord
-from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import Updated
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.server.shard.results import Updated
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.transport.retry import JITTER
 
@@ -338,7 +338,7 @@ class SystemLoad:
         for model, shard in machine.shards.items():
             if model != course.model:
                 raise Violated(f"node {node}: group {machine.group} keeps model {model}, which was deleted")
-            for place, published in enumerate(shard.published):
+            for place, published in enumerate(shard.block_versions):
                 block = shard.info.block_at(place)
                 if published.version != steps:
                     raise Violated(f"node {node}: block {block} is at version {published.version}, not {steps}")

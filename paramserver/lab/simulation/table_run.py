@@ -24,7 +24,7 @@ from paramserver.numerics.optimizers import adagrad, adam, sgd
 from paramserver.numerics.tables.keys import Hashes, Keys, cut, distinct
 from paramserver.numerics.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
 from paramserver.numerics.tables.spec import TableSpec
-from paramserver.server.shard.tables.shard import TableShard
+from paramserver.server.shard.machine.tables.shard import TableShard
 
 KEYS: Keys = np.array([*range(-60, 60), -(2**63), 2**63 - 1])
 HASHES = distinct(KEYS).hashes
@@ -123,7 +123,7 @@ class TableRun:
 
     def check(self, shard: TableShard, who: str) -> None:
         """Check that a replica holds exactly the expected rows for its current version and the previous version."""
-        part, version = shard.info.create.part, shard.published[-1].version
+        part, version = shard.info.create.part, shard.block_versions[-1].version
         for position, (store, reference) in enumerate(zip(shard.stores, self._parts[part], strict=True)):
             what = f"{who}: part {part} of table {store.spec.name!r} at version {version}"
             if store.step != version:

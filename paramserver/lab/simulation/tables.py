@@ -24,13 +24,13 @@ from paramserver.lab.simulation.table_clients import RecipeTableWorker, TableCha
 from paramserver.lab.simulation.table_run import TableRun, draw_tables
 from paramserver.model.spec import Mode
 from paramserver.numerics.types import float32
-from paramserver.server.shard.commands import ReviseTables, UpdateBlock
-from paramserver.server.shard.errors import ShardSnapshotCorrupt
-from paramserver.server.shard.kinds import decode
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import Rejected, RejectReason, Result, Stored, Updated
-from paramserver.server.shard.tables.commands import UpdateRows
-from paramserver.server.shard.tables.shard import TableShard
+from paramserver.server.shard.machine.commands import ReviseTables, UpdateBlock
+from paramserver.server.shard.machine.errors import ShardSnapshotCorrupt
+from paramserver.server.shard.machine.kinds import decode
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import Rejected, RejectReason, Result, Stored, Updated
+from paramserver.server.shard.machine.tables.commands import UpdateRows
+from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.wire.frames import PushKind
 
 CHANGING, RESHAPED, ELASTIC, RECIPE = "changing", "reshaped", "elastic", "recipe"
@@ -99,7 +99,7 @@ class TableLoad(SystemLoad):
             """Take a snapshot, and test it by restoring it into a spare state machine. Otherwise few snapshots would be
             tested, because replicas rarely restore one during a run.
             """
-            versions = [shard.published[-1].version for shard in shards()]
+            versions = [shard.block_versions[-1].version for shard in shards()]
             return read_back(snapshot(), versions)
 
         def read_back(chunks: Iterator[Payload], versions: list[int]) -> Iterator[Payload]:
@@ -115,7 +115,7 @@ class TableLoad(SystemLoad):
                 if isinstance(shard, TableShard):
                     self.tables.check(shard, f"a snapshot of node {node}")
                     self.cluster.counts["snapshots with pieces"] += bool(shard._pieces)
-            overtaken = versions != [shard.published[-1].version for shard in shards()]
+            overtaken = versions != [shard.block_versions[-1].version for shard in shards()]
             self.cluster.counts["snapshots of rows that changed meanwhile"] += overtaken
 
         vars(machine).update(apply=checked_apply, restore=checked_restore, snapshot=checked_snapshot)

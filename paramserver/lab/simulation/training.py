@@ -32,8 +32,8 @@ from paramserver.lab.simulation.memory import MemoryFlip, WrongMemory
 from paramserver.lab.simulation.reference import Training
 from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_load
 from paramserver.lab.simulation.worker import SimulatedWorker
-from paramserver.server.shard.leader import ShardLeader
-from paramserver.server.shard.reads import BlockRead, Value, Waiter
+from paramserver.server.shard.leader.leader import ShardLeader
+from paramserver.server.shard.reads.blocks import BlockRead, Value, Waiter
 from paramserver.wire.frames import BlockFrame
 from paramserver.worker.transport.network import PushMethod
 from paramserver.worker.types.tensors import Tensors

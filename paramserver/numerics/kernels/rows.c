@@ -1,5 +1,5 @@
 /* Implements the inner loops of embedding tables: looking up, reading, inserting and updating rows, and summing
- * their gradients. The equivalent NumPy code is in server/shard/tables/store/ and numerics/tables/.
+ * their gradients. The equivalent NumPy code is in server/shard/machine/tables/store/ and numerics/tables/.
  *
  * A key is represented by its 64-bit hash. A stored row has `width` floats, which are `dim` weights followed by the
  * optimizer state. The row number -1 means that a key has no stored row. */
@@ -14,7 +14,7 @@ typedef uint64_t u64x4 __attribute__((vector_size(32)));
 #define WIDTH_MAX 49152
 /* Rows are scattered in memory, so each loop prefetches the row that it will need this many iterations later. */
 #define AHEAD 12
-/* The step of a row that has no values yet: `FREE` in server/shard/tables/store/arrays.py. */
+/* The step of a row that has no values yet: `FREE` in server/shard/machine/tables/store/arrays.py. */
 #define FREE (-1)
 
 INLINE uint64_t mixed(uint64_t x) {
@@ -135,7 +135,7 @@ static PyObject *rows_add(PyObject *module, PyObject *args) {
     return Py_NewRef(Py_None);
 }
 
-/* The state that `RowArrays.place` in server/shard/tables/store/arrays.py changes. */
+/* The state that `RowArrays.place` in server/shard/machine/tables/store/arrays.py changes. */
 typedef struct {
     i64 *steps, *bucket_rows, *member_rows;
     const i32 *free;
@@ -206,7 +206,7 @@ typedef struct {
     const Start *starts;
 } Table;
 
-/* Unpack `arrays`, which is the tuple `RowArrays._native` of server/shard/tables/store/arrays.py. */
+/* Unpack `arrays`, which is the tuple `RowArrays._native` of server/shard/machine/tables/store/arrays.py. */
 static Table borrow_table(Buffers *held, PyObject *arrays) {
     Table table = {.capacity = ANY, .width = ANY, .members = ANY};
     PyObject *a, *b, *c, *d, *e;

@@ -8,5 +8,5 @@ The modules, in reading order:
 - `optimizers`: updates rows.
 - `pages`: encodes stored rows for snapshots, checkpoints and readers.
 
-The servers' row storage is in `paramserver/server/shard/tables/`.
+The servers' row storage is in `paramserver/server/shard/machine/tables/`.
 """

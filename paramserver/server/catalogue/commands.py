@@ -36,7 +36,7 @@ from paramserver.server.catalogue.state import (
     SessionId,
 )
 from paramserver.server.catalogue.tokens.records import RevokeToken
-from paramserver.server.shard.commands import CheckpointOrigin, ReviseTables
+from paramserver.server.shard.machine.commands import CheckpointOrigin, ReviseTables
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs
 from paramserver.wire.messages import build, fill, read

@@ -84,7 +84,7 @@ from paramserver.server.catalogue.state import (
     ShardRecord,
 )
 from paramserver.server.catalogue.tokens.records import RevokeToken, change
-from paramserver.server.shard.commands import ReviseTables
+from paramserver.server.shard.machine.commands import ReviseTables
 from paramserver.wire.protos import RankView, shared_spec_proto
 
 T = TypeVar("T")

@@ -24,7 +24,7 @@ from paramserver.model.table_limits import limits_of
 from paramserver.server.catalogue.commands import PinAdvanced, RateAdvanced, ShardCreated, ShardDeleted
 from paramserver.server.catalogue.slots import ModelSlots
 from paramserver.server.catalogue.state import DeletedModel, ModelId, ModelRecord, PinStage, RateStage
-from paramserver.server.shard.commands import (
+from paramserver.server.shard.machine.commands import (
     CreateShard,
     DeleteShard,
     HoldShard,
@@ -36,7 +36,7 @@ from paramserver.server.shard.commands import (
     Small,
     UnpinShard,
 )
-from paramserver.server.shard.results import RejectReason
+from paramserver.server.shard.machine.results import RejectReason
 from paramserver.wire.block_runs import Runs
 
 log = logging.getLogger(__name__)

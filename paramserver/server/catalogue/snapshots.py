@@ -27,7 +27,7 @@ from paramserver.server.catalogue.state import (
     PinRecord,
     RoundRecord,
 )
-from paramserver.server.shard.commands import CheckpointOrigin
+from paramserver.server.shard.machine.commands import CheckpointOrigin
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import messages
 from paramserver.wire.protos import spec_from_proto

@@ -11,7 +11,7 @@ from typing import TypeAlias
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.model.spec import Mode, ModelSpec
-from paramserver.server.shard.commands import CheckpointOrigin
+from paramserver.server.shard.machine.commands import CheckpointOrigin
 from paramserver.wire.block_runs import Runs, shard_blocks
 from paramserver.wire.protos import RankView
 

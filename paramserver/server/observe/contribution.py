@@ -19,7 +19,7 @@ from paramserver.server.observe.load import Load
 from paramserver.server.observe.runs import run_labels
 from paramserver.server.observe.steps import StepFigures
 from paramserver.server.rpc.groups import Groups
-from paramserver.server.shard.state import Shard
+from paramserver.server.shard.machine.state import Shard
 from paramserver.v1 import paramserver_pb2 as pb
 
 MODELS_MAX = 200
@@ -115,7 +115,7 @@ class Contribution:
     def _models(self) -> dict[int, _Local]:
         models: dict[int, _Local] = {}
         for shard in self._shards():
-            create, steps = shard.info.create, shard.published[-1].version
+            create, steps = shard.info.create, shard.block_versions[-1].version
             known = models.get(create.model)
             if create.spec.mode is not Mode.PUBLISHED and (known is None or steps < known.steps):
                 models[create.model] = _Local(create.spec, shard.info.is_open, steps)

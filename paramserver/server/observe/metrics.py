@@ -22,7 +22,7 @@ from paramserver.server.observe.lag import STEPS_MS
 from paramserver.server.observe.load import Load
 from paramserver.server.observe.runs import run_labels
 from paramserver.server.observe.steps import RANKS_MAX, StepFigures
-from paramserver.server.shard.state import Shard
+from paramserver.server.shard.machine.state import Shard
 from paramserver.v1 import paramserver_pb2 as pb
 
 if TYPE_CHECKING:
@@ -135,7 +135,7 @@ class Metrics:
         steps: dict[str, int] = {}
         for shard in sorted(self._shards(), key=lambda shard: shard.info.create.model, reverse=True):
             create = shard.info.create
-            name, done = create.spec.name, shard.published[-1].version
+            name, done = create.spec.name, shard.block_versions[-1].version
             if create.spec.mode is Mode.PUBLISHED and not may_be_published(name):
                 # Each published version is stored in an internal model such as this one. Skip it, because the number of
                 # series would otherwise grow with every version.
@@ -180,7 +180,7 @@ class Metrics:
             create = shard.info.create
             if not create.spec.mode.asynchronous or create.model not in names or shard.info.index_of(0) is None:
                 continue
-            clocks = shard.published[0].clocks
+            clocks = shard.block_versions[0].clocks
             ranks = [rank for rank, clock in enumerate(clocks) if clock or create.spec.mode is Mode.SSP]
             for rank in ranks[: RANK_SERIES_MAX - len(lags)]:
                 labels = names[create.model], str(rank)

@@ -13,7 +13,7 @@ from itertools import accumulate
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Committed, Outcome
-from paramserver.server.shard.spectator import StepObserver
+from paramserver.server.shard.leader.step_metrics import StepObserver
 from paramserver.v1 import paramserver_pb2 as pb
 
 MODELS_MAX = 256

@@ -3,7 +3,7 @@
 Training and reading:
 
 - `data`: the `Data` service, which serves push streams and pulls. Start here.
-- `lanes`, `pull_lanes`, `lane_threads`: the TCP data connections (lanes) that carry blocks outside gRPC.
+- `lane_server`, `lane_pull_server`, `lane_pool`: the TCP data connections (lanes) that carry blocks outside gRPC.
 - `outbox`: the replies that are queued for a push stream.
 - `pull`, `freshness`, `turns`, `read_budget`: the versions, consistency, order and memory limits of pulls.
 - `tables`, `rank_values`: lookups in embedding tables, and small per-rank values.

@@ -25,9 +25,9 @@ from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.groups import Groups, Hosted, home_of
 from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.tokens import TokensService
-from paramserver.server.shard.leader import ShardLeader
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.tables.usage import table_states
+from paramserver.server.shard.leader.leader import ShardLeader
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.reads.table_usage import table_states
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import build
 
@@ -247,7 +247,7 @@ def _blocks(machine: ShardMachine, blocks_max: int, only: int) -> Iterable[pb.Bl
     for model, shard in machine.shards.items():
         if only not in (0, model):
             continue
-        for index, block in enumerate(shard.published):
+        for index, block in enumerate(shard.block_versions):
             if blocks_max == 0:
                 return
             blocks_max -= 1

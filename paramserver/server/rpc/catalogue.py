@@ -32,7 +32,7 @@ from paramserver.server.rpc.calls import Context, MethodHandlers, Unary
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from paramserver.server.security.tokens import CALLER, check_model, forbidden, limited
-from paramserver.server.shard.commands import CheckpointOrigin
+from paramserver.server.shard.machine.commands import CheckpointOrigin
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import build, read
 from paramserver.wire.protos import check_spec_size, valid_spec_from_proto, view_to_proto

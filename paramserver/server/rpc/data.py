@@ -2,7 +2,7 @@
 
 Both are transferred in blocks, the fixed-size slices of a model. A push stream goes to the leader of a Raft group, and
 any replica can serve a pull. If the client supports it, blocks are sent over a separate TCP connection called a lane
-(`lanes.py`, `pull_lanes.py`). All handlers run on the event loop.
+(`lane_server.py`, `lane_pull_server.py`). All handlers run on the event loop.
 
 A push stream over gRPC has two loops. The reading loop validates a frame, passes it to the leader, and waits until the
 leader has room for it. A rank that is ahead of the others therefore gets back-pressure instead of an error (S5
@@ -36,18 +36,18 @@ from paramserver.server.observe.load import Load, StreamLoad
 from paramserver.server.rpc.admission import OverloadPolicy, Quota
 from paramserver.server.rpc.calls import Context, MethodHandlers, parse
 from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.lanes import LaneListener, PushLane
+from paramserver.server.rpc.lane_pull_server import PullResponses, ServedPullLane, ServedPullLanes
+from paramserver.server.rpc.lane_server import LaneListener, PushLane
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.outbox import StreamOutbox
 from paramserver.server.rpc.pull import PullRequirement, PullService, checked
-from paramserver.server.rpc.pull_lanes import PullResponses, ServedPullLane, ServedPullLanes
 from paramserver.server.rpc.rank_values import RankValuesService
 from paramserver.server.rpc.read_budget import NoRoom, RetainedBuffers, WritingRoom
 from paramserver.server.rpc.tables import Lookup, check_lookup_bytes, edit_rows, find_rows, load_rows
 from paramserver.server.rpc.turns import Turns
 from paramserver.server.security.tokens import check_model, limited
-from paramserver.server.shard.leader import ShardLeader
-from paramserver.server.shard.streams import Stream
+from paramserver.server.shard.leader.leader import ShardLeader
+from paramserver.server.shard.leader.streams import Stream
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, decode_push, encode_block
 from paramserver.wire.protos import enum_value

@@ -23,7 +23,7 @@ from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.groups import Groups, propose
 from paramserver.server.rpc.unary_client import UnaryClient
-from paramserver.server.shard import commands, results
+from paramserver.server.shard.machine import commands, results
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
 

@@ -24,8 +24,8 @@ from paramserver.server.hosting import Hosting
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.groups import Groups, Hosted, propose
-from paramserver.server.shard import commands
-from paramserver.server.shard.leader import ShardLeader
+from paramserver.server.shard.leader.leader import ShardLeader
+from paramserver.server.shard.machine import commands
 from paramserver.v1 import paramserver_pb2 as pb
 
 T = TypeVar("T")

@@ -24,7 +24,7 @@ REPLIES_MAX = 64
 
 
 class StreamOutbox:
-    """The reply queue of one stream. It implements `paramserver.server.shard.streams.Sink`."""
+    """The reply queue of one stream. It implements `paramserver.server.shard.leader.streams.Sink`."""
 
     def __init__(self, held: RetainedBuffers, limits: Limits) -> None:
         self.refusal: Refusal | None = None
@@ -109,7 +109,7 @@ class StreamOutbox:
         return self._replies[self._taken - 1][0]
 
     @property
-    def pressed(self) -> bool:
+    def needs_prompt_wakeup(self) -> bool:
         """Whether `written` should be called promptly, because the stream is ending or is close to a limit."""
         ends = self.finished or self.refusal is not None
         return ends or not self.room.is_set() or 2 * self._bytes > self._bytes_max or self._held.scarce

@@ -30,9 +30,9 @@ from paramserver.server.rpc.freshness import Confirmation, Freshness
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.limits import Limits
-from paramserver.server.shard.leader import ShardLeader
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.reads import BlockRead, Value, stale_epoch
+from paramserver.server.shard.leader.leader import ShardLeader
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.reads.blocks import BlockRead, Value, stale_epoch
 from paramserver.wire.frames import BlockFrame, BlockStatus
 
 BOUNDED_MS_MAX = 86_400_000

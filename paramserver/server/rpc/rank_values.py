@@ -20,11 +20,11 @@ from paramserver.model.spec import STEP_MAX
 from paramserver.server.features import GROUPS, nodes_without
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
-from paramserver.server.shard.commands import Small, encode
-from paramserver.server.shard.leader import ShardLeader
-from paramserver.server.shard.masks import ranks_in
-from paramserver.server.shard.rank_values import AddGathered, PutState, order_of
-from paramserver.server.shard.results import RejectReason, StatusResult
+from paramserver.server.shard.leader.leader import ShardLeader
+from paramserver.server.shard.machine.commands import Small, encode
+from paramserver.server.shard.machine.masks import ranks_in
+from paramserver.server.shard.machine.rank_values import AddGathered, PutState, order_of
+from paramserver.server.shard.machine.results import RejectReason, StatusResult
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
 

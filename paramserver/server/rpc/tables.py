@@ -30,10 +30,10 @@ from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.pull import PullRequirement, PullService, checked
 from paramserver.server.rpc.rank_values import commit
 from paramserver.server.rpc.read_budget import WritingRoom
-from paramserver.server.shard.commands import EditRows, LoadRows
-from paramserver.server.shard.leader import ShardLeader
-from paramserver.server.shard.tables.shard import TableShard
-from paramserver.server.shard.tables.store.row_store import StepGone, ViewLost
+from paramserver.server.shard.leader.leader import ShardLeader
+from paramserver.server.shard.machine.commands import EditRows, LoadRows
+from paramserver.server.shard.machine.tables.shard import TableShard
+from paramserver.server.shard.machine.tables.store.row_store import StepGone, ViewLost
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, BlockFrame, BlockStatus
 from paramserver.wire.messages import read
@@ -153,7 +153,7 @@ class Lookup:
     def _reject_if_behind(self) -> None:
         wanted, replica = self._wanted, self._replicas.get(self._wanted.group)
         shard = None if replica is None or replica.leading_now else replica.shard(wanted.model)
-        if shard is not None and (version := shard.published[-1].version) + BEHIND_STEPS_MAX < wanted.version:
+        if shard is not None and (version := shard.block_versions[-1].version) + BEHIND_STEPS_MAX < wanted.version:
             raise Refusal(Reason.NOT_READY, f"this replica is at version {version}, far behind {wanted.version}")
 
     def _checked_keys(self, shard: TableShard) -> tuple[list[Hashes], int]:
@@ -193,7 +193,7 @@ def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[Blo
     # instead of the rows at exactly `head.version`.
     rows = shard.lookup(hashes, None if head.clocks else head.version)
     if rows is None:
-        now = shard.published[-1].version
+        now = shard.block_versions[-1].version
         message = f"the rows of version {head.version} are no longer kept; the current version is {now}"
         return Refusal(Reason.GONE, message, field="version", received=str(head.version), version=now)
     data = rows.view("u1").data

@@ -9,7 +9,7 @@ import torch
 import paramserver
 from paramserver.numerics.tables.batches import summed
 from paramserver.numerics.tables.keys import distinct, hashed
-from paramserver.server.shard.tables.store.row_store import RowStore
+from paramserver.server.shard.machine.tables.store.row_store import RowStore
 
 ROWS, DIM, STEPS = 40, 11, 30
 ALL = hashed(np.arange(ROWS))

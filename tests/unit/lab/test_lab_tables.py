@@ -14,7 +14,7 @@ from paramserver.lab.chaos.counting import RANKS, Count
 from paramserver.lab.demos.tables import TablesOptions, Trained, judged
 from paramserver.numerics.tables.batches import merged, summed
 from paramserver.numerics.tables.keys import distinct, hashed
-from paramserver.server.shard.tables.store.row_store import RowStore
+from paramserver.server.shard.machine.tables.store.row_store import RowStore
 
 
 def counts(expiry=counted_rows.EXPIRY, factor_of_step_100=1):

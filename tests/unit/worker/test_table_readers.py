@@ -7,7 +7,7 @@ import numpy as np
 import paramserver
 from paramserver.numerics.tables.batches import summed
 from paramserver.numerics.tables.keys import distinct, hashed, unhashed
-from paramserver.server.shard.tables.store.row_store import RowStore
+from paramserver.server.shard.machine.tables.store.row_store import RowStore
 from paramserver.worker.publish.table_readers import CachedTable, TableCopy
 
 SPEC = paramserver.table(3, paramserver.sgd(1.0), max_rows=1000, expire_after_steps=12, buckets=4).named("ids")

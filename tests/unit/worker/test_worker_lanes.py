@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.net import lanes
 from paramserver.wire.frames import BlockFrame, BlockStatus, encode_block
-from paramserver.worker.transport import lanes as choice
+from paramserver.worker.transport import lane_push_client as choice
 from tests.unit.skipping import Clock
 from tests.unit.worker.pull_lanes_helpers import ADDRESS, KEY, Call
 

@@ -22,8 +22,8 @@ from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.catalogue.state import ModelId, ModelRecord, PinRecord, PinStage, RateChange, RateStage
-from paramserver.server.shard.commands import HoldShard
-from paramserver.server.shard.results import RejectReason
+from paramserver.server.shard.machine.commands import HoldShard
+from paramserver.server.shard.machine.results import RejectReason
 
 
 class ChangesHost(ClientRequests, Protocol):

@@ -54,7 +54,7 @@ from paramserver.server.features import (
     nodes_without,
     require,
 )
-from paramserver.server.shard.commands import CheckpointOrigin, OpenShard, ReviseTables
+from paramserver.server.shard.machine.commands import CheckpointOrigin, OpenShard, ReviseTables
 
 LOADING_RETRY_MS = 200
 """A client cannot create a model while a checkpoint is being loaded under the same name. It is told to retry after this

@@ -39,7 +39,7 @@ from paramserver.server.catalogue.state import (
     RateStage,
     SessionId,
 )
-from paramserver.server.shard.commands import CheckpointOrigin
+from paramserver.server.shard.machine.commands import CheckpointOrigin
 from paramserver.wire.protos import RankView
 
 

@@ -27,7 +27,7 @@ from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
 from paramserver.server.catalogue.sessions import CommandResult, SessionProof
 from paramserver.server.catalogue.state import Member, ModelId, ModelRecord, RoundRecord
 from paramserver.server.features import GROUPS, nodes_without
-from paramserver.server.shard.commands import HoldShard, SetView
+from paramserver.server.shard.machine.commands import HoldShard, SetView
 from paramserver.wire.block_runs import blocks_in, runs_of
 
 log = logging.getLogger(__name__)

@@ -11,8 +11,8 @@ from paramserver.numerics.tables.batches import RowGradients, merged, summed
 from paramserver.numerics.tables.keys import distinct, hashed
 from paramserver.numerics.tables.optimizers import Formula, RowUpdateRule
 from paramserver.numerics.tables.spec import Member
-from paramserver.server.shard.tables.store.arrays import RowArrays
-from tests.unit.server.shard.rows.rows_helpers import OPTIMIZERS, batch_of, pages_of, spec_of, unsharded_store
+from paramserver.server.shard.machine.tables.store.arrays import RowArrays
+from tests.unit.server.shard.machine.rows.rows_helpers import OPTIMIZERS, batch_of, pages_of, spec_of, unsharded_store
 
 SPECIAL = np.array([0.0, -0.0, np.inf, -np.inf, np.nan, -np.nan, 1e-42, 3e38, -1e-20], np.float32)
 

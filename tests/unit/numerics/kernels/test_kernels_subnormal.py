@@ -19,7 +19,7 @@ from paramserver.numerics.tables.batches import merged
 from paramserver.numerics.tables.keys import distinct
 from paramserver.numerics.tables.pages import Page
 from tests.unit.numerics.kernels.inputs import CASES
-from tests.unit.server.shard.rows import rows_helpers as rows
+from tests.unit.server.shard.machine.rows import rows_helpers as rows
 
 EXAMPLES = [paramserver.adamw(1e-3), *(example for kind in OPTIMIZERS.values() for example in kind.examples())]
 ROW_EXAMPLES = [*rows.OPTIMIZERS, paramserver.adagrad(0.1), paramserver.ftrl(0.1)]

@@ -18,7 +18,7 @@ from paramserver.server.catalogue.leader import CatalogueLeader, SessionProof
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import ModelRecord, NodeRecord
-from paramserver.server.shard.commands import SetView, Small
+from paramserver.server.shard.machine.commands import SetView, Small
 from tests.unit import skipping
 
 SPEC = ModelSpec("m", (TensorSpec("w", (3 * 1024,)),), Sgd(0.1), 2, block_bytes=4096)

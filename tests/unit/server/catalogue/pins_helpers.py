@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from paramserver.common.errors import Refusal
 from paramserver.server.catalogue.reconciler import ShardReply
-from paramserver.server.shard.commands import HoldShard, PinShard, Small, UnpinShard
-from paramserver.server.shard.results import RejectReason
+from paramserver.server.shard.machine.commands import HoldShard, PinShard, Small, UnpinShard
+from paramserver.server.shard.machine.results import RejectReason
 from tests.unit.server.catalogue.leader_helpers import World
 
 

@@ -8,7 +8,7 @@ from paramserver.server.catalogue.commands import (
 )
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.catalogue.state import ModelRecord
-from paramserver.server.shard.commands import CheckpointOrigin
+from paramserver.server.shard.machine.commands import CheckpointOrigin
 from paramserver.worker.publish.staging import weights_spec
 from tests.unit.server.catalogue.leader_helpers import SECRET, World
 

@@ -16,7 +16,7 @@ from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS, LeaseClock
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.sessions import CommandResult
 from paramserver.server.catalogue.state import PinRecord, PinStage
-from paramserver.server.shard.commands import PinShard, Small
+from paramserver.server.shard.machine.commands import PinShard, Small
 from tests.unit.server.catalogue.leader_helpers import World, rejection_of, run
 from tests.unit.server.catalogue.pins_helpers import Groups
 

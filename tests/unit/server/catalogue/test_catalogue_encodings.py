@@ -15,8 +15,8 @@ from paramserver.server.catalogue.locks.records import Locks, PassBarrier, Queue
 from paramserver.server.catalogue.models.sharding import ShardingRule
 from paramserver.server.catalogue.placement import records
 from paramserver.server.catalogue.sessions import CommandResult, SessionRecord
-from paramserver.server.shard import commands as shard
-from paramserver.server.shard.results import RejectReason, StatusResult, encode_result
+from paramserver.server.shard.machine import commands as shard
+from paramserver.server.shard.machine.results import RejectReason, StatusResult, encode_result
 from paramserver.wire.protos import RankView
 from tests.unit.server.shard.kit import model_spec
 

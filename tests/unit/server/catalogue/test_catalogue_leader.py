@@ -15,7 +15,7 @@ from paramserver.numerics.optimizers import Sgd, adamw
 from paramserver.server.catalogue.leader import SessionProof
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import NodeRecord
-from paramserver.server.shard.commands import CheckpointOrigin, CreateShard, OpenShard, SetView, Small
+from paramserver.server.shard.machine.commands import CheckpointOrigin, CreateShard, OpenShard, SetView, Small
 from tests.unit.server.catalogue.leader_helpers import SECRET, SPEC, World, rejection_of, run
 
 

@@ -24,7 +24,7 @@ from paramserver.server.catalogue.commands import (
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import DeletedModel, ModelRecord, RateStage
-from paramserver.server.shard.commands import CheckpointOrigin, CreateShard, DeleteShard, OpenShard, Small
+from paramserver.server.shard.machine.commands import CheckpointOrigin, CreateShard, DeleteShard, OpenShard, Small
 from tests.unit.server.catalogue.leader_helpers import SECRET, SPEC, World, rejection_of, run
 
 FILE = CheckpointOrigin(7, ((3, 0.5), (9, 0.25)))

@@ -16,7 +16,7 @@ from paramserver.server.catalogue.commands import CommandEnvelope, PinAdvanced, 
 from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import ModelRecord, PinStage
-from paramserver.server.shard.commands import HoldShard, Small
+from paramserver.server.shard.machine.commands import HoldShard, Small
 from tests.unit.server.catalogue.leader_helpers import World, rejection_of, run
 from tests.unit.server.catalogue.pins_helpers import Groups
 

@@ -26,7 +26,7 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.publishing.versions import _kept, available
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import ModelRecord, VersionRecord
-from paramserver.server.shard.commands import OpenShard
+from paramserver.server.shard.machine.commands import OpenShard
 from tests.unit.server.catalogue.leader_helpers import SECRET, World, rejection_of, run
 from tests.unit.server.catalogue.publishing_helpers import DIGEST, LAYOUT, Publishing
 

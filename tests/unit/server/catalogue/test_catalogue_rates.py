@@ -17,8 +17,8 @@ from paramserver.server.catalogue.commands import ChangeRate, CommandEnvelope, R
 from paramserver.server.catalogue.models import rates
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import ModelRecord, RateChange, RateStage
-from paramserver.server.shard.commands import HoldShard, SetRate, Small
-from paramserver.server.shard.results import RejectReason
+from paramserver.server.shard.machine.commands import HoldShard, SetRate, Small
+from paramserver.server.shard.machine.results import RejectReason
 from tests.unit.server.catalogue.leader_helpers import World, rejection_of, run
 
 

@@ -79,5 +79,5 @@ def full_scrape() -> str:
 
 def asynchronous_shard(model: int, name: str, clocks: tuple[int, ...]) -> Any:
     mock_shard = shard(model, name, sum(clocks), Mode.ASP)
-    mock_shard.info.index_of, mock_shard.published[0].clocks = lambda block: block, clocks
+    mock_shard.info.index_of, mock_shard.block_versions[0].clocks = lambda block: block, clocks
     return mock_shard

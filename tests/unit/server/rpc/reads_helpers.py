@@ -16,8 +16,8 @@ from paramserver.numerics.codecs import Codec
 from paramserver.server.rpc.freshness import Freshness
 from paramserver.server.rpc.groups import Groups, Hosted
 from paramserver.server.rpc.pull import PullRequirement, PullService, checked
-from paramserver.server.shard.encodings import EncodedBlock, Encodings
-from paramserver.server.shard.reads import BlockRead, Value
+from paramserver.server.shard.machine.encodings import EncodedBlock, Encodings
+from paramserver.server.shard.reads.blocks import BlockRead, Value
 from paramserver.wire.frames import BlockFrame
 
 GROUP, REPLICA = 1, 2

@@ -13,12 +13,12 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.mailbox import Mailbox
 from paramserver.net.lanes import Lane, decode_answer, decode_offer
 from paramserver.server.observe.load import Load
-from paramserver.server.rpc.lane_threads import LaneThreadPool
-from paramserver.server.rpc.lanes import PushLane
+from paramserver.server.rpc.lane_pool import LaneThreadPool
+from paramserver.server.rpc.lane_server import PushLane
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.outbox import StreamOutbox
 from paramserver.server.rpc.read_budget import RetainedBuffers
-from paramserver.server.shard.streams import Admitted
+from paramserver.server.shard.leader.streams import Admitted
 from paramserver.wire.frames import PushFrame, PushKind, join_frame, push_header
 from tests.unit.server.rpc.lanes_helpers import connected
 

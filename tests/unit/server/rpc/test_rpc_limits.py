@@ -20,7 +20,7 @@ from paramserver.server.rpc import calls as calls_module
 from paramserver.server.rpc.admission import Admission, BeyondShare, OverloadPolicy
 from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.connections import connection_of, connections, sever
-from paramserver.server.rpc.lanes import first_of_most
+from paramserver.server.rpc.lane_server import first_of_most
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.outbox import REPLIES_MAX, StreamOutbox
 from paramserver.server.rpc.read_budget import NoRoom, RetainedBuffers, WritingRoom

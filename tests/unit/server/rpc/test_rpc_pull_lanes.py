@@ -12,9 +12,9 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.mailbox import Mailbox
 from paramserver.net import lanes
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc.lane_threads import LaneThreadPool
-from paramserver.server.rpc.lanes import LaneListener
-from paramserver.server.rpc.pull_lanes import ServedPullLane, ServedPullLanes
+from paramserver.server.rpc.lane_pool import LaneThreadPool
+from paramserver.server.rpc.lane_pull_server import ServedPullLane, ServedPullLanes
+from paramserver.server.rpc.lane_server import LaneListener
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from tests.unit.server.rpc.lanes_helpers import connected
 

@@ -9,9 +9,9 @@ import numpy as np
 import paramserver
 from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan, encode_plan
-from paramserver.server.shard import commands as log
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.rank_values import AddGathered, PutState
+from paramserver.server.shard.machine import commands as log
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.rank_values import AddGathered, PutState
 from paramserver.wire.frames import PushKind
 from paramserver.wire.protos import RankView
 from paramserver.wire.records import Record

@@ -16,7 +16,9 @@ from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec, sgd
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.shard.commands import (
+from paramserver.server.shard.leader.leader import ShardLeader
+from paramserver.server.shard.leader.streams import RankStream
+from paramserver.server.shard.machine.commands import (
     Command,
     CreateShard,
     InitialBlock,
@@ -25,10 +27,8 @@ from paramserver.server.shard.commands import (
     UpdateBlock,
     encode,
 )
-from paramserver.server.shard.leader import ShardLeader
-from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.server.shard.streams import RankStream
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
 from paramserver.wire.protos import RankView
 
@@ -244,12 +244,12 @@ class Node:
 
     def weights(self, block: int) -> Flat:
         shard = self.machine.shards[MODEL]
-        weights = shard.published[shard.info.index_of(block)].weights
+        weights = shard.block_versions[shard.info.index_of(block)].weights
         assert weights is not None
         return weights
 
     def versions(self) -> list[int]:
-        return [block.version for block in self.machine.shards[MODEL].published]
+        return [block.version for block in self.machine.shards[MODEL].block_versions]
 
 
 class Replies:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.server.shard.reads import BlockRead, Value, Waiter
+from paramserver.server.shard.reads.blocks import BlockRead, Value, Waiter
 from tests.unit.server.shard.kit import MODEL, PLACEMENT, Node, Rank, started
 
 

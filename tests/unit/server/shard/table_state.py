@@ -16,7 +16,7 @@ from paramserver.numerics.tables.batches import summed
 from paramserver.numerics.tables.keys import distinct, hashed
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
-from paramserver.server.shard.commands import LoadRows, ReviseTables
+from paramserver.server.shard.machine.commands import LoadRows, ReviseTables
 from paramserver.wire.frames import PushFrame
 from paramserver.wire.table_frames import cut, pack
 from tests.unit.server.shard.kit import EPOCH, MODEL, Log, Node, Rank, as_entry, model_spec, opening_commands
@@ -64,7 +64,9 @@ def push(rank: Rank, step: int, frames: list[PushFrame] | None = None) -> None:
 
 def values(node: Node, keys=KEYS, version: int | None = None) -> set[float] | None:
     shard = node.machine.shards[MODEL]
-    rows = shard.lookup([distinct(np.array(keys)).hashes], shard.published[-1].version if version is None else version)
+    rows = shard.lookup(
+        [distinct(np.array(keys)).hashes], shard.block_versions[-1].version if version is None else version
+    )
     return None if rows is None else set(rows.tolist())
 
 

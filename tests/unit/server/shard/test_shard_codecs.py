@@ -17,13 +17,13 @@ from paramserver.numerics import codecs
 from paramserver.numerics.codecs import Codec, Encoded
 from paramserver.numerics.optimizers import adam
 from paramserver.numerics.types import Flat
-from paramserver.server.shard import encodings
-from paramserver.server.shard.commands import HEADER_BYTES, InitialBlock, UpdateBlock, decode, encode
-from paramserver.server.shard.encodings import EncodedBlock, Encodings
-from paramserver.server.shard.errors import MalformedCommand
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.reads import BlockRead, Value
-from paramserver.server.shard.results import Rejected, RejectReason, Updated
+from paramserver.server.shard.machine import encodings
+from paramserver.server.shard.machine.commands import HEADER_BYTES, InitialBlock, UpdateBlock, decode, encode
+from paramserver.server.shard.machine.encodings import EncodedBlock, Encodings
+from paramserver.server.shard.machine.errors import MalformedCommand
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import Rejected, RejectReason, Updated
+from paramserver.server.shard.reads.blocks import BlockRead, Value
 from paramserver.wire.frames import PushFrame, PushKind
 from tests.unit.server.shard.kit import (
     ELEMENTS,
@@ -134,7 +134,7 @@ def test_update_in_the_wrong_log_codec_is_rejected(log_codec: Codec) -> None:
             result = machine.apply(as_entry(update_command(model_spec(), 0, 0, codec=codec, kind=kind)))
             assert isinstance(result, Rejected)
             assert result.reason is RejectReason.MALFORMED
-    assert machine.shards[MODEL].published[0].version == 0
+    assert machine.shards[MODEL].block_versions[0].version == 0
 
 
 @pytest.mark.parametrize("codec", LOSSY)
@@ -397,15 +397,15 @@ def test_cached_encoding_is_dropped_when_its_version_is_superseded() -> None:
     rank.push(0, 0, 1, 2)
     node.settle()
     shard = node.machine.shards[MODEL]
-    assert shard.published[0].encodings is not None
-    assert shard.published[0].encodings.ready(Codec.BF16) is not None
+    assert shard.block_versions[0].encodings is not None
+    assert shard.block_versions[0].encodings.ready(Codec.BF16) is not None
     rank.push(1, 0, 1, 2)
     node.settle()
-    before = shard.published[0].encodings_at(1)
+    before = shard.block_versions[0].encodings_at(1)
     assert before is not None
     assert before.ready(Codec.BF16) is None
     assert before.ready(Codec.FP32) is not None
-    assert shard.published[0].encodings_at(0) is None
+    assert shard.block_versions[0].encodings_at(0) is None
 
 
 def test_encodings_are_cached_and_fp32_is_not_copied() -> None:

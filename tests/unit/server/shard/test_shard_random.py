@@ -17,7 +17,7 @@ from paramserver.consensus.runtime.interface import Applied, Outcome, Unknown
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.optimizers import adam
 from paramserver.numerics.types import Flat
-from paramserver.server.shard.commands import SetView
+from paramserver.server.shard.machine.commands import SetView
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame
 from paramserver.wire.protos import RankView
@@ -180,7 +180,7 @@ class Worker:
         group.apply(reader, len(group.log.committed))
         self.step, self.acknowledged = min(reader.versions()), set()
         for block in range(BLOCKS):
-            kept = reader.machine.shards[MODEL].published[block].at(self.step)
+            kept = reader.machine.shards[MODEL].block_versions[block].at(self.step)
             assert kept is not None, "a rank could not compute its step again"
             assert same_bits(kept[0], group.expected(block, self.step))
 

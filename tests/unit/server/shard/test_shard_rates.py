@@ -12,13 +12,13 @@ import pytest
 
 from paramserver.numerics.optimizers import adam, momentum, sgd
 from paramserver.numerics.types import float32
-from paramserver.server.shard import snapshots
-from paramserver.server.shard.commands import HoldShard, SetRate, decode, encode
-from paramserver.server.shard.copy_on_write import CopyOnWriteCost
-from paramserver.server.shard.errors import MalformedCommand
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import Rejected, RejectReason, StatusResult, Updated
-from paramserver.server.shard.step_state import NO_STEPS, RATE_CHANGES_MAX, RateFrom, StepBarrier, StepState
+from paramserver.server.shard.machine import snapshots
+from paramserver.server.shard.machine.commands import HoldShard, SetRate, decode, encode
+from paramserver.server.shard.machine.copy_on_write import CopyOnWriteCost
+from paramserver.server.shard.machine.errors import MalformedCommand
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import Rejected, RejectReason, StatusResult, Updated
+from paramserver.server.shard.machine.step_state import NO_STEPS, RATE_CHANGES_MAX, RateFrom, StepBarrier, StepState
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.unit.server.shard.kit import (
     MODEL,
@@ -98,7 +98,7 @@ def test_new_rate_takes_effect_at_its_step(optimizer: object) -> None:
             own = {"learning_rate": float32(0.125)} if step >= 2 else {}
             apply(changing, update_command(spec, block, step))
             apply(plain, update_command(spec, block, step, **own))
-            here, there = (machine.shards[MODEL].published[block] for machine in (changing, plain))
+            here, there = (machine.shards[MODEL].block_versions[block] for machine in (changing, plain))
             assert here.weights is not None
             assert there.weights is not None
             assert same_bits(here.weights, there.weights), step
@@ -272,7 +272,7 @@ def test_sum_logged_after_a_hold_is_proposed_again() -> None:
     single = machine_with(opening_commands(spec))
     for block in range(3):
         apply(single, update_command(spec, block, 0, learning_rate=0.25))
-        assert np.array_equal(node.weights(block), single.shards[MODEL].published[block].weights)  # type: ignore[arg-type]
+        assert np.array_equal(node.weights(block), single.shards[MODEL].block_versions[block].weights)  # type: ignore[arg-type]
 
 
 def test_new_leader_respects_an_existing_hold() -> None:

@@ -13,10 +13,10 @@ from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan, encode_plan
 from paramserver.numerics.norms import SKIPPED
 from paramserver.numerics.optimizers import adamw
-from paramserver.server.shard import commands
-from paramserver.server.shard.commands import ApplyStaged, HoldShard, SetRate, SetView
-from paramserver.server.shard.machine import ShardMachine
-from paramserver.server.shard.results import Duplicate, RejectReason
+from paramserver.server.shard.machine import commands
+from paramserver.server.shard.machine.commands import ApplyStaged, HoldShard, SetRate, SetView
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import Duplicate, RejectReason
 from paramserver.wire.frames import BlockStatus, PushFrame, PushKind
 from paramserver.worker.push.local_update import BlockState, LocalCopy
 from tests.unit.server.shard import kit
@@ -55,7 +55,7 @@ def release(ranks, norm=NORM):
 
 def digests(machine):
     shard = machine.shards[MODEL]
-    return [shard.published[shard.info.index_of(block)].digests[-1] for block in BLOCKS]
+    return [shard.block_versions[shard.info.index_of(block)].digests[-1] for block in BLOCKS]
 
 
 def without_staging(norm=NORM):
@@ -129,7 +129,7 @@ def test_stored_format_7_log_and_snapshot_agree():
     assert stored.startswith(b"PSSHARD\x07")
     assert b"".join(map(bytes, replayed.snapshot())) == stored
     machine = restored([stored])
-    before = [block.weights for block in machine.shards[MODEL].published]
+    before = [block.weights for block in machine.shards[MODEL].block_versions]
     results = machine.apply(entries[-1]).results
     assert [(result.block, result.version, result.norm) for result in results] == [(1, 1, NORM), (3, 1, NORM)]
     for result, weights in zip(results, before, strict=True):  # AdamW's first step has the size of the rate
@@ -222,7 +222,7 @@ def test_a_worker_keeps_its_update_only_if_the_digest_matches(stale):
     """
     node, copy, target = started(), LocalCopy(Layout(SPEC), None), np.zeros(SPEC.parameters, np.float32)
     shard = node.machine.shards[MODEL]
-    for block, seen, own in zip(BLOCKS, shard.published, shard.private, strict=True):
+    for block, seen, own in zip(BLOCKS, shard.block_versions, shard.private, strict=True):
         copy.blocks[block] = BlockState(0, seen.weights, tuple(map(np.copy, own.slots)), own.scalars)
     ranks = pushed(node, want_sums=True, want_weights=False)
     sums = list((pushed(started(), scale=3, want_sums=True) if stale else ranks)[0].replies.frames)

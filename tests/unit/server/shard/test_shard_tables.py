@@ -15,8 +15,8 @@ from paramserver.numerics.codecs import Codec
 from paramserver.numerics.tables.keys import hashed
 from paramserver.numerics.tables.pages import Page
 from paramserver.server.rpc.tables import Lookup
-from paramserver.server.shard import streams
-from paramserver.server.shard.commands import (
+from paramserver.server.shard.leader import streams
+from paramserver.server.shard.machine.commands import (
     EditRows,
     HoldShard,
     PinShard,
@@ -26,12 +26,12 @@ from paramserver.server.shard.commands import (
     UnpinShard,
     encode,
 )
-from paramserver.server.shard.kinds import decode
-from paramserver.server.shard.machine import ShardMachine
+from paramserver.server.shard.machine.kinds import decode
+from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.results import Duplicate, RejectReason, Stored, Updated
+from paramserver.server.shard.machine.tables.commands import encode_rows
+from paramserver.server.shard.machine.tables.store import frozen
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.server.shard.results import Duplicate, RejectReason, Stored, Updated
-from paramserver.server.shard.tables.commands import encode_rows
-from paramserver.server.shard.tables.store import frozen
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PushKind
 from tests.unit.server.shard.kit import EPOCH, GROUP, MODEL, Log, Node, Rank, as_entry, flip, update_command, view_of

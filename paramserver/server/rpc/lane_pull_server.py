@@ -1,0 +1,236 @@
+"""Sends pulled weights over data connections (lanes), which bypass gRPC and do not copy the weights.
+
+A lane serves one pull at a time. It stays open for the client's next pull, unless the pull failed. Pulls may use only a
+fraction of the node's lanes, so that the rest stay available for training. If a new pull finds that fraction used up,
+the least recently used idle lane is closed to make room. If no lane is idle, or the client cannot reach the lane port,
+the pull uses gRPC. `paramserver.net.lanes` describes the protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from types import TracebackType
+
+from paramserver.common.errors import Reason, Refusal, invalid
+from paramserver.consensus.runtime.mailbox import PostLetter
+from paramserver.net import lanes
+from paramserver.net.lane_threads import LaneCallbacks, notify
+from paramserver.server.rpc.calls import Context
+from paramserver.server.rpc.lane_pool import LaneThreadPool, on_this_loop
+from paramserver.server.rpc.lane_server import LaneListener
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.frames import BlockFrame, block_header, encode_block
+
+NOWAIT_BYTES_MAX = 256 << 10
+"""A lane may hold one unsent frame of this size that does not count toward `--pulls-bytes-max`."""
+SHARE = 4
+"""Pulls may use at most 1 / SHARE of a node's lanes."""
+
+
+class ServedPullLane:
+    """The server's end of a lane for pulls. Its public methods run on the event loop.
+
+    `post` schedules a function on that loop. `ended` is called when the lane can no longer send. With `reads`, the
+    client may send requests on the lane. If `threads` is None, the event loop itself sends and receives.
+    """
+
+    def __init__(
+        self,
+        lane: lanes.Lane,
+        key: bytes,
+        threads: LaneThreadPool | None,
+        post: PostLetter,
+        ended: Callable[[ServedPullLane], None],
+        *,
+        reads: bool = False,
+    ) -> None:
+        self._requests: asyncio.Queue[memoryview | None] = asyncio.Queue()
+        self.key = key
+        self._notify = partial(notify, asyncio.get_running_loop().call_soon if threads is None else post)
+        self._told = ended
+        self._problem: Exception | None = None
+        self._over = False
+        self._written = asyncio.Event()
+        self._queued = self._done = self._awaited = 0
+        """The numbers of the last frame that was queued, that was sent, and that `_write` waits for."""
+        carrier = on_this_loop if threads is None else threads.carrier
+        self._threads = carrier(
+            lane,
+            LaneCallbacks(received=self._received if reads else _nothing_comes, sent=self._sent, ended=self._ended),
+        )
+        self._threads.start()
+
+    async def read(self) -> memoryview | None:
+        """Return the payload of the client's next frame, or None if the lane has ended."""
+        payload = await self._requests.get()
+        self._threads.taken()
+        return payload
+
+    async def write(self, frame: BlockFrame) -> None:
+        """Send a block, and return when the kernel has accepted all of it.
+
+        Raise `TimeoutError` if the client has stopped reading, and `Refusal` if the lane broke.
+        """
+        await self._write(block_header(frame), frame.payload)
+
+    @property
+    def idle(self) -> bool:
+        """Whether the lane is open and has no unsent frame."""
+        return not self._over and self._queued <= self._done
+
+    def write_nowait(self, frame: BlockFrame) -> bool:
+        """Queue a small frame if no other frame is unsent, and return whether it was queued."""
+        if not self.idle or len(frame.payload) > NOWAIT_BYTES_MAX:
+            return False
+        self._queued += 1
+        self._threads.send(block_header(frame), frame.payload)
+        return True
+
+    async def end(self) -> None:
+        """Send the frame that marks the end of the pull."""
+        await self._write(*lanes.END)
+
+    async def _write(self, header: bytes, payload: memoryview | bytes) -> None:
+        if not self._over:
+            self._written.clear()
+            self._queued = self._awaited = self._queued + 1
+            self._threads.send(header, payload)
+            await self._written.wait()
+        if isinstance(self._problem, BlockingIOError):
+            raise TimeoutError
+        if self._over:
+            raise Refusal(Reason.NOT_READY, "the data connection (lane) of this pull broke")
+
+    def close(self) -> None:
+        self._threads.close()
+
+    def _end(self, problem: Exception | None) -> None:
+        self._over, self._problem = True, problem
+        self.close()
+        self._written.set()
+        self._requests.put_nowait(None)
+        self._told(self)
+
+    # --- On the lane's threads
+
+    def _received(self, _header: bytes, payload: memoryview) -> None:
+        self._notify(partial(self._requests.put_nowait, payload))
+
+    def _sent(self) -> None:
+        self._done += 1
+        if self._done == self._awaited:
+            self._notify(self._written.set)
+
+    def _ended(self, problem: Exception | None) -> None:
+        self._notify(partial(self._end, problem))
+
+
+def _nothing_comes(header: bytes, payload: memoryview) -> None:
+    raise invalid("lane", "no data from the client during a pull", f"{len(header) + len(payload)} bytes")
+
+
+class ServedPullLanes:
+    """The pool of a server's pull lanes. Use it only on the event loop."""
+
+    def __init__(self, listener: LaneListener, post: PostLetter) -> None:
+        self._listener = listener
+        self._post = post
+        self._most = listener.lanes_max // SHARE
+        self._open: set[ServedPullLane] = set()
+        self._idle: dict[bytes, ServedPullLane] = {}
+        """The idle lanes by key, starting with the least recently used."""
+
+    async def take(
+        self, key: bytes, context: Context, *, reads: bool = False, small: bool = False
+    ) -> ServedPullLane | None:
+        """Return the idle lane for `key`, or wait for the client to open a new lane.
+
+        In both cases, the first reply on the gRPC call tells the client which lane is used. Return None if no lane is
+        available. Raise `Refusal` if the client does not connect. With `small`, the client expects only small frames,
+        so a new lane gets no threads.
+        """
+        lane = self._idle.pop(key, None)
+        if lane is not None:
+            try:
+                await context.write(lanes.encode_offer(lanes.LaneOffer(self._listener.port, key)))
+            except BaseException:
+                lane.close()
+                raise
+            return lane
+        if len(self._open) >= self._most and self._idle:
+            oldest = next(iter(self._idle.values()))
+            self._ended(oldest)
+            oldest.close()
+        offer = self._listener.offer() if len(self._open) < self._most else None
+        if offer is None:
+            return None
+        try:
+            await context.write(lanes.encode_offer(offer))
+            opened = await self._listener.opened(offer)
+        except Refusal as refusal:
+            # NOT_READY makes the client try another replica.
+            raise Refusal(Reason.NOT_READY, refusal.message) from None
+        finally:
+            self._listener.withdraw(offer)
+        threads = None if small else self._listener.threads
+        lane = ServedPullLane(opened, offer.key, threads, self._post, self._ended, reads=reads)
+        self._open.add(lane)
+        self._listener.open += 1
+        return lane
+
+    def give_back(self, lane: ServedPullLane) -> None:
+        """Keep the lane for the client's next pull."""
+        if lane in self._open:
+            self._idle[lane.key] = lane
+
+    def _ended(self, lane: ServedPullLane) -> None:
+        if lane in self._open:
+            self._open.remove(lane)
+            self._idle.pop(lane.key, None)
+            self._listener.open -= 1
+
+
+class PullResponses:
+    """Sends the frames of one pull, over a lane if possible and otherwise over the gRPC call."""
+
+    def __init__(
+        self, request: pb.PullRequest | pb.LookupRequest, context: Context, lanes: ServedPullLanes | None
+    ) -> None:
+        self._request = request
+        self._context = context
+        self._lanes = lanes if request.lane else None
+        self._lane: ServedPullLane | None = None
+        self._begun = False
+
+    async def begin(self) -> None:
+        """Choose the transport. Call this just before the first frame, so that a rejected pull never takes a lane."""
+        if not self._begun and self._lanes is not None:
+            self._lane = await self._lanes.take(self._request.lane_key, self._context)
+        self._begun = True
+
+    async def write(self, frame: BlockFrame) -> None:
+        """Send a frame. On a lane, this may raise `TimeoutError` or `Refusal`."""
+        if self._lane is not None:
+            await self._lane.write(frame)
+        else:
+            await self._context.write(encode_block(frame))
+
+    async def __aenter__(self) -> PullResponses:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        lane = self._lane
+        if lane is None or self._lanes is None:
+            return
+        try:
+            if error is None:
+                await lane.end()
+                self._lanes.give_back(lane)
+                lane = None
+        finally:
+            if lane is not None:
+                lane.close()

@@ -1,0 +1,189 @@
+"""Receives a model's initial values at a group's leader, and proposes them to the log (M3 initial-values-once).
+
+Only the client that holds the model's initialization lease may write these values. The state machine enforces this by
+checking the lease's epoch, so this module does not. Each stream has at most `initial_blocks_in_flight` blocks that are
+accepted but not yet stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal, disk_full, invalid
+from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
+from paramserver.numerics.codecs import check_size, decode
+from paramserver.numerics.types import FLOAT
+from paramserver.server.features import UNFINISHED, nodes_without
+from paramserver.server.shard.leader.open_sum import SumCommand
+from paramserver.server.shard.leader.proposer import SUM_THREAD, ShardProposer
+from paramserver.server.shard.leader.streams import InitialStream, StreamState
+from paramserver.server.shard.machine.commands import InitialBlock, encode_initial, new_buffer, scalars_trailer
+from paramserver.server.shard.machine.results import Rejected, RejectReason, Stored
+from paramserver.server.shard.machine.state import Shard, ShardInfo
+from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockFrame, BlockStatus, PushFrame, PushKind
+
+
+class Initialization:
+    """Encodes the values of one stream on the sum thread, proposes them, and acknowledges each stored block."""
+
+    def __init__(
+        self,
+        stream: InitialStream,
+        shard: Shard,
+        leader: ShardProposer,
+        *,
+        in_flight_max: int,
+        lacking: Callable[[str], Sequence[NodeId]],
+    ) -> None:
+        self._stream = stream
+        self._shard = shard
+        self._leader = leader
+        self._in_flight_max = in_flight_max
+        self._lacking = lacking
+
+    def process_pending_frame(self) -> None:
+        stream = self._stream
+        if stream.pending is None or stream.state is not StreamState.OPEN or stream.in_flight >= self._in_flight_max:
+            return
+        frame, admitted = stream.pending
+        info = self._shard.info
+        try:
+            self._check(info, frame)
+        except Refusal as refusal:
+            self._leader.end(stream, refusal)
+            return
+        sum_window = self._leader.sum_window
+        if not sum_window.take(
+            self._bytes_of(info, frame), always=stream.in_flight == 0, later=self._leader.retry_pending_frames
+        ):
+            return
+        stream.pending = None
+        stream.in_flight += 1
+        self._leader.effects.post(admitted)
+        self._leader.effects.post(
+            self._leader.run,
+            SUM_THREAD,
+            lambda: _encode(info, stream.hello.initialization_epoch, frame),
+            lambda made: self._encoded(frame, made, self._bytes_of(info, frame)),
+        )
+
+    @staticmethod
+    def _bytes_of(info: ShardInfo, frame: PushFrame) -> int:
+        return 4 * info.layout.block_elements(frame.block)
+
+    def _check(self, info: ShardInfo, frame: PushFrame) -> None:
+        if frame.kind is not PushKind.INITIAL:
+            raise invalid("kind", "INITIAL", frame.kind.name)
+        if info.index_of(frame.block) is None:
+            raise info.not_here("block", frame.block)
+        loaded = info.create.loaded is not None
+        if problem := self._shard.part_problem(frame.block, frame.part, frame.scalars, loaded=loaded):
+            slots = self._shard.slots
+            expected = f"0 to {slots}, with the optimizer's numbers beside part 0" if info.create.loaded else "0"
+            raise invalid("part", expected, problem)
+        if frame.part == NEXT_WEIGHTS_PART and (nodes := nodes_without(UNFINISHED, self._lacking)):
+            raise Refusal(
+                Reason.CONFLICT,
+                f"the checkpoint contains an unfinished step, which {nodes} may be unable to load: it runs an older "
+                "version, or has not been reachable since this server started",
+                hint=f"start {nodes} with the version of this server",
+            )
+        check_size(frame.codec, len(frame.payload), info.layout.block_elements(frame.block))
+
+    def _encoded(self, frame: PushFrame, made: SumCommand | Refusal, size: int) -> None:
+        for retry in self._leader.sum_window.give(size):
+            self._leader.effects.post(retry)
+        if self._stream.state is StreamState.OPEN:
+            if isinstance(made, Refusal):
+                self._leader.end(self._stream, made)
+            else:
+                self._leader.effects.post(
+                    self._leader.propose, made.payload, made.crc, lambda outcome: self._outcome(frame, outcome)
+                )
+        self._leader.effects.flush()
+
+    def _outcome(self, frame: PushFrame, outcome: Outcome) -> None:
+        stream = self._stream
+        if stream.state is StreamState.OPEN:
+            if isinstance(outcome, Committed) and isinstance(outcome.result, Stored):
+                stream.in_flight -= 1
+                stored = BlockFrame(
+                    block=frame.block, step=0, version=0, status=BlockStatus.STORED, term=self._leader.term
+                )
+                self._leader.effects.post(stream.sink.reply, stored)
+                self.process_pending_frame()
+            elif isinstance(outcome, Committed):
+                self._leader.end(stream, self._not_stored(outcome.result))
+            elif isinstance(outcome, Refused) and outcome.busy:
+                self._leader.end(stream, Refusal(Reason.BUSY, "the log is full at the moment", retry_after_ms=100))
+            elif isinstance(outcome, Refused) and outcome.full:
+                self._leader.end(stream, disk_full(self._leader.group))
+            else:
+                self._leader.end(stream, self._leader.not_leader())
+        self._leader.effects.flush()
+
+    def _not_stored(self, result: object) -> Refusal:
+        if isinstance(result, Rejected) and result.reason is RejectReason.ALREADY_OPEN:
+            return already_open(result.model)
+        if isinstance(result, Rejected) and result.reason is RejectReason.EPOCH:
+            return Refusal(
+                Reason.STALE_LEASE, "another client is initializing this model", field="initialization_epoch"
+            )
+        message = result.message if isinstance(result, Rejected) else "unexpected result of apply"
+        return Refusal(Reason.INVALID, message)
+
+
+def stream_open(info: ShardInfo, term: int) -> BlockFrame:
+    return BlockFrame(
+        block=info.create.first_block,
+        step=0,
+        version=0,
+        status=BlockStatus.STREAM_OPEN,
+        view=info.view.number,
+        term=term,
+    )
+
+
+def already_open(model: int) -> Refusal:
+    return Refusal(
+        Reason.ALREADY_OPEN,
+        f"model {model} is open, so its initial values cannot change",
+        field="model",
+        hint="pull its values instead",
+    )
+
+
+def _encode(info: ShardInfo, epoch: int, frame: PushFrame) -> SumCommand | Refusal:
+    """Validate the values and build their command. This runs on the sum thread."""
+    if (found := crc32c(frame.payload)) != frame.crc:
+        return Refusal(
+            Reason.CHECKSUM,
+            f"block {frame.block}: the payload's CRC32C is {found:#010x}, the header says {frame.crc:#010x}",
+            field="crc",
+            expected=f"{found:#010x}",
+            received=f"{frame.crc:#010x}",
+        )
+    elements = info.layout.block_elements(frame.block)
+    buffer, content = new_buffer(elements, trailer=scalars_trailer(frame.scalars))
+    values = decode(frame.codec, frame.payload, elements, content.view(FLOAT))
+    if info.must_be_finite(frame.block) and not np.isfinite(values).all():
+        first = int(np.argmin(np.isfinite(values)))
+        tensor, place = info.layout.tensor_at(info.layout.block_slice(frame.block).start + first)
+        received = f"{values[first]} in tensor {tensor!r} element {place}"
+        return invalid("initial values", "finite numbers", received, reason=Reason.NON_FINITE)
+    command = InitialBlock(
+        model=info.create.model,
+        generation=info.create.generation,
+        epoch=epoch,
+        block=frame.block,
+        elements=elements,
+        loaded=info.create.loaded is not None,
+        part=frame.part,
+        scalars=frame.scalars,
+    )
+    payload = encode_initial(command, buffer)
+    return SumCommand(payload, crc32c(payload))

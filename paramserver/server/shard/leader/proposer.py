@@ -1,0 +1,55 @@
+"""Defines the interfaces through which aggregators and initializations use their group's leader."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol, TypeVar
+
+from paramserver.common.errors import Refusal
+from paramserver.consensus.core.interface import GroupId, Payload
+from paramserver.consensus.runtime.interface import Outcome
+from paramserver.server.shard.effects import Effects
+from paramserver.server.shard.leader.step_metrics import StepObserver
+from paramserver.server.shard.leader.streams import Stream
+from paramserver.server.shard.leader.window import SumWindow
+
+SUM_THREAD = "sum"
+T = TypeVar("T")
+
+
+class ShardProposer(Protocol):
+    """The methods needed to turn frames into log entries. `ShardLeader` implements and documents them."""
+
+    group: GroupId
+    effects: Effects
+    sum_window: SumWindow
+
+    @property
+    def term(self) -> int: ...
+
+    def run(self, thread: str, work: Callable[[], T], done: Callable[[T], None]) -> None: ...
+
+    def propose(self, payload: Payload, crc: int, done: Callable[[Outcome], None]) -> None: ...
+
+    def retry_pending_frames(self) -> None: ...
+
+    def end(self, stream: Stream, refusal: Refusal) -> None: ...
+
+    def not_leader(self) -> Refusal: ...
+
+
+class AggregatorHost(ShardProposer, Protocol):
+    """The additional methods that a `GradientAggregator` needs from `ShardLeader`."""
+
+    step_metrics: StepObserver
+
+    @property
+    def accepts_gradients(self) -> bool: ...
+
+    def count(self, name: str) -> None: ...
+
+    def alarm(self, message: str) -> None: ...
+
+    def confirm(self, done: Callable[[bool], None]) -> None: ...
+
+    def values_changed(self) -> None: ...

@@ -1,0 +1,626 @@
+"""Holds the replicated state of a shard, which is the set of one model's blocks in one data group.
+
+Only the apply thread changes this state. `Shard.info` and the items of `Shard.block_versions` are immutable and are
+replaced atomically, so any thread may read them. Other attributes belong to the apply thread unless they say otherwise.
+
+Invariants:
+
+- A block keeps its current and previous weights (S6 two-versions), and its last 8 digests.
+- An array in `block_versions` is never modified, and is freed with its last reference (R6 immutable-buffers).
+- Cached encodings of the weights are not part of the state, so they may differ between replicas.
+
+"Slots" are a block's optimizer arrays, such as momentum, and "scalars" are its other optimizer state. A "pin" retains
+one version for a checkpoint. A "view" records which worker holds each rank.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import field, replace
+
+import numpy as np
+
+from paramserver.common.checksum import block_digest, crc32c
+from paramserver.common.errors import Reason, Refusal, invalid
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.model import clocks, grouped_update
+from paramserver.model.layout import Layout
+from paramserver.model.plan import decode_plan
+from paramserver.model.spec import Mode, NonFinite, Reduction
+from paramserver.numerics.codecs import Codec
+from paramserver.numerics.norms import NO_NORM
+from paramserver.numerics.optimizers.interface import Checksum, Update
+from paramserver.numerics.types import FLOAT, Flat
+from paramserver.server.shard.machine.commands import (
+    CheckpointOrigin,
+    CommandTarget,
+    CreateShard,
+    LoadRows,
+    UpdateBlock,
+)
+from paramserver.server.shard.machine.copy_on_write import BorrowedBlock, CopyOnWriteCost, Lent
+from paramserver.server.shard.machine.encodings import Encodings
+from paramserver.server.shard.machine.errors import MalformedCommand
+from paramserver.server.shard.machine.rank_values import NO_VALUES, RankValues
+from paramserver.server.shard.machine.step_state import NO_STEPS, Pin, RateFrom, StepState
+from paramserver.wire.block_runs import Runs, below, describe, runs_of, shard_blocks
+from paramserver.wire.frames import NEXT_WEIGHTS_PART
+from paramserver.wire.protos import RankView
+
+DIGESTS_KEPT = 8
+"""The number of digests kept per block."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShardInfo:
+    """A shard's metadata. `open_epoch` is None while the shard still accepts initial values."""
+
+    create: CreateShard
+    layout: Layout
+    view: RankView
+    open_epoch: int | None = None
+    steps: StepState = NO_STEPS
+    members: tuple[int, ...] = field(init=False)
+    """The ranks that contribute to a step, in ascending order (E1 elastic-ranks)."""
+    contributors: int = field(init=False)
+    """`members` as a bit mask."""
+    count: int = field(init=False)
+    """The divisor of a mean: the number of members, or the sum of their weights if the model trains in rounds."""
+    numbers: range = field(init=False)
+    """The block numbers of the shard's dense blocks, which excludes tables."""
+
+    def __post_init__(self) -> None:
+        spec, epochs = self.create.spec, self.view.lease_epochs
+        members = tuple(rank for rank, epoch in enumerate(epochs) if epoch)
+        if spec.mode is Mode.FIXED:
+            members = tuple(range(spec.ranks))
+        create = self.create
+        object.__setattr__(self, "numbers", shard_blocks(create.first_block, create.blocks, create.stride))
+        object.__setattr__(self, "members", members)
+        object.__setattr__(self, "contributors", sum(1 << rank for rank in members))
+        object.__setattr__(self, "count", 1 if spec.mode.asynchronous else sum(map(self.weight_of, members)))
+
+    def weight_of(self, rank: int) -> int:
+        return self.view.weights[rank] if self.view.weights else 1
+
+    @property
+    def enough(self) -> bool:
+        """Whether the view has at least `min_workers` members."""
+        return len(self.members) >= self.create.spec.min_workers
+
+    def is_of(self, step: int) -> bool:
+        """Return whether the view is valid for `step`.
+
+        If the model trains in rounds, each view is valid for only one step (E2 roster-first).
+        """
+        return self.create.spec.mode is not Mode.ROUNDS or (self.view.first_step == step and bool(self.view.weights))
+
+    @property
+    def is_open(self) -> bool:
+        return self.open_epoch is not None
+
+    @property
+    def first_version(self) -> int:
+        """The version of the shard's blocks before any update."""
+        return self.create.loaded.step if self.create.loaded is not None else 0
+
+    def codec_of(self, block: int, codec: Codec) -> Codec:
+        """Return the codec to use for a block when `codec` is requested. Untrained buffers always use fp32."""
+        return Codec.FP32 if self.layout.holds_buffers(block) else codec
+
+    def stages(self, block: int) -> bool:
+        """Return whether the leader logs the block's gradient sum early, or "stages" it (see `leader/staging.py`).
+
+        Ranks can ask the leader to wait for their permission before it applies a step. Staging logs the sum during that
+        wait.
+
+        Only striped models, whose shards hold every n-th block, use staging. Older servers do not support staging, but
+        they cannot store striped models either, so they never receive a staged sum.
+        """
+        return bool(self.create.stride) and block < self.layout.trained_blocks
+
+    def must_be_finite(self, block: int) -> bool:
+        return self.create.spec.non_finite is not NonFinite.ALLOW and not self.layout.holds_buffers(block)
+
+    @property
+    def divisor(self) -> int:
+        """The number by which a sum is divided before the optimizer uses it."""
+        return self.count if self.create.spec.reduction is Reduction.MEAN else 1
+
+    def index_of(self, block: int) -> int | None:
+        """Return a block's index in this shard, or None if another group stores the block."""
+        if block in self.numbers:
+            return self.numbers.index(block)
+        return self.create.blocks if self.create.parts and block == self.layout.blocks + self.create.part else None
+
+    def block_at(self, index: int) -> int:
+        """Return the number of the block at `index`. If the model has tables, the last index stands for their rows."""
+        create = self.create
+        return self.numbers[index] if index < create.blocks else self.layout.blocks + create.part
+
+    @property
+    def size(self) -> int:
+        """The number of blocks in this shard. The rows of tables count as one block."""
+        return self.create.blocks + bool(self.create.parts)
+
+    @property
+    def fits(self) -> bool:
+        """Whether the shard is not empty and all its blocks exist in the model."""
+        create = self.create
+        parts_fit = create.part < create.parts if create.spec.tables else not create.parts
+        last = self.numbers[-1] if self.numbers else create.first_block - 1
+        return self.size > 0 and parts_fit and last < self.layout.blocks
+
+    def not_here(self, field: str, block: int) -> Refusal:
+        """Build the error for a request that names a block of another group."""
+        hint = "the model is striped, which clients of earlier releases do not support" if self.numbers.step > 1 else ""
+        return invalid(field, f"{describe(self.numbers)} in this group", block, reason=Reason.NOT_FOUND, hint=hint)
+
+
+@dataclass(frozen=True, slots=True)
+class BlockVersion:
+    """One version of a block, which any thread may read.
+
+    `weights` is None until the initial values arrive. `previous` holds the weights of the preceding version.
+    """
+
+    version: int = 0
+    weights: Flat | None = None
+    crc: int = 0
+    previous: Flat | None = None
+    previous_crc: int = 0
+    digests: tuple[tuple[int, bytes], ...] = ()
+    encodings: Encodings | None = field(default=None, compare=False, repr=False)
+    """The cache of `weights` in the requested codecs."""
+    norm: float = NO_NORM
+    """The gradient norm of the step that produced this version. Ranks that resend that step receive it. The value is a
+    copy of the block's first scalar.
+    """
+    clocks: tuple[int, ...] = ()
+    """For an asynchronous model, how many pushes of each rank have been applied up to this version. The values are
+    copies of the block's last scalars.
+    """
+
+    def __post_init__(self) -> None:
+        if self.encodings is None and self.weights is not None:
+            object.__setattr__(self, "encodings", Encodings(self.weights, self.crc))
+
+    def at(self, version: int) -> tuple[Flat, int] | None:
+        """Return (weights, CRC) of exactly this version, or None if it is not kept."""
+        if version == self.version and self.weights is not None:
+            return self.weights, self.crc
+        if version == self.version - 1 and self.previous is not None:
+            return self.previous, self.previous_crc
+        return None
+
+    def encodings_at(self, version: int) -> Encodings | None:
+        """Return the encodings of exactly this version, or None if it is not kept."""
+        if version == self.version:
+            return self.encodings
+        kept = self.at(version)
+        return None if kept is None else Encodings(*kept)
+
+    def digest_of(self, version: int) -> bytes | None:
+        return next((known for number, known in self.digests if number == version), None)
+
+
+@dataclass(frozen=True, slots=True)
+class ApplyOnlyState:
+    """The part of a block that only the apply thread uses.
+
+    Each update replaces this object but overwrites the slots in place, unless a snapshot or a pin needs them.
+    """
+
+    slots: tuple[Flat, ...] = ()
+    scalars: tuple[float, ...] = ()
+    initial_epoch: int = 0
+    parts: int = 0
+    """Bit n is set once part n of the initial values has arrived. Part 0 is the weights, and part n is the n-th slot.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class PinnedBlock:
+    """A block at a pinned version. Its weights and slots are immutable, so any thread may read them."""
+
+    version: int
+    weights: Flat
+    crc: int
+    slots: tuple[Flat, ...] = ()
+    scalars: tuple[float, ...] = ()
+
+    @property
+    def nbytes(self) -> int:
+        return self.weights.nbytes * (1 + len(self.slots))
+
+
+@dataclass(frozen=True, slots=True)
+class Staged:
+    """A logged sum that waits for `ApplyStaged`.
+
+    `payload` holds the bytes of the log entry. `command` is decoded from those bytes and shares their memory.
+    """
+
+    command: UpdateBlock
+    payload: memoryview
+
+
+class Shard:
+    """One model's blocks in this group."""
+
+    __slots__ = ("_borrowed", "_optimizer", "block_versions", "info", "kept", "private", "staged", "values", "wanted")
+
+    def __init__(self, info: ShardInfo) -> None:
+        self.info = info
+        self.block_versions: list[BlockVersion] = [BlockVersion(info.first_version) for _ in range(info.size)]
+        self.private: list[ApplyOnlyState] = [ApplyOnlyState() for _ in range(info.size)]
+        self.kept: list[PinnedBlock | None] = [None] * info.size
+        """Each block's pinned version, which any thread may read. If a block is still one step short of the pinned
+        version, its entry holds the block's current version instead, because the missing step may never finish.
+        """
+        self.staged: list[Staged | None] = [None] * info.size
+        """For each block, the sum that its next update will apply, if it was logged early (S19 staged-sums)."""
+        self._borrowed: list[BorrowedBlock] | None = None
+        """The buffers of each block that the snapshot in progress has borrowed."""
+        self.wanted: frozenset[Codec] = frozenset()
+        """The codecs in which ranks want the next version. Knowing them, the apply thread can encode new weights while
+        the weights are still in the CPU cache. This set is not part of the replicated state, so the event loop may
+        replace it.
+        """
+        self.values: RankValues = NO_VALUES
+        """Small values that the ranks replicate in addition to gradients (see `rank_values.py`). Any thread may read
+        them. Only the shard with the model's first block stores such values.
+        """
+        self._optimizer = info.create.spec.optimizer
+
+    @property
+    def lowest_version(self) -> int:
+        return min(block.version for block in self.block_versions)
+
+    @property
+    def highest_version(self) -> int:
+        return max(block.version for block in self.block_versions)
+
+    def ahead(self) -> Runs:
+        """Return the blocks that are above the lowest version."""
+        lowest, number = self.lowest_version, self.info.block_at
+        return runs_of(number(index) for index, block in enumerate(self.block_versions) if block.version > lowest)
+
+    @property
+    def slots(self) -> int:
+        """The number of fp32 optimizer arrays per block."""
+        return len(self._optimizer.slots)
+
+    @property
+    def extended(self) -> bool:
+        """Whether this shard uses parameter groups or stores `values`. Either one requires a server that supports
+        parameter groups.
+        """
+        return bool(self.info.create.spec.param_groups) or self.values != NO_VALUES
+
+    def slots_of(self, index: int) -> int:
+        return 0 if self.info.layout.holds_buffers(self.info.block_at(index)) else self.slots
+
+    def norm_in(self, scalars: tuple[float, ...]) -> float:
+        return scalars[0] if self.info.create.spec.param_groups else NO_NORM
+
+    def clocks_in(self, scalars: tuple[float, ...]) -> clocks.Clocks:
+        return clocks.in_scalars(self.info.create.spec, scalars)
+
+    def elements(self, index: int) -> int:
+        return self.info.layout.block_elements(self.info.block_at(index))
+
+    def part_problem(self, block: int, part: int, scalars: tuple[float, ...], *, loaded: bool) -> str:
+        """Check one part of a block's initial values. Return the reason to reject it, or "" if it is acceptable."""
+        wanted = self.info.create.loaded is not None
+        if loaded is not wanted:
+            return "they are of a checkpoint" if loaded else "its values come from a checkpoint"
+        numbers = len(grouped_update.first_scalars(self.info.layout, block)) if wanted and part == 0 else 0
+        slots = 0 if self.info.layout.holds_buffers(block) else self.slots
+        parts = (*range(1 + slots), NEXT_WEIGHTS_PART) if wanted else (0,)
+        if part not in parts or len(scalars) != numbers:
+            return f"part {part} with {len(scalars)} numbers"
+        spec = self.info.create.spec
+        if spec.mode.asynchronous and (part == NEXT_WEIGHTS_PART or not clocks.are_valid(scalars[-spec.ranks :])):
+            return "an unfinished step or invalid clocks of an asynchronous model"
+        if scalars and self.info.create.spec.param_groups and not grouped_update.are_valid(scalars):
+            return "numbers that are not a norm and counts of updates"
+        return ""
+
+    def whole(self, index: int, epoch: int) -> bool:
+        """Return whether all parts of the block's initial values have arrived under the lease `epoch`."""
+        wanted = (1 << 1 + self.slots_of(index)) - 1 if self.info.create.loaded is not None else 1
+        private = self.private[index]
+        return self.block_versions[index].weights is not None and (private.initial_epoch, private.parts) == (
+            epoch,
+            wanted,
+        )
+
+    def fill(self, index: int, part: int, values: Flat, epoch: int) -> bool:
+        """Store the optimizer array number `part`. Return False unless the weights came from the same epoch."""
+        private = self.private[index]
+        if private.initial_epoch != epoch or not private.parts & 1:
+            return False
+        slot = values.astype(FLOAT)
+        self._release(index, (private.slots[part - 1],))
+        slots = (*private.slots[: part - 1], slot, *private.slots[part:])
+        self.private[index] = replace(private, slots=slots, parts=private.parts | 1 << part)
+        return True
+
+    def advance(self, index: int, values: Flat, epoch: int) -> bool:
+        """Store `values` as the block's next version, while the model is loaded from a checkpoint.
+
+        A checkpoint can be taken in the middle of a step. For a block that had already applied that step, `values`
+        holds the weights after the step.
+
+        Return False unless all other parts of the block's initial values have arrived under the same epoch.
+        """
+        if not self.whole(index, epoch):
+            return False
+        before = self.block_versions[index]
+        if before.version == self.info.first_version:
+            weights = values.astype(FLOAT)
+            weights.flags.writeable = False
+            crc = crc32c(weights.data.cast("B"))
+            self.block_versions[index] = BlockVersion(
+                before.version + 1, weights, crc, before.weights, before.crc, norm=before.norm
+            )
+        return True
+
+    def initialise(self, index: int, values: Flat, epoch: int, scalars: tuple[float, ...] = ()) -> None:
+        """Set a block's first version to a copy of `values`.
+
+        `epoch` identifies the sender's initialization lease. Slots that already arrived under that lease are preserved.
+        """
+        if self.block_versions[index].version > self.info.first_version and self.private[index].initial_epoch == epoch:
+            return  # `advance` has already run, and a late duplicate of the initial values must not undo it.
+        weights = values.astype(FLOAT)
+        weights.flags.writeable = False
+        before = self.private[index]
+        slots = tuple(np.zeros(weights.size, FLOAT) for _ in range(self.slots_of(index)))
+        first_scalars = grouped_update.first_scalars(self.info.layout, self.info.block_at(index))
+        if before.parts and before.initial_epoch == epoch:
+            self._release(index, _buffers(self.block_versions[index]))
+            self.private[index] = replace(before, scalars=scalars or first_scalars)
+        else:
+            self._release(index, (*_buffers(self.block_versions[index]), *before.slots))
+            self.private[index] = ApplyOnlyState(slots, scalars or first_scalars, epoch, parts=1)
+        norm = self.norm_in(self.private[index].scalars)
+        ticks = self.clocks_in(self.private[index].scalars)
+        version = sum(ticks) if ticks else self.info.first_version
+        self.block_versions[index] = BlockVersion(
+            version, weights, crc32c(weights.data.cast("B")), norm=norm, clocks=ticks
+        )
+
+    def load_rows(self, command: LoadRows) -> None:
+        """Store initial rows of a table. Raises `MalformedCommand` before any change."""
+        raise MalformedCommand("the model has no tables")
+
+    def revise_tables(self, max_rows: tuple[int, ...]) -> None:
+        """Apply a `ReviseTables`. Raises `MalformedCommand` before any change."""
+        raise MalformedCommand("the model has no tables")
+
+    def warnings(self, block: int) -> tuple[str, ...]:
+        """Return the warnings that ranks should log after the block's latest step. Any thread may call this."""
+        return ()
+
+    def open(self, epoch: int) -> None:
+        """Stop accepting initial values, and compute the first digests that replicas can compare."""
+        for index, block in enumerate(self.block_versions):
+            first = (block.version, self.state_digest(index, block.version, block.weights))
+            self.block_versions[index] = replace(block, digests=(first,))
+        self.info = replace(self.info, open_epoch=epoch)
+
+    def set_view(self, view: RankView) -> None:
+        self.info = replace(self.info, view=view)
+        for index in range(len(self.staged)):
+            self.stage(index, None)
+
+    def stage(self, index: int, staged: Staged | None) -> None:
+        """Replace the block's staged sum."""
+        self._release(index, _payloads(self.staged[index]))
+        self.staged[index] = staged
+
+    def set_steps(self, steps: StepState) -> None:
+        if steps.pin != self.info.steps.pin:
+            # Hide the old pin first. A reader checks the pin before and after it reads `kept`. If the pin is the same
+            # both times, the blocks belong to that pin.
+            self.info = replace(self.info, steps=replace(self.info.steps, pin=None))
+            # Fill `kept` before the new pin becomes visible, so that a reader who sees the pin also finds its blocks.
+            self.kept = [self._pinned(index, steps.pin) for index in range(len(self.block_versions))]
+        self.info = replace(self.info, steps=steps)
+
+    def _pinned(self, index: int, pin: Pin | None) -> PinnedBlock | None:
+        """Return the block's state if it is at the pinned version or the preceding one, or else None.
+
+        The arrays are shared, not copied, so the next update must write to new memory. An asynchronous model is
+        captured at whatever version it has when the pin arrives (Y4 one-moment).
+        """
+        block, private = self.block_versions[index], self.private[index]
+        if pin is None or block.weights is None or not (block.clocks or block.version in (pin.step - 1, pin.step)):
+            return None
+        return PinnedBlock(block.version, block.weights, block.crc, private.slots, private.scalars)
+
+    def update(self, index: int, command: UpdateBlock) -> BlockVersion:
+        """Run the optimizer on a block, and return the block's new version.
+
+        A subclass may leave the version unchanged until further commands arrive. It may also raise `MalformedCommand`,
+        but only before any change.
+        """
+        block, private = self.block_versions[index], self.private[index]
+        if block.weights is None or command.values is None:
+            raise ValueError("an update needs weights and values")
+        out = self._fresh(block)
+        slots_out = self._slots_out(index, private)
+        own, grouped = command.learning_rate, command.grouped
+        before, ticks = clocks.split(self.info.create.spec, private.scalars)
+        update = Update(
+            weights=block.weights,
+            gradient=command.values,
+            count=self.info.divisor,
+            slots=private.slots,
+            scalars=before,
+            out=out,
+            slots_out=slots_out,
+            learning_rate=self.info.steps.rate_at(command.step) if own is None else own,
+            checksum=(checksum := Checksum()),
+        )
+        if grouped is None:
+            scalars = grouped_update.update_ungrouped(self.info.layout, command.block, update)
+        else:
+            plan = decode_plan(grouped.plan, self.info.create.spec)
+            scalars = grouped_update.update_block(
+                self.info.layout, command.block, update, plan, grouped.absent, grouped.norm
+            )
+        if slots_out is not private.slots:
+            self._release(index, private.slots)
+        self.private[index] = ApplyOnlyState(slots_out, (*scalars, *ticks), private.initial_epoch, private.parts)
+        self._tick(index, command.contributors)
+        return self._install_version(index, out, crc32c(out.data.cast("B")) if checksum.crc is None else checksum.crc)
+
+    def pass_over(self, index: int, norm: float | None = None, contributors: int = 0) -> BlockVersion:
+        """Advance the version for a skipped or empty step. Keep the weights, and store `norm` if given."""
+        block, private = self.block_versions[index], self.private[index]
+        if norm is not None:
+            self.private[index] = replace(private, scalars=(norm, *private.scalars[1:]))
+        if block.weights is None:
+            raise ValueError("a block without weights has no next version")
+        self._tick(index, contributors)
+        return self._install_version(index, block.weights, block.crc, block.encodings)
+
+    def _tick(self, index: int, contributors: int) -> None:
+        """If the model is asynchronous, add one to the push count of the rank that sent this update."""
+        if self.block_versions[index].clocks:
+            scalars = list(self.private[index].scalars)
+            scalars[contributors.bit_length() - 1 - self.info.create.spec.ranks] += 1
+            self.private[index] = replace(self.private[index], scalars=tuple(scalars))
+
+    def _fresh(self, block: BlockVersion) -> Flat:
+        """Allocate the array for the next version's weights."""
+        return np.empty(block.weights.shape if block.weights is not None else 0, FLOAT)
+
+    def _slots_out(self, index: int, private: ApplyOnlyState) -> tuple[Flat, ...]:
+        """Return the arrays for the next slots. The current arrays are reused unless a snapshot or a pin needs them."""
+        kept = self.kept[index]
+        if kept is not None and any(one is other for one in kept.slots for other in private.slots):
+            return tuple(np.empty_like(slot) for slot in private.slots)
+        if self._borrowed is None or not self._borrowed[index].borrowed(private.slots):
+            return private.slots
+        return tuple(np.empty_like(slot) for slot in private.slots)
+
+    def _install_version(self, index: int, weights: Flat, crc: int, encodings: Encodings | None = None) -> BlockVersion:
+        before = self.block_versions[index]
+        if before.previous is not None and before.previous is not before.weights:
+            self._release(index, (before.previous,))
+        if self.staged[index] is not None:
+            self.stage(index, None)
+        weights.flags.writeable = False
+        version = before.version + 1
+        known = (*before.digests[1 - DIGESTS_KEPT :], (version, self.state_digest(index, version, weights)))
+        norm = self.norm_in(self.private[index].scalars)
+        ticks = self.clocks_in(self.private[index].scalars) if before.clocks else ()
+        now = BlockVersion(version, weights, crc, before.weights, before.crc, known, encodings, norm, ticks)
+        if now.encodings is not None and not self.info.layout.holds_buffers(self.info.block_at(index)):
+            for codec in self.wanted:
+                now.encodings.make(codec)
+        self.block_versions[index] = now
+        if self.info.steps.pin is not None and version <= self.info.steps.pin.step and not ticks:
+            self.kept[index] = self._pinned(index, self.info.steps.pin)
+        return now
+
+    def state_digest(self, index: int, version: int, weights: Flat | None) -> bytes:
+        """Return the xxh3-128 digest of everything that this block's next update depends on."""
+        private = self.private[index]
+        arrays = () if weights is None else (weights, *private.slots)
+        return block_digest(version, (array.data.cast("B") for array in arrays), private.scalars)
+
+    def check_rest(self, index: int) -> Callable[[], str] | None:
+        """Return an additional memory check for any thread to run, or None. The check returns a description of any
+        corruption.
+        """
+        return None
+
+    # --- snapshots -------------------------------------------------------------------------------------------------
+
+    def lend(self, cost: CopyOnWriteCost) -> list[BorrowedBlock]:
+        """Let a snapshot borrow the current buffers of all blocks."""
+        self._borrowed = [
+            BorrowedBlock(cost, (*_buffers(seen), *own.slots, *_payloads(staged)))
+            for seen, own, staged in zip(self.block_versions, self.private, self.staged, strict=True)
+        ]
+        return self._borrowed
+
+    def capture_rest(self) -> Iterator[bytes | memoryview]:
+        """Capture the state that a subclass has in addition to its blocks, as chunks for a snapshot."""
+        return iter(())
+
+    def restore_rest(self, take: Callable[[int], bytes]) -> None:
+        """Read what `capture_rest` wrote, before the blocks are read. Raises ValueError."""
+
+    def end_lending(self) -> None:
+        self._borrowed = None
+
+    def drop(self) -> None:
+        """Release the buffers of a deleted model.
+
+        If a snapshot in progress still needs them, they now count toward the snapshot's memory.
+        """
+        for index, (seen, own) in enumerate(zip(self.block_versions, self.private, strict=True)):
+            self._release(index, (*_buffers(seen), *own.slots, *_payloads(self.staged[index])))
+
+    def would_cost(self, index: int, target: CommandTarget) -> int:
+        """Return how many more bytes the snapshot in progress would retain after a command changes this block."""
+        if self._borrowed is None:
+            return 0
+        block, private = self.block_versions[index], self.private[index]
+        dropped = private.slots if target.initial or target.gradient else ()
+        if target.initial and block.weights is not None:
+            dropped = (*dropped, block.weights)
+        if block.previous is not None and block.previous is not block.weights:
+            dropped = (*dropped, block.previous)
+        return self._borrowed[index].would_cost((*dropped, *_payloads(self.staged[index])))
+
+    def _release(self, index: int, buffers: tuple[Lent, ...]) -> None:
+        if self._borrowed is not None:
+            self._borrowed[index].dropped(buffers)
+
+    def weight_bytes(self) -> int:
+        """Return the size of one version of all weights."""
+        return self.info.layout.elements_in(self.info.numbers) * FLOAT.itemsize
+
+    def size_bytes(self) -> int:
+        """Return the shard's size, including pinned data, as if every block had two versions and its slots."""
+        layout, numbers = self.info.layout, self.info.numbers
+        weights = self.weight_bytes()
+        trained = layout.elements_in(below(numbers, layout.trained_blocks)) * FLOAT.itemsize
+        return 2 * weights + trained * self.slots + self.kept_bytes() + self.values.nbytes
+
+    def staged_bytes_max(self) -> int:
+        """Return the memory that staged sums can use during a step."""
+        return self.weight_bytes() if self.info.create.stride else 0
+
+    def kept_bytes(self) -> int:
+        """Return the size of the pinned version, including buffers that it shares with the current version."""
+        return sum(one.nbytes for one in self.kept if one is not None)
+
+
+def _buffers(block: BlockVersion) -> tuple[Flat, ...]:
+    held = (block.weights, block.previous if block.previous is not block.weights else None)
+    return tuple(buffer for buffer in held if buffer is not None)
+
+
+def _payloads(staged: Staged | None) -> tuple[memoryview, ...]:
+    return () if staged is None else (staged.payload,)
+
+
+def first_info(create: CreateShard) -> ShardInfo:
+    """Return the info of a new shard. Its view has number 0 and no workers."""
+    view = RankView(0, 0, (0,) * create.spec.ranks)
+    return ShardInfo(create, Layout(create.spec), view, steps=_first_steps(create.loaded))
+
+
+def _first_steps(loaded: CheckpointOrigin | None) -> StepState:
+    if loaded is None:
+        return NO_STEPS
+    rates = tuple(RateFrom(step, rate) for step, rate in loaded.rates)
+    return StepState(rate_number=len(rates), rates=rates)
