@@ -37,7 +37,6 @@ install-ci: $(foreach one,torch jax flower newest-python docs nvrtc,$(call env,$
 	@# The import compiles these libraries once. Otherwise, the processes of three targets would all do so at the same time.
 	@.venv-torch/bin/python -c 'import torch._dynamo, torch.distributed.fsdp, transformers.trainer, lightning, datasets'
 install-peers: install $(call env,peers) ## Set up the systems that the benchmarks compare with
-install-torchft: install $(call env,torchft) ## Set up torchft for the DiLoCo benchmark
 
 lock: $(call env,lock) ## Update environments.lock from pyproject.toml; ARGS=--upgrade selects the newest versions
 	@.venv-lock/bin/python tools/environments.py lock $(ARGS)
@@ -156,12 +155,6 @@ bench-failover: install ## Measure how long training stalls after a leader is lo
 
 bench-faults: install-peers ## Kill a server of paramserver and of other systems (7 minutes)
 	@tools/bench_faults.sh $(ARGS)
-
-bench-diloco: install-peers install-torchft ## Compare DiLoCo with torchft, and print JSON
-	@$(BIN)/python -m benchmarks.diloco $(ARGS)
-
-bench-recipe: install $(call env,torch) ## Compare a standard PyTorch job with DDP, and print JSON
-	@.venv-torch/bin/python -m benchmarks.recipe $(ARGS)
 
 clean: ## Remove environments, caches and build outputs
 	rm -rf .venv .venv-* build dist .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis

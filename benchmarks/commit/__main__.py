@@ -225,7 +225,7 @@ def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--transfers", default=50, type=int)
     parser.add_argument("--groups", default=GROUPS, type=int, help="number of idle groups")
     parser.add_argument("--idle-s", default=IDLE_S, type=float, help="duration of the idle measurement")
-    parser.add_argument("--protocol", default="raft", choices=PROTOCOLS, help="benchmarks.protocols compares both")
+    parser.add_argument("--protocol", default="raft", choices=PROTOCOLS, help="[raft]")
     parser.add_argument("--quick", action="store_true", help="run every part briefly: " + str(QUICK))
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args(arguments)

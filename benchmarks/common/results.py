@@ -26,6 +26,11 @@ def save(result: dict[str, Any], out: str) -> None:
     path.write_text(json.dumps(result, indent=2) + "\n")
 
 
+def rounded(value: float) -> float:
+    """Round to four significant digits."""
+    return float(f"{value:.4g}")
+
+
 def percentile(values: list[float], fraction: float) -> float | None:
     """Return the nearest-rank percentile, rounded to two decimals, or None if there are no values."""
     if not values:

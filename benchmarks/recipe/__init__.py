@@ -1,1 +1,1 @@
-"""The standard PyTorch training recipe on paramserver, compared with DistributedDataParallel (DDP)."""
+"""A standard PyTorch job with `DistributedOptimizer` or `Run`, which `benchmarks.compare` times."""

@@ -10,7 +10,6 @@ from torch.utils.data import DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from benchmarks.recipe import settings as s
-from benchmarks.recipe.optimizers import ON_WORKERS
 
 SEQUENCES = 1024
 """With two workers an epoch has 64 steps, so that a run of 200 steps crosses several epochs."""
@@ -24,10 +23,6 @@ def network(settings: s.Settings) -> torch.nn.Module:
         return emulated_net(s.EMULATED_MB << 20, s.EMULATED_COMPUTE_S / s.ACCUMULATION)
     from transformers import GPT2Config, GPT2LMHeadModel
 
-    if settings.network == "pretrained":
-        net = GPT2LMHeadModel.from_pretrained(s.PRETRAINED, use_cache=False).requires_grad_(False)
-        net.transformer.h[-1].requires_grad_(True)
-        return net.train()
     torch.manual_seed(0)
     size = {"n_layer": s.LAYERS, "n_head": s.HEADS, "n_embd": s.WIDTH, "n_positions": s.CONTEXT, "vocab_size": 256}
     dropouts = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), settings.dropout)
@@ -40,31 +35,22 @@ def loss(net: torch.nn.Module, batch: torch.Tensor, settings: s.Settings) -> tor
     return net(torch.zeros(1)).sum() if settings.network == "emulated" else net(batch, labels=batch).loss
 
 
-def optimizers(net: torch.nn.Module, settings: s.Settings) -> list[torch.optim.Optimizer]:
+def optimizer(net: torch.nn.Module) -> torch.optim.Optimizer:
     trained = [parameter for parameter in net.parameters() if parameter.requires_grad]
     decay, no_decay = (
         [parameter for parameter in trained if (parameter.dim() >= 2) == matrices] for matrices in (True, False)
     )
     groups = [{"params": decay, "weight_decay": s.WEIGHT_DECAY}, {"params": no_decay, "weight_decay": 0.0}]
-    if settings.optimizer != "AdamW":
-        return ON_WORKERS[settings.optimizer](groups, s.RATE)
-    return [torch.optim.AdamW([group for group in groups if group["params"]], lr=s.RATE, betas=s.BETAS)]
+    return torch.optim.AdamW([group for group in groups if group["params"]], lr=s.RATE, betas=s.BETAS)
 
 
 def schedule(optimizer: torch.optim.Optimizer, settings: s.Settings) -> torch.optim.lr_scheduler.OneCycleLR:
-    momentum = settings.optimizer == "AdamW"  # Some of the other optimizers have no momentum to cycle.
-    return torch.optim.lr_scheduler.OneCycleLR(optimizer, s.RATE, total_steps=settings.steps, cycle_momentum=momentum)
+    return torch.optim.lr_scheduler.OneCycleLR(optimizer, s.RATE, total_steps=settings.steps)
 
 
 def loader(rank: int, settings: s.Settings) -> StatefulDataLoader:
     text = "".join(topics[name] for name in sorted(topics))
-    if settings.network == "pretrained":
-        from transformers import AutoTokenizer
-
-        tokens = AutoTokenizer.from_pretrained(s.PRETRAINED)(text, verbose=False)["input_ids"]
-    else:
-        tokens = list(text.encode()[: SEQUENCES * s.CONTEXT])
-    data = torch.tensor(tokens[: SEQUENCES * s.CONTEXT]).view(SEQUENCES, s.CONTEXT)
+    data = torch.tensor(list(text.encode()[: SEQUENCES * s.CONTEXT])).view(SEQUENCES, s.CONTEXT)
     sampler = DistributedSampler(data, settings.workers, rank, shuffle=settings.shuffle)
     return StatefulDataLoader(data, batch_size=s.BATCH, sampler=sampler)
 

@@ -25,8 +25,8 @@ from pathlib import Path
 from statistics import fmean, median_low
 from typing import Any
 
+from benchmarks.common.results import rounded
 from benchmarks.recipe.jobs import ENVIRONMENT
-from benchmarks.recipe.summary import rounded
 from paramserver.lab.cluster import PARAMSERVER, wait_for
 from paramserver.lab.hosts import Hosts
 from paramserver.processes.child import Child

@@ -1,1 +1,1 @@
-"""Embedding tables compared with torch RPC and Redis."""
+"""A recommender with embedding tables, compared with TorchRec and DDP."""

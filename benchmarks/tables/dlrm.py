@@ -2,7 +2,7 @@
 
     .venv-torch/bin/python -m benchmarks.tables.dlrm --out dlrm.json
 
-It takes about 15 minutes, 16 GB of memory and 30 GB of disk space. docs/benchmarks/tables.md has the method.
+docs/benchmarks/tables.md has the method.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ import os
 import signal
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from importlib import metadata
 from itertools import pairwise
@@ -23,7 +22,6 @@ from statistics import median
 from typing import Any
 
 from benchmarks.common import machine, markdown, results
-from benchmarks.recipe import goodput
 from paramserver.processes.child import Child
 
 SYSTEMS = {
@@ -34,26 +32,23 @@ SYSTEMS = {
     "any_key": "The collection with `any_key=True`",
     "modules": "One `EmbeddingBag` per table",
 }
+PEERS = {"ddp": "DDP", "torchrec": "TorchRec"}
 SIZES = {
     "26": (2048, tuple(SYSTEMS)),
     "40": (1024, ("torchrec", "prefetch")),
     "100": (512, ("collection", "torchrec", "prefetch")),
 }
 """The batch size and the systems for each number of tables."""
-KILLED = {"kills-paramserver": "prefetch", "kills-torchrec": "torchrec"}
 WARM_UP, STEPS = 10, 40
-ROWS, PERIOD_S, CHECKPOINT_STEPS = 20_000_000, 60, 300
 
 
 @contextlib.contextmanager
-def started(system: str, *arguments: int, restarts: int = 0) -> Iterator[Child]:
+def started(system: str, *arguments: int) -> Iterator[Child]:
     with tempfile.TemporaryDirectory() as directory:
-        limit = f"--max-restarts={restarts}"
         if system in ("ddp", "torchrec"):
-            launch = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", limit]
+            launch = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
         else:
             launch = ["paramserver", "launch", "--local-servers", f"{directory}/state", "-n", "2"]
-            launch += [limit] if restarts else []
             launch += ["--", sys.executable]
         worker = ["-m", "benchmarks.tables.dlrm_worker", directory, system, *map(str, arguments)]
         job = Child(system, [sys.executable, "-m", *launch, *worker], Path(directory, "log"))
@@ -65,10 +60,10 @@ def started(system: str, *arguments: int, restarts: int = 0) -> Iterator[Child]:
             job.terminate()
 
 
-def records(job: Child, rank: int = 0) -> list[dict[str, Any]]:
+def records(job: Child) -> list[dict[str, Any]]:
     if job.code:
         raise SystemExit(f"{job.name} exited with {job.code}:\n{job.output()[-4000:]}")
-    path = job.log.with_name(f"{rank}.jsonl")
+    path = job.log.with_name("0.jsonl")
     return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
 
 
@@ -76,27 +71,6 @@ def step_ms(system: str, tables: str) -> float:
     with started(system, int(tables), SIZES[tables][0], WARM_UP + STEPS) as job:
         job.wait(600)
         return round(1e3 * median(b["time"] - a["time"] for a, b in pairwise(records(job)[WARM_UP - 1 :])), 1)
-
-
-def with_kills(system: str, kills: int) -> dict[str, Any]:
-    """Kill a worker in the middle of each minute, and count the steps that were not repeated."""
-    with started(system, 26, 2048, 10**9, ROWS, CHECKPOINT_STEPS * (system == "torchrec"), restarts=kills) as job:
-
-        def await_step(step: int) -> None:
-            while not any(one["step"] >= step for one in records(job)):
-                time.sleep(0.5)
-
-        await_step(WARM_UP)
-        marks, times = [time.monotonic()], []
-        for number in range(kills):
-            time.sleep(PERIOD_S / 2)
-            last = records(job, number % 2)[-1]
-            os.kill(last["pid"], signal.SIGKILL)
-            times.append(time.monotonic())
-            time.sleep(PERIOD_S / 2)
-            await_step(last["step"] + 5)
-            marks.append(time.monotonic())
-        return goodput.analyze([records(job, 0), records(job, 1)], times, marks) | {"kills": kills}
 
 
 def speed(steps: dict[str, list[float]], system: str, peer: str) -> float | None:
@@ -107,23 +81,24 @@ def speed(steps: dict[str, list[float]], system: str, peer: str) -> float | None
 
 
 def steps_table(result: dict[str, Any]) -> str:
+    measured = {tables: result[tables] for tables in SIZES if tables in result}
+    peers = [peer for peer in PEERS if any(peer in steps for steps in measured.values())]
     rows = [
-        (tables, SYSTEMS[name], f"{median(own):.0f} ({min(own):.0f} to {max(own):.0f})", len(own), *speeds)
-        for tables in SIZES
-        for name, own in result.get(tables, {}).items()
-        for speeds in [(speed(result[tables], name, "ddp"), speed(result[tables], name, "torchrec"))]
+        [tables, SYSTEMS[name], f"{median(own):.0f} ({min(own):.0f} to {max(own):.0f})", len(own)]
+        + [speed(steps, name, peer) for peer in peers]
+        for tables, steps in measured.items()
+        for name, own in steps.items()
     ]
-    head = ("Tables", "System", "Step, ms", "Runs", "Speed / DDP", "Speed / TorchRec")
+    head = ("Tables", "System", "Step, ms", "Runs", *(f"Speed / {PEERS[peer]}" for peer in peers))
     return markdown.sourced(markdown.grid(head, rows), result)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parts = [*SIZES, *KILLED]
+    parts = list(SIZES)
     parser.add_argument("--only", nargs="+", choices=parts, default=parts, help="keep the other parts in --out")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, help="compare only these")
     parser.add_argument("--turns", type=int, default=3, help="[3]")
-    parser.add_argument("--kills", type=int, default=2, help="[2]")
     parser.add_argument("--out", metavar="FILE", type=Path, help="write the JSON here too")
     options = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"
@@ -133,12 +108,9 @@ def main() -> None:
     found |= {"versions": machine.versions(), "peers": {one: metadata.version(one) for one in ("torch", "torchrec")}}
     for part in options.only:
         found[part] = {}
-        for turn in range(1 if part in KILLED else options.turns):
-            if part in KILLED:
-                found[part] = with_kills(KILLED[part], options.kills)
-            else:
-                for system in (options.systems or SIZES[part][1])[:: -1 if turn % 2 else 1]:
-                    found[part].setdefault(system, []).append(step_ms(system, part))
+        for turn in range(options.turns):
+            for system in (options.systems or SIZES[part][1])[:: -1 if turn % 2 else 1]:
+                found[part].setdefault(system, []).append(step_ms(system, part))
             print(part, json.dumps(found[part]), flush=True)
             if options.out:
                 results.save(found, options.out)

@@ -1,1 +1,0 @@
-"""Compare the synchronous and asynchronous training modes."""
