@@ -94,8 +94,9 @@ test-cuda: $(if $(CUDA_PYTHON),,$(call env,torch)) ## Run the main PyTorch tests
 	@PARAMSERVER_TEST_CUDA=1 $(call pytest,$(or $(CUDA_PYTHON),.venv-torch/bin/python),cuda torch frameworks,-m 'cuda and not long')
 
 RESUME_TESTS = $(addprefix torch/test_torch_,boundaries.py run_resuming.py run_results.py) frameworks/test_run_grammar.py
-test-newest-python: $(call env,newest-python) ## Test resuming, which reads bytecode, on a newer Python; needs conda
-	@$(call pytest,.venv-newest-python/bin/python,$(RESUME_TESTS),-m 'not long and not libraries')
+TLS_TESTS = ../unit/consensus/transport/test_transport_tls.py
+test-newest-python: $(call env,newest-python) ## Test resuming and direct TLS, which depend on CPython's internals, on a newer Python; needs conda
+	@$(call pytest,.venv-newest-python/bin/python,$(RESUME_TESTS) $(TLS_TESTS),-m 'not long and not libraries')
 
 test-jax: $(call env,jax) ## Test the JAX adapter, and Keras on JAX
 	@KERAS_BACKEND=jax JAX_PLATFORMS=cpu XLA_FLAGS="$$XLA_FLAGS --xla_cpu_multi_thread_eigen=false" \
@@ -147,13 +148,13 @@ protos: install $(call env,protoc) ## Regenerate the stubs from proto/
 bench: install ## Run the short benchmarks that need no other system, and print JSON
 	@for name in codecs commit failover kernels push_pull; do echo "== $$name"; $(BIN)/python -m benchmarks.$$name $(ARGS) || exit 1; done
 
-bench-push-pull: install-peers ## Compare push and pull with other systems (2 minutes)
+bench-push-pull: install-peers ## Compare push and pull with other systems (4 minutes)
 	@tools/bench_push_pull.sh $(ARGS)
 
 bench-failover: install ## Measure how long training stalls after a leader is lost (3 minutes)
 	@tools/bench_failover.sh
 
-bench-faults: install-peers ## Kill a server of paramserver and of other systems (7 minutes)
+bench-faults: install-peers ## Kill a server of paramserver and of other systems (10 minutes)
 	@tools/bench_faults.sh $(ARGS)
 
 clean: ## Remove environments, caches and build outputs

@@ -8,10 +8,16 @@ from __future__ import annotations
 
 import _ssl
 import ctypes
+import logging
+import os
 import ssl
 from ctypes import byref, c_char, c_int, c_long, c_void_p
+from functools import cache
 from typing import Any, cast
 
+log = logging.getLogger("paramserver")
+
+VARIABLE = "PARAMSERVER_TLS_DIRECT"
 SMALL_BYTES = 32 << 10
 """Up to this size, the cipher costs less than reacquiring the GIL."""
 _PENDING, _SET_SSL, _SET_EOF_RETURN, _SHOULD_RETRY = 10, 109, 130, 8  # From <openssl/bio.h>.
@@ -43,14 +49,35 @@ _with_gil, _without_gil = _openssl(ctypes.PyDLL), _openssl(ctypes.CDLL)
 
 
 def attach(tls: ssl.SSLObject) -> DirectTls | None:
-    """Return direct access to the connection, or None if this build of Python does not allow it."""
-    inner = getattr(tls, "_sslobj", None)
-    if _with_gil is None or type(inner) is not getattr(_ssl, "_SSLSocket", None):
+    """Return direct access to the connection, or None if that is turned off or this Python does not allow it."""
+    if (setting := os.environ.get(VARIABLE) or "1") != "1":
+        reason = f"{VARIABLE} is {setting!r}"
+    elif _with_gil is None:
+        reason = "this build of Python hides OpenSSL's functions"
+    elif (pointer := _checked_pointer(tls)) is None:
+        reason = "this Python's TLS objects have an unknown layout"
+    else:
+        _log_once(f"data connections call OpenSSL directly; {VARIABLE}=0 turns that off")
+        return DirectTls(tls, pointer)
+    _log_once(f"data connections use Python's ssl module, which needs more CPU time, because {reason}")
+    return None
+
+
+def _checked_pointer(tls: ssl.SSLObject) -> int | None:
+    """Return the address of OpenSSL's connection, which is the second of three pointers in CPython's object."""
+    inner, fields, start = getattr(tls, "_sslobj", None), c_void_p * 3, object.__basicsize__
+    kind = type(inner)
+    if kind is not getattr(_ssl, "_SSLSocket", None) or kind.__basicsize__ < start + ctypes.sizeof(fields):
         return None
-    # CPython's object starts with three pointers. The middle one is followed only if the other two are as expected.
-    no_socket, pointer, context = (c_void_p * 3).from_address(id(inner) + object.__basicsize__)
-    found = not no_socket and context == id(tls.context) and _with_gil.SSL_get_ex_data(pointer, 0) == id(inner)
-    return DirectTls(tls, pointer) if pointer and found else None
+    no_socket, pointer, context = fields.from_address(id(inner) + start)
+    if no_socket or context != id(tls.context) or not pointer or pointer % ctypes.alignment(c_void_p):
+        return None
+    return int(pointer) if _with_gil.SSL_get_ex_data(pointer, 0) == id(inner) else None
+
+
+@cache
+def _log_once(message: str) -> None:
+    log.info(message)
 
 
 def _allocated(bio: int | None) -> int:

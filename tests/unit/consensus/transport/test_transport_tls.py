@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import ctypes
 import errno
 import os
 import random
@@ -215,7 +216,7 @@ def test_shutdown_wakes_blocked_reader_with_eof(tls_directory: Path) -> None:
 def test_records_need_no_python_call_each(tls_directory, monkeypatch):
     """128 records and a small message cost a few calls that release the GIL.
 
-    If this fails on a new Python, check the layout of its `PySSLSocket` against `tls_direct.attach`.
+    If this fails on a new Python, check the layout of its `PySSLSocket` against `tls_direct._checked_pointer`.
     """
     client, server = connected_sockets(tls_directory)
     data, calls = os.urandom(128 * RECORD_BYTES), []
@@ -236,6 +237,38 @@ def test_records_need_no_python_call_each(tls_directory, monkeypatch):
     assert len(calls) <= 10
     client.close()
     server.close()
+
+
+def unconnected():
+    return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_hostname=HOST)
+
+
+@pytest.mark.parametrize(
+    ("setting", "hidden", "logged"),
+    [("", False, "directly"), ("1", False, "directly"), ("0", False, "DIRECT is '0'"), ("", True, "hides")],
+)
+def test_direct_calls_can_be_turned_off_and_the_path_is_logged_once(setting, hidden, logged, monkeypatch, caplog):
+    monkeypatch.setenv("PARAMSERVER_TLS_DIRECT", setting)
+    if hidden:
+        monkeypatch.setattr(tls_direct, "_with_gil", None)
+    tls_direct._log_once.cache_clear()
+    with caplog.at_level("INFO", "paramserver"):
+        assert [tls_direct.attach(unconnected()) is not None for _ in range(2)] == [logged == "directly"] * 2
+    assert sum(logged in message for message in caplog.messages) == 1
+
+
+@pytest.mark.parametrize("invalid", [0, 1, 4097])
+def test_an_invalid_pointer_is_never_passed_to_openssl(invalid, monkeypatch):
+    """The field has another meaning, as it might in a new Python. Following it would crash the process."""
+    tls, followed = unconnected(), []
+    monkeypatch.setattr(tls_direct._with_gil, "SSL_get_ex_data", lambda pointer, _: followed.append(pointer))
+    fields = (ctypes.c_void_p * 3).from_address(id(tls._sslobj) + object.__basicsize__)
+    valid, fields[1] = fields[1], invalid
+    try:
+        direct = tls_direct.attach(tls)
+    finally:
+        fields[1] = valid
+    assert (direct, followed) == (None, [])
 
 
 class Wire:
