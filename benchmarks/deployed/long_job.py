@@ -68,8 +68,8 @@ def table(result: dict[str, Any]) -> str:
     """Return the first and the last interval, and the memory in all of them."""
     series = result["series"]
     rows = ([one[key] for key in COLUMNS] for one in (series[0], series[-1]))
-    sizes = ", ".join(str(one["memory_mb"]) for one in series)
-    memory = f"From the first interval to the last, the memory was {sizes} MB."
+    sizes = [one["memory_mb"] for one in series]
+    memory = f"In all {len(sizes)} intervals, the peak memory was between {min(sizes)} and {max(sizes)} MB."
     return markdown.sourced([*markdown.grid(list(COLUMNS.values()), rows), "", memory], result)
 
 

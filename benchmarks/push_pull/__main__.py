@@ -1,6 +1,6 @@
 """Measures the throughput of a replicated cluster when every step pushes a gradient and pulls the new weights.
 
-    python -m benchmarks.push_pull --model-mb 64 --workers 2,4 --peers torch-rpc,gloo,redis,ray --out FILE
+    python -m benchmarks.push_pull --model-mb 64 --workers 2,4 --peers floor,torch-rpc,gloo,redis,ray --out FILE
 
 docs/benchmarks/push-pull.md describes the method. The suite `figures` compares paramserver with other systems, `tls`
 measures the cost of encryption, and `stalls` measures event loop lag and failovers under full load. `--quick` only
@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from benchmarks.common import machine, results
+from benchmarks.push_pull import disk
 from benchmarks.push_pull.comparing import Found
 from benchmarks.push_pull.peers.known import PEERS
 from benchmarks.push_pull.profiling import profiled
@@ -41,6 +42,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     effort = Effort(
         rounds=options.rounds, seconds=options.seconds, warm_up_mb=options.warm_up_mb, settle_s=options.settle_s
     )
+    disk_mb_per_s = disk.mb_per_s(disk.BATCH_BYTES if options.quick else disk.LOG_BYTES)
     result = SUITES[options.suite](options, effort)
     return {
         "benchmark": "push_pull",
@@ -50,6 +52,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         "versions": {**machine.versions(), **result.peers},
         "malloc": MALLOC,
         "kernels": kernels.in_use(),
+        "disk_mb_per_s": disk_mb_per_s,
         "quick": options.quick,
         "rounds": options.rounds,
         "seconds_a_turn": options.seconds,

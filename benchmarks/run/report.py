@@ -43,14 +43,14 @@ def _column(rounds: list[dict[str, Any]]) -> dict[str, str | None]:
         values = [one[key] / unit for one in rounds if key in one]
         return text.format(median(values)) if values else None
 
-    counts = [len(rounds), *(sum(len(one.get(kind, ())) for one in rounds) for kind in ("worker", "host"))]
     cells = {
-        "Runs, killed workers, lost hosts": ", ".join(map(str, counts)),
+        "Runs": str(len(rounds)),
         "Speed without faults": _large_speed(rounds),
         "Pause for a copy": middle("pause_s", "{:.2f} s"),
         "Steps between copies": middle("interval", "{:.0f}"),
     }
     for kind, name in ("worker", "Killed worker"), ("host", "Lost host"):
+        cells[f"{name}: samples"] = str(sum(len(one.get(kind, ())) for one in rounds))
         cells[f"{name}: cost"] = _failures(rounds, kind, "cost_s")
         cells[f"{name}: time to restart"] = _failures(rounds, kind, "restart_s")
         cells[f"{name}: steps repeated"] = _failures(rounds, kind, "repeated", "")

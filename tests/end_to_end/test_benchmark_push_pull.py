@@ -50,6 +50,18 @@ def test_a_single_replica_is_measured_without_any_peer() -> None:
     assert result["rows"][0]["mb_per_s"] > 0
 
 
+@pytest.mark.parametrize(("model_mb", "optimizer"), [("1", "sgd"), ("4", "adamw")])
+def test_the_floor_trains_and_is_reported_with_the_rate_of_the_disk(model_mb: str, optimizer: str) -> None:
+    """A worker of the floor exits if its weights are wrong. With 1 MB, one of its servers leads no block."""
+    flags = ["--quick", "--workers", "2", "--peers", "floor", "--no-against-one", "--model-mb", model_mb]
+    result = push_pull.run(push_pull.parsed([*flags, "--optimizer", optimizer]))
+    assert result["missing"] == {}
+    _, floor = result["rows"]
+    assert (floor["system"], floor["durability"], len(floor["server_cpu_s_per_gb"])) == ("floor", "fsync", 3)
+    assert [name.endswith("_vs_floor") for name in result["ratios"]] == [True]
+    assert f"The disk syncs {result['disk_mb_per_s']:,.0f} MB/s" in report.table(result)
+
+
 def test_stalls_suite_kills_leader_and_reports_stall() -> None:
     result = push_pull.run(push_pull.parsed(["--suite", "stalls", "--quick"]))
     lag, kills = result["rows"]

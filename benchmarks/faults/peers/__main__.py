@@ -2,7 +2,7 @@
 
     python -m benchmarks.faults.peers [--quick] [--peers NAME,...] [--out FILE]
 
-`--jobs` episodes run concurrently, because they spend most of their time waiting. Missing peers are reported with their
+By default, each system has the machine to itself, as paramserver does. Missing peers are reported with their
 install commands. `python -m benchmarks.faults.peers.report` generates the tables.
 """
 
@@ -31,7 +31,7 @@ def main() -> None:
     parser.add_argument("--faults", default=",".join(KINDS))
     parser.add_argument("--repetitions", type=int, default=REPETITIONS)
     parser.add_argument("--seed", type=int, default=1, help="seed for the fault times of the first repetition")
-    parser.add_argument("--jobs", type=int, default=3, help="episodes at a time")
+    parser.add_argument("--jobs", type=int, default=1, help="episodes at a time")
     parser.add_argument("--quick", action="store_true", help="one repetition")
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args()

@@ -69,6 +69,7 @@ def page(result: dict[str, Any], ours: dict[str, Any] | None) -> str:
             for name, runs in grouped(fault, all_episodes)
         )
         lines += [f"### {heading(fault, result)}", "", *grid(head, rows), ""]
+    lines += [conditions(result), ""]
     lines += [f"Not run: {name}: `{how}`." for name, how in result["missing"].items()]
     lines += [
         f"Invalid: {one['peer']}, {one['fault']}, seed {one['seed']}." for one in all_episodes if "invalid" in one
@@ -76,6 +77,13 @@ def page(result: dict[str, Any], ours: dict[str, Any] | None) -> str:
     # Report the paramserver version from our own run, because the other systems' runs execute no paramserver code.
     versions = result["versions"] | {"paramserver": (ours or result)["versions"]["paramserver"]}
     return "\n".join([*lines, source(result | {"peers": {}, "versions": versions})])
+
+
+def conditions(result: dict[str, Any]) -> str:
+    """Return a sentence on whether the systems competed for the machine."""
+    if (jobs := result["settings"]["jobs"]) == 1:
+        return "Each system ran alone on the machine."
+    return f"The other systems ran {jobs} at a time and paramserver ran alone, which favors paramserver."
 
 
 def heading(fault: str, result: dict[str, Any]) -> str:
