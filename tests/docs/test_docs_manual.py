@@ -9,7 +9,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
-WORDS_MAX = 78_000
+WORDS_MAX = 76_000
 
 
 def test_the_manual_stays_within_its_word_limit() -> None:
