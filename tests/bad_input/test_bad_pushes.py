@@ -244,7 +244,7 @@ def test_leader_confirms_leadership_before_blaming_rank(bad: str, confirmed: boo
     else:
         rank.push(0, 2)
     assert len(node.asked) == 1
-    node.leader.offered(rank.stream)
+    node.leader._streams.offered(rank.stream)
     assert len(node.asked) == 1
     assert rank.replies.refusal is None
     node.asked.pop()(ReadIndex(0, 0) if confirmed else Refused(1, 1))

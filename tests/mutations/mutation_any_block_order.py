@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.shard.leader.aggregation import GradientAggregator
+from paramserver.server.shard.leader.block_order import BlockOrder
 
 NAME = "any_block_order"
 HAZARD = "36: each rank sends blocks in its own order into a bounded window"
@@ -12,4 +12,4 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(GradientAggregator, "_first_skipped", lambda self, stream, step, index: None)
+    monkeypatch.setattr(BlockOrder, "first_skipped", lambda self, stream, step, index: None)

@@ -19,7 +19,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     admit = GradientAggregator._admit_frame
 
     def first_plan(self: GradientAggregator, stream: RankStream, frame: PushFrame) -> bool:
-        block_sum = self._block_sums[self._validate(frame)]
+        block_sum = self._order.sums[self._validate(frame)]
         return admit(self, stream, frame if block_sum is None else replace(frame, plan=block_sum.plan))
 
     monkeypatch.setattr(GradientAggregator, "_admit_frame", first_plan)

@@ -16,9 +16,9 @@ admit = GradientAggregator._admit_frame
 
 def assume_lost(self: GradientAggregator, stream: RankStream, frame: PushFrame) -> bool:
     index = self.info.index_of(frame.block)
-    block_sum = self._block_sums[index] if index is not None else None
+    block_sum = self._order.sums[index] if index is not None else None
     if block_sum is not None and block_sum.proposed and stream not in block_sum.waiting:
-        self._discard(block_sum)
+        self._order.discard(block_sum)
     return admit(self, stream, frame)
 
 

@@ -21,8 +21,8 @@ admit = GradientAggregator._admit_frame
 
 def as_the_next(self: GradientAggregator, stream: RankStream, frame: PushFrame) -> bool:
     index = self.info.index_of(frame.block)
-    if index is not None and frame.step < self._versions[index]:
-        frame = replace(frame, step=self._versions[index])
+    if index is not None and frame.step < self._order.versions[index]:
+        frame = replace(frame, step=self._order.versions[index])
     return admit(self, stream, frame)
 
 

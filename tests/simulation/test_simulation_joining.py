@@ -34,7 +34,7 @@ def watch(monkeypatch):
         for stream in streams:
             if view.lease_epochs[stream.rank] == stream.hello.lease_epoch:
                 counts["ended" if stream.state is StreamState.ENDED else "rewound" if stream.rewinding else "kept"] += 1
-        counts["sums carried over"] += sum(block_sum.carried for block_sum in self._block_sums if block_sum is not None)
+        counts["sums carried over"] += sum(block_sum.carried for block_sum in self._order.sums if block_sum is not None)
 
     async def resolving(self, hello, rejection):
         if rejection.reason is Reason.VIEW_CHANGED:

@@ -138,7 +138,7 @@ class RecipeLoad(SystemLoad):
         server = self._servers.get(node)
         if server is not None:
             aggregators = (one for leader in server.shards.values() for one in leader._aggregators.values())
-            held = any(one and one.summed for each in aggregators for one in each._block_sums)
+            held = any(one and one.summed for each in aggregators for one in each._order.sums)
             self.cluster.counts["leaders killed between sum and apply"] += held
             staged = any(
                 any(one.staged) for leader in server.shards.values() for one in leader._machine.shards.values()

@@ -67,16 +67,18 @@ class RankValuesService:
                 gather = aggregator.shard.values.gathered.get((command.position, command.key))
                 if gather is not None and gather.complete:
                     return pb.GatherResponse(gathered=gather.to_proto())
-                missing = aggregator.missing_in(command.position, command.key)
+                missing = aggregator.gathers.missing_in(command.position, command.key, aggregator.info)
                 if gather is None or command.rank not in gather.values or not missing:
-                    absent = aggregator.past(order_of(command.position, command.key))
+                    absent = aggregator.gathers.past(order_of(command.position, command.key), aggregator.info)
                     await self._commit(leader, command.with_absent(absent))
                     continue
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(deadline):
                         await changed.wait()
                         continue
-                return pb.GatherResponse(missing=ranks_in(aggregator.missing_in(command.position, command.key)))
+                return pb.GatherResponse(
+                    missing=ranks_in(aggregator.gathers.missing_in(command.position, command.key, aggregator.info))
+                )
 
     async def put_state(self, request: pb.PutStateRequest, context: Context) -> pb.PutStateResponse:
         command = read(PutState, request.put)

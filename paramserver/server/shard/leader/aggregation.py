@@ -6,16 +6,8 @@ contribution. A `BlockSum` collects the contributions to one block and step. A
 "releases" the step by sending a frame that allows the update. This code runs on the event loop. `leader.py` resets it
 when leadership changes.
 
-Invariants:
-
-- A rank counts at most once in each sum.
-- Each sum is logged once, except during a "hold", which blocks updates until a change of the learning rate arrives. The
-  state machine rejects a sum during a hold, so the leader logs that sum again afterwards.
-- Open sums stay within a window of (step, block) pairs that starts at the lowest pair not yet proposed (S5
-  one-block-order). This limits memory. The lowest pair always fits, so the window cannot deadlock.
-
-For example, take 10 blocks and a window of 4. If block 2 of step 7 is the lowest pair not yet proposed, blocks 2 to 5
-are accepted. A frame for block 6 waits on its stream until the sum of block 2 is complete.
+A rank counts at most once in each sum. `BlockOrder` decides which blocks may have a sum, and `SumProposals` logs the
+complete sums.
 
 This module does not guarantee exactly-once updates. If the leader drops a sum, it computes that sum again, even if the
 first command is already in the log. The state machine applies the first command and ignores the second.
@@ -27,22 +19,20 @@ from collections import Counter
 from dataclasses import replace
 
 from paramserver.common.errors import Reason, Refusal, disk_full, invalid
-from paramserver.consensus.runtime.interface import Outcome, Refused
+from paramserver.consensus.runtime.interface import Refused
 from paramserver.model.plan import decode_plan, disagreement
 from paramserver.model.spec import Mode
 from paramserver.numerics.codecs import Codec
-from paramserver.numerics.norms import NO_NORM
+from paramserver.server.shard.leader.block_order import BlockOrder
 from paramserver.server.shard.leader.block_sum import BlockSum
-from paramserver.server.shard.leader.gathers import PushPositions
-from paramserver.server.shard.leader.open_sum import HeaderlessSum, SumCommand, SumFailure
+from paramserver.server.shard.leader.gathers import GatherProgress
+from paramserver.server.shard.leader.open_sum import HeaderlessSum, SumFailure
 from paramserver.server.shard.leader.proposer import SUM_THREAD, AggregatorHost
-from paramserver.server.shard.leader.releases import Releases
 from paramserver.server.shard.leader.responses import PushResponder, view_changed
-from paramserver.server.shard.leader.staging import ReleasedSums
 from paramserver.server.shard.leader.streams import RankStream, StreamState
 from paramserver.server.shard.leader.sum_kinds import sum_of
+from paramserver.server.shard.leader.sum_proposals import SumProposals
 from paramserver.server.shard.machine.masks import mask_of
-from paramserver.server.shard.machine.rank_values import order_of
 from paramserver.server.shard.machine.results import Duplicate, Rejected, RejectReason, Updated
 from paramserver.server.shard.machine.state import Shard, ShardInfo
 from paramserver.wire.frames import BlockStatus, Hello, PushFrame, PushKind
@@ -58,21 +48,13 @@ class GradientAggregator(PushResponder):
 
     def __init__(self, shard: Shard, leader: AggregatorHost, *, window: int) -> None:
         super().__init__(shard, leader)
-        self._window = window
-        self._blocks = shard.info.size
-        self._versions: list[int] = [0] * self._blocks
-        self._block_sums: list[BlockSum | None] = [None] * self._blocks
-        self._lowest = 0
-        self._retry: list[tuple[BlockSum, SumCommand]] = []
-        self._blocked_by_rate_change: list[BlockSum] = []
-        """The sums whose command the state machine rejected because of a hold."""
-        self._releases = Releases()
-        self._released = ReleasedSums(shard.info.create, leader, self._refused)
-        self._passed = PushPositions()
+        self._order = BlockOrder(shard.info.size, window, leader)
+        self._proposals = SumProposals(shard.info.create, leader, self._refused)
         self._codecs: Counter[Codec] = Counter()
         """The number of open streams that request weights in each codec."""
         self.streams: dict[int, RankStream] = {}
         """The newest stream of each rank."""
+        self.gathers = GatherProgress(shard, self.streams, self._order.versions)
         self.resync()
 
     def resync(self) -> None:
@@ -86,28 +68,22 @@ class GradientAggregator(PushResponder):
     def _catch_up(self, info: ShardInfo) -> None:
         self.info = info
         for index, block in enumerate(self.shard.block_versions):
-            self._versions[index] = max(self._versions[index], block.version)
+            self._order.versions[index] = max(self._order.versions[index], block.version)
 
     def drop(self) -> None:
         """Discard all open sums and all releases. The caller is ending the streams."""
-        self._releases.clear()
+        self._proposals.releases.clear()
         self._drop_sums()
 
     def _drop_sums(self) -> None:
         """Discard all sums, and move the window back to the lowest block that is not yet applied."""
-        for block_sum in self._block_sums:
+        for block_sum in self._order.sums:
             if block_sum is not None:
                 if not block_sum.proposed or block_sum.summed is not None:
                     self._leader.count("sums_dropped")
-                self._discard(block_sum)
-        self._retry.clear()
-        self._blocked_by_rate_change.clear()
-        self._released.clear()
-        self._rewind_window()
-
-    def _rewind_window(self) -> None:
-        self._lowest = min(version * self._blocks + index for index, version in enumerate(self._versions))
-        self._advance_window()
+                self._order.discard(block_sum)
+        self._proposals.clear()
+        self._order.rewind()
 
     # --- contributions -----------------------------------------------------------------------------------------------
 
@@ -120,7 +96,7 @@ class GradientAggregator(PushResponder):
             self._leader.end(older, Refusal(Reason.SUPERSEDED, "a newer stream of this rank was opened"))
         stream.state = StreamState.OPEN
         self._count_requested_codec(stream, 1)
-        lowest = min(self._versions)
+        lowest = min(self._order.versions)
         hello = self._frame(self.info.block_at(0), lowest, lowest, BlockStatus.STREAM_OPEN)
         self._leader.effects.post(stream.sink.reply, replace(hello, holds=True, returns_sums=True))
         self.process_pending_frame(stream)
@@ -138,13 +114,15 @@ class GradientAggregator(PushResponder):
         """
         if self.streams:
             return
-        for block_sum in self._block_sums:
+        for block_sum in self._order.sums:
             if block_sum is None or (block_sum.proposed and block_sum.summed is None):
                 continue
-            if block_sum.contributors != self._all_ranks or self._releases.missing(block_sum.step, block_sum.holders):
+            if block_sum.contributors != self._all_ranks or self._proposals.releases.missing(
+                block_sum.step, block_sum.holders
+            ):
                 self._leader.count("sums_dropped")
-                self._discard(block_sum)
-        self._rewind_window()
+                self._order.discard(block_sum)
+        self._order.rewind()
 
     def _count_requested_codec(self, stream: RankStream, change: int) -> None:
         """Update the set of codecs in which the apply thread encodes new weights. `change` is 1 or -1."""
@@ -210,7 +188,7 @@ class GradientAggregator(PushResponder):
         index = self._validate(frame)
         if frame.kind is PushKind.RELEASE:
             return self._release(stream, frame)
-        version, step = self._versions[index], frame.step
+        version, step = self._order.versions[index], frame.step
         wants = frame.want_weights or stream.hello.want_weights
         if step < version:
             self._leader.count("pushes_duplicate")
@@ -222,7 +200,7 @@ class GradientAggregator(PushResponder):
             # version is committed and will be applied here too, so the frame waits (S2 judge-after-no-op).
             return False
         else:
-            block_sum = self._block_sums[index]
+            block_sum = self._order.sums[index]
             if block_sum is not None and stream in block_sum.waiting:
                 # The stream has already sent this block and is waiting for the response. A block gets only one response
                 # per stream, so reject the repeat. Otherwise, the worker could wait forever for a second response.
@@ -240,52 +218,17 @@ class GradientAggregator(PushResponder):
                     return False
                 other = block_sum.contributors.bit_length() - 1
                 raise disagreement(self.info.create.spec, step, {other: block_sum.plan, stream.rank: frame.plan})
-            elif (skipped := self._first_skipped(stream, step, index)) is not None:
+            elif (skipped := self._order.first_skipped(stream, step, index)) is not None:
                 raise self._out_of_order(frame, skipped)
-            elif not self._can_accept(step, index) or not self._has_window_space(step, index):
+            elif not self._can_accept(step, index) or not self._order.reserve(step, index, self._bytes_of(index)):
                 return False
             else:
                 self._add_to_sum(stream, frame, index, wants)
         stream.position = (step, index)
-        if frame.block == 0 and self._may_skip_gathers(stream.rank, step):
-            # A gather collects one small value from every rank. It must not wait for a rank that has already moved past
-            # it, so record how far this rank has come (see `past`).
-            #
-            # Normally, a rank may push a step early and still join that step's gathers. A restarted rank is different.
-            # It pushes its first step again only to get that step's sums back, and it may already be past that step's
-            # gathers. It therefore counts as having passed them. The exception is a rank that saves its state on the
-            # servers at every step (`exact`), because it resumes at a known point.
-            exact = frame.hold and bool(decode_plan(frame.plan, self.info.create.spec).tracked)
-            resumed = step == stream.hello.resumed_step and not exact
-            self._passed.note(stream.rank, (step + 1, 0) if resumed else (step, step))
+        if frame.block == 0 and self.gathers.may_skip(stream.rank, step):
+            self.gathers.note_push(stream, frame, self.info)
             self._leader.values_changed()
         return True
-
-    def _may_skip_gathers(self, rank: int, position: int) -> bool:
-        """Return whether the rank can reach `position` without having joined every earlier gather."""
-        stream = self.streams.get(rank)
-        resumed = stream is not None and stream.hello.resumed_step == position
-        return resumed or self.info.create.spec.mode is Mode.ELASTIC
-
-    def past(self, order: tuple[int, int]) -> int:
-        """Return a bit mask of the ranks that will never join the gather at `order` (S18 gathers-are-final).
-
-        A gather collects one small value from every rank (see `machine/rank_values.py`).
-        """
-        if self.info.create.spec.mode is Mode.ELASTIC and order[0] < self._versions[0]:
-            return self._all_ranks  # Training has continued without the calling rank.
-        ranks = self._passed.beyond(order)
-        for later in self.shard.values.gathered.values():
-            if not later.complete and order < later.order:
-                ranks |= mask_of(rank for rank in later.values if self._may_skip_gathers(rank, later.position))
-        return ranks
-
-    def missing_in(self, position: int, key: str) -> int:
-        """Return a bit mask of the ranks that the gather is still waiting for."""
-        gather = self.shard.values.gathered.get((position, key))
-        if gather is not None and gather.complete:
-            return 0
-        return self._all_ranks & ~(0 if gather is None else gather.ranks) & ~self.past(order_of(position, key))
 
     def _release(self, stream: RankStream, frame: PushFrame) -> bool:
         """Record that the rank allows the step to be applied, and propose the sums that all ranks have now released."""
@@ -295,10 +238,10 @@ class GradientAggregator(PushResponder):
         # from another view, its norm is based on other sums, so ignore it. The rank releases the step again after it
         # has received the sums of this view.
         if frame.view in (0, self.info.view.number):
-            self._releases.add(stream.rank, frame.step, frame.norm, of_view=bool(frame.view))
-            for block_sum in self._block_sums:
+            self._proposals.releases.add(stream.rank, frame.step, frame.norm, of_view=bool(frame.view))
+            for block_sum in self._order.sums:
                 if block_sum is not None:
-                    self._propose_if_released(block_sum)
+                    self._proposals.propose_if_released(block_sum)
         answer = self._frame(frame.block, frame.step, frame.step, BlockStatus.RELEASED)
         self._leader.effects.post(stream.sink.reply, answer)
         return True
@@ -328,52 +271,16 @@ class GradientAggregator(PushResponder):
         The block must be in the window, the view must be valid for the step and have enough workers, the leader must be
         accepting contributions, and no hold may block the step.
         """
-        free = self._in_window(step, index) and self.info.enough and self.info.is_of(step)
+        free = self._order.in_window(step, index) and self.info.enough and self.info.is_of(step)
         return free and self._leader.accepts_gradients and not self.info.steps.holds(step)
-
-    def _in_window(self, step: int, index: int) -> bool:
-        return step * self._blocks + index < self._lowest + self._window
-
-    def _has_window_space(self, step: int, index: int) -> bool:
-        """Try to reserve memory for one contribution in the node's `SumWindow`.
-
-        This always succeeds for the lowest open block, because all other blocks wait for it.
-        """
-        lowest = step * self._blocks + index == self._lowest
-        return self._leader.sum_window.take(
-            self._bytes_of(index), always=lowest, later=self._leader.retry_pending_frames
-        )
 
     def _bytes_of(self, index: int) -> int:
         """Return the number of bytes that one contribution reserves in the node's `SumWindow`."""
         info = self.info
         return sum_of(info, index).window_bytes(info, info.block_at(index))
 
-    def _free_window_space(self, block_sum: BlockSum, size: int) -> None:
-        block_sum.reserved_bytes -= size
-        for retry in self._leader.sum_window.give(size):
-            self._leader.effects.post(retry)
-
-    def _first_skipped(self, stream: RankStream, step: int, index: int) -> int | None:
-        """Return the index of a block that the rank has wrongly skipped, or None.
-
-        A rank must send blocks in ascending order, and may omit only blocks that are already proposed or applied (S5
-        one-block-order). Otherwise the window could deadlock: its sums would wait for ranks that are waiting for room
-        in the window.
-        """
-        first = 0
-        if stream.position is not None:
-            last_step, last = stream.position
-            if last_step == step:
-                first = last + 1
-            elif last_step < step:
-                for skipped in range(last + 1, self._blocks):
-                    if self._next_step(skipped) <= last_step:
-                        return skipped
-        return next((skipped for skipped in range(first, index) if self._next_step(skipped) <= step), None)
-
     def _add_to_sum(self, stream: RankStream, frame: PushFrame, index: int, wants: bool) -> None:
-        block_sum = self._block_sums[index]
+        block_sum = self._order.sums[index]
         # The frame may find a sum with a different plan. `_admit_frame` accepts it only if that sum has no
         # contributors left, so the sum can be replaced.
         if block_sum is None or block_sum.plan != frame.plan:
@@ -381,7 +288,7 @@ class GradientAggregator(PushResponder):
             clips = decode_plan(frame.plan, info.create.spec).max_grad_norm is not None
             open_sum = sum_of(info, index)(info, frame.block, frame.step, frame.plan, clips=clips)
             block_sum = BlockSum(index, frame.block, frame.step, info.view.number, open_sum, frame.plan, clips)
-            self._block_sums[index] = block_sum
+            self._order.sums[index] = block_sum
         rank = stream.rank
         first = not block_sum.contributors
         block_sum.contributors |= 1 << rank
@@ -401,104 +308,45 @@ class GradientAggregator(PushResponder):
             lambda outcome: self._handle_sum(block_sum, outcome),
         )
 
-    # --- sums and proposals ------------------------------------------------------------------------------------------
+    # --- complete sums -----------------------------------------------------------------------------------------------
 
     def _handle_sum(self, block_sum: BlockSum, outcome: HeaderlessSum | SumFailure | None) -> None:
         """Handle the outcome after the sum thread has added a contribution."""
         if block_sum.alive and outcome is not None:
             if isinstance(outcome, HeaderlessSum):
                 block_sum.proposed, block_sum.summed = True, outcome
-                self._free_window_space(block_sum, block_sum.reserved_bytes)
+                self._order.free(block_sum, block_sum.reserved_bytes)
                 self._report_sum(block_sum, block_sum.waiting)
-                self._propose_if_released(block_sum)
-                self._stage_if_held(block_sum)
-                self._advance_window()
+                self._proposals.propose_if_released(block_sum)
+                self._proposals.stage_if_held(block_sum, self.info)
+                self._order.advance()
                 self.process_pending_frames()
             else:
                 self._handle_failure(block_sum, outcome)
         self._leader.effects.flush()
-
-    def _stage_if_held(self, block_sum: BlockSum) -> None:
-        """Log a complete sum early, if the model supports that (S19 staged-sums).
-
-        Replicas store this "staged" sum, and apply it only after the ranks have released the step.
-        """
-        if block_sum.summed is not None and block_sum.summed.values is not None and self.info.stages(block_sum.block):
-            self._leader.count("sums_staged")
-            block_sum.staged, block_sum.complete = True, block_sum.summed.staged()
-            self._propose(block_sum, block_sum.complete)
-
-    def _propose_if_released(self, block_sum: BlockSum) -> None:
-        if block_sum.summed is None or self._releases.missing(block_sum.step, block_sum.holders):
-            return
-        summed, block_sum.summed = block_sum.summed, None
-        block_sum.norm = self._releases.norm(block_sum.step) if block_sum.clips and block_sum.holders else NO_NORM
-        if block_sum.clips and not block_sum.holders:
-            block_sum.norm = summed.norm
-        if not block_sum.staged:
-            block_sum.complete = summed.complete(block_sum.norm)
-        self._propose_update(block_sum)
 
     @property
     def _knows_norm(self) -> bool:
         """Whether the model is a single block. The leader then clips without a round trip (S16 one-norm)."""
         return self.info.layout.blocks == 1 and not self.info.create.spec.tables
 
-    def _propose_update(self, block_sum: BlockSum) -> None:
-        if block_sum.staged:
-            self._released.add(block_sum)
-        elif block_sum.complete is not None:
-            self._propose(block_sum, block_sum.complete)
-
     def _handle_failure(self, block_sum: BlockSum, outcome: SumFailure) -> None:
         """End the stream of the rank at fault, or all waiting streams if the sum overflowed. Ranks may retry."""
         self._leader.count(f"pushes_refused_{outcome.refusal.reason.value.lower()}")
         if outcome.rank is None:
-            self._discard(block_sum)
+            self._order.discard(block_sum)
             for stream in tuple(block_sum.waiting):
                 self._leader.end(stream, outcome.refusal)
             return
         self._leader.count(f"rejected_model_{self.info.create.model}_rank_{outcome.rank}")
         block_sum.contributors &= ~(1 << outcome.rank)
-        self._free_window_space(block_sum, self._bytes_of(block_sum.index))
+        self._order.free(block_sum, self._bytes_of(block_sum.index))
         for stream in [stream for stream in block_sum.waiting if stream.rank == outcome.rank]:
             del block_sum.waiting[stream]
             self._leader.end(stream, outcome.refusal)
         # The sum may have been complete before this contribution was rejected. It is incomplete now, and must be freed
         # if no stream is left.
         self._drop_incomplete()
-
-    def _propose(self, block_sum: BlockSum, complete: SumCommand) -> None:
-        if complete.more:
-            for piece in (replace(complete, more=()), *complete.more):
-                self._propose(block_sum, piece)
-            return
-
-        def done(outcome: Outcome) -> None:
-            self._handle_proposal(block_sum, complete, outcome)
-
-        def propose() -> None:
-            block_sum.logged = (
-                True  # If the log rejects the proposal, `done` resets this flag before `propose` returns.
-            )
-            self._leader.propose(complete.payload, complete.crc, done)
-
-        self._leader.effects.post(propose)
-
-    def _handle_proposal(self, block_sum: BlockSum, complete: SumCommand, outcome: Outcome) -> None:
-        """Handle a proposal that the log rejected. The results of committed proposals arrive in `applied` instead.
-
-        The outcome of a proposal can also be unknown. The command may then still commit, so the sum stays marked as
-        proposed until the term ends. Proposing it again would not help, because the state machine would treat the
-        second command as a duplicate (bug: retry_applies_twice).
-        """
-        if block_sum.alive and isinstance(outcome, Refused):
-            block_sum.logged = False
-            if outcome.busy:
-                self._retry.append((block_sum, complete))
-            else:
-                self._refused(outcome)
-        self._leader.effects.flush()
 
     def _refused(self, outcome: Refused) -> None:
         if outcome.full:
@@ -507,11 +355,7 @@ class GradientAggregator(PushResponder):
 
     def propose_again(self) -> None:
         """Retry the proposals that the log rejected as busy. The leader calls this after entries were applied."""
-        waiting, self._retry = self._retry, []
-        for block_sum, complete in waiting:
-            if block_sum.alive:
-                self._propose(block_sum, complete)
-        self._released.propose_again()
+        self._proposals.propose_again()
 
     def awaited(self, *, gathering: bool) -> tuple[int, str, int] | None:
         """Return what the model is waiting for, or None.
@@ -521,12 +365,14 @@ class GradientAggregator(PushResponder):
         """
         gathers = self.shard.values.gathered.values() if gathering else ()
         for gather in sorted((one for one in gathers if not one.complete), key=lambda one: one.order):
-            if missing := self.missing_in(gather.position, gather.key):
+            if missing := self.gathers.missing_in(gather.position, gather.key, self.info):
                 return gather.position, f"gather {gather.key}", missing
-        sums = sorted(filter(None, self._block_sums), key=lambda one: (one.step, one.summed is not None, one.index))
+        sums = sorted(filter(None, self._order.sums), key=lambda one: (one.step, one.summed is not None, one.index))
         for one in sums:
             held = one.summed is not None
-            missing = self._releases.missing(one.step, one.holders) if held else self._all_ranks & ~one.contributors
+            missing = (
+                self._proposals.releases.missing(one.step, one.holders) if held else self._all_ranks & ~one.contributors
+            )
             if missing and (held or one.complete is None):
                 return (one.step, f"block {one.index}", missing) if missing != self._all_ranks else None
         return None
@@ -534,23 +380,13 @@ class GradientAggregator(PushResponder):
     def drained(self) -> bool:
         """Return whether every complete sum has been proposed. Incomplete sums are ignored."""
         whole = self._all_ranks
-        waiting = any(one is not None and not one.proposed and one.contributors == whole for one in self._block_sums)
-        return not waiting and not self._retry and not self._released
+        waiting = any(one is not None and not one.proposed and one.contributors == whole for one in self._order.sums)
+        return not waiting and self._proposals.drained()
 
     @property
     def _all_ranks(self) -> int:
         """The contributors of a complete sum, as a bit mask."""
         return self.info.contributors
-
-    def _next_step(self, index: int) -> int:
-        """Return the lowest step of this block that is not yet proposed."""
-        block_sum = self._block_sums[index]
-        version = self._versions[index]
-        return version + 1 if block_sum is not None and block_sum.proposed and block_sum.step == version else version
-
-    def _advance_window(self) -> None:
-        while self._next_step(self._lowest % self._blocks) > self._lowest // self._blocks:
-            self._lowest += 1
 
     # --- results -----------------------------------------------------------------------------------------------------
 
@@ -562,11 +398,11 @@ class GradientAggregator(PushResponder):
         if isinstance(result, Rejected):
             self._handle_rejection(index, result)
             return
-        self._versions[index] = max(self._versions[index], result.version)
-        block_sum = self._block_sums[index]
-        if block_sum is None or block_sum.step >= self._versions[index]:
+        self._order.versions[index] = max(self._order.versions[index], result.version)
+        block_sum = self._order.sums[index]
+        if block_sum is None or block_sum.step >= self._order.versions[index]:
             return
-        self._discard(block_sum)
+        self._order.discard(block_sum)
         if isinstance(result, Updated) and result.step == block_sum.step:
             self._reply(block_sum, result)
             return
@@ -575,7 +411,7 @@ class GradientAggregator(PushResponder):
 
     def after_applied(self) -> None:
         """Advance the window and retry the pending frames, after a batch of results has been handled."""
-        self._advance_window()
+        self._order.advance()
         self.process_pending_frames()
 
     def _handle_rejection(self, index: int, result: Rejected) -> None:
@@ -584,7 +420,7 @@ class GradientAggregator(PushResponder):
         Only the command of the block's current sum matters. The sums of earlier views were dropped when the view
         changed.
         """
-        block_sum = self._block_sums[index]
+        block_sum = self._order.sums[index]
         if (
             block_sum is None
             or not block_sum.proposed
@@ -593,8 +429,7 @@ class GradientAggregator(PushResponder):
             return
         if result.reason is RejectReason.HELD:
             self._leader.count("updates_held")
-            if block_sum not in self._blocked_by_rate_change:
-                self._blocked_by_rate_change.append(block_sum)
+            self._proposals.await_rate_change(block_sum)
             return
         self._leader.count("updates_refused")
         number = self.shard.info.view.number
@@ -608,11 +443,11 @@ class GradientAggregator(PushResponder):
         """Handle the opening of the shard or a new view (S8 views). Streams stay open if their lease is unchanged."""
         info, epochs = self.shard.info, self.info.view.lease_epochs
         changed = mask_of(rank for rank, epoch in enumerate(info.view.lease_epochs) if epoch != epochs[rank])
-        self._releases.view_changed(changed)
+        self._proposals.releases.view_changed(changed)
         staying = mask_of(rank for rank, one in self.streams.items() if outlives_views(one.hello, info)) & ~changed
         if self._sums_carry_over(staying):
             self.info = info
-            for block_sum in filter(None, self._block_sums):
+            for block_sum in filter(None, self._order.sums):
                 block_sum.view, block_sum.sum.info, block_sum.carried = info.view.number, info, True
         else:
             self._start_over(info, staying)
@@ -625,7 +460,7 @@ class GradientAggregator(PushResponder):
         This requires a model with fixed ranks, and all contributors must be in the bit mask `staying`. All sums must
         also still be incomplete. The command and norm of a complete sum would refer to the old view.
         """
-        sums = filter(None, self._block_sums)
+        sums = filter(None, self._order.sums)
         return self.info.create.spec.mode is Mode.FIXED and not any(
             (one.contributors | one.holders) & ~staying or one.contributors == self._all_ranks for one in sums
         )
@@ -643,7 +478,7 @@ class GradientAggregator(PushResponder):
 
     def _enter_view(self, info: ShardInfo) -> set[RankStream]:
         """Drop the contributions of the old view, and return the streams that sent them."""
-        lost = {stream for block_sum in filter(None, self._block_sums) for stream in block_sum.waiting}
+        lost = {stream for block_sum in filter(None, self._order.sums) for stream in block_sum.waiting}
         self._catch_up(info)
         self._drop_sums()
         return lost
@@ -653,10 +488,7 @@ class GradientAggregator(PushResponder):
         self.info = replace(self.info, steps=self.shard.info.steps)
         if not self._leader.accepts_gradients:
             return  # The leader calls this method again when it resumes accepting contributions.
-        blocked, self._blocked_by_rate_change = self._blocked_by_rate_change, []
-        for block_sum in blocked:
-            if block_sum.alive:
-                self._propose_update(block_sum)
+        self._proposals.propose_blocked()
         self.process_pending_frames()
 
     def end_all(self, refusal: Refusal) -> None:
@@ -664,12 +496,6 @@ class GradientAggregator(PushResponder):
         self.drop()
         for stream in tuple(self.streams.values()):
             self._leader.end(stream, refusal)
-
-    def _discard(self, block_sum: BlockSum) -> None:
-        block_sum.alive = False
-        block_sum.sum.abandoned = True
-        self._free_window_space(block_sum, block_sum.reserved_bytes)
-        self._block_sums[block_sum.index] = None
 
 
 def outlives_views(hello: Hello, info: ShardInfo) -> bool:

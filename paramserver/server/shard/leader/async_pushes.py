@@ -64,6 +64,7 @@ class AsyncPushes(GradientAggregator):
         self._unlogged: list[tuple[_Push, SumCommand]] = []
         """The commands that the log rejected as busy."""
         self._alone: dict[int, ShardInfo] = {}
+        self._window = window
         super().__init__(shard, leader, window=window)
 
     def drop(self) -> None:
@@ -220,7 +221,7 @@ class AsyncPushes(GradientAggregator):
         if isinstance(result, Rejected):
             self._rejected(result)
             return
-        self._versions[index] = max(self._versions[index], result.version)
+        self._order.versions[index] = max(self._order.versions[index], result.version)
         if isinstance(result, Duplicate):
             return  # The push was already handled when its first command was applied.
         rank = result.contributors.bit_length() - 1

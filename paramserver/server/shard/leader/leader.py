@@ -1,6 +1,6 @@
-"""Serves the clients of one replica of a data group: push streams, initial values and pulls.
+"""Tracks a replica's leadership, decides whether it may serve a request, and distributes the results of its log.
 
-`ShardLeader` is the replica's `GroupListener`. It owns the group's streams and one `GradientAggregator` per model. It
+`ShardLeader` is the replica's `GroupListener`. It owns a `StreamRegistry` and one `GradientAggregator` per model. It
 runs on the event loop, and delegates summing to the sum thread. It does no network I/O.
 
 A new leader processes no frames until it has applied the no-op entry of its term, because its versions may be outdated
@@ -21,30 +21,26 @@ from paramserver.consensus.core.interface import GroupId, NodeId, Payload, Repli
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Applied, Outcome, ReadIndex, ReadOutcome, Refused, WorkerThreads
 from paramserver.numerics.codecs import Codec
-from paramserver.server.features import STRIPES, nodes_without
 from paramserver.server.shard.effects import Effects
 from paramserver.server.shard.integrity.divergence import DivergenceMonitor
-from paramserver.server.shard.leader.aggregation import GradientAggregator, outlives_views
+from paramserver.server.shard.leader.aggregation import GradientAggregator
 from paramserver.server.shard.leader.async_pushes import aggregator_for
 from paramserver.server.shard.leader.gathers import GatherWaiters
-from paramserver.server.shard.leader.initialization import Initialization, already_open, stream_open
 from paramserver.server.shard.leader.proposer import SUM_THREAD
-from paramserver.server.shard.leader.responses import view_changed
 from paramserver.server.shard.leader.step_metrics import StepObserver
-from paramserver.server.shard.leader.streams import InitialStream, RankStream, Sink, Stream, StreamState
+from paramserver.server.shard.leader.stream_registry import StreamRegistry
+from paramserver.server.shard.leader.streams import InitialStream, RankStream, Sink, Stream
 from paramserver.server.shard.leader.window import SumWindow
 from paramserver.server.shard.machine.encodings import EncodedBlock
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.results import Duplicate, Rejected, RejectReason, StatusResult, Updated, each
-from paramserver.server.shard.machine.state import Shard, ShardInfo
+from paramserver.server.shard.machine.state import Shard
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.reads.blocks import (
     BlockRead,
     ShardReads,
     Value,
     Waiter,
-    not_open,
-    stale_epoch,
     unknown_model,
 )
 from paramserver.wire.frames import Hello
@@ -108,8 +104,7 @@ class ShardLeader:
         self._term = 0
         self._leader: ReplicaId = 0
         self._aggregators: dict[int, GradientAggregator] = {}
-        self._parked: dict[RankStream, None] = {}
-        self._initial: dict[InitialStream, Initialization] = {}
+        self._streams = StreamRegistry(self, self._aggregators)
         self.gathers = GatherWaiters()
         self.reads = ShardReads(machine, self.options)
         self._divergence = DivergenceMonitor(self, machine, replica, threads)
@@ -129,17 +124,12 @@ class ShardLeader:
         """
         self._check_group(hello)
         self._check_not_suspended()
-        open_streams = sum(len(aggregator.streams) for aggregator in self._aggregators.values())
-        if open_streams + len(self._parked) >= self.options.streams_max:
-            raise self._busy(f"{self.options.streams_max} streams are open already")
-        stream = RankStream(self, hello, sink)
-        if not self._has_applied_no_op():
-            self._expect_leadership()
-            self._park(stream)
-        elif self._can_open(hello):
-            self._aggregators[hello.model].join(stream)
+        stream = self._streams.new_push(hello, sink)
+        if self._has_applied_no_op():
+            self._streams.open_or_park(stream)
         else:
-            self._park(stream)
+            self._expect_leadership()
+            self._streams.park(stream)
         self.effects.flush()
         return stream
 
@@ -150,26 +140,7 @@ class ShardLeader:
         if not self._has_applied_no_op():
             self._expect_leadership()
             raise Refusal(Reason.NOT_READY, "a new leader is catching up", retry_after_ms=20)
-        info = self._info(hello)
-        if info.is_open:
-            raise already_open(hello.model)
-        if not hello.initialization_epoch:
-            raise invalid("hello.initialization_epoch", "the epoch of the init lease", 0)
-        if len(self._initial) >= self.options.streams_max:
-            raise self._busy(f"{self.options.streams_max} streams are open already")
-        stream = InitialStream(self, hello, sink)
-        stream.state = StreamState.OPEN
-        shard = self._aggregators[hello.model].shard
-        self._initial[stream] = Initialization(
-            stream,
-            shard,
-            self,
-            in_flight_max=self.options.initial_blocks_in_flight,
-            lacking=self.lacking,
-        )
-        self.effects.post(sink.reply, stream_open(info, self._term))
-        self.effects.flush()
-        return stream
+        return self._streams.open_initialization(hello, sink)
 
     def read(self, want: BlockRead, wake: Callable[[], None]) -> Value | Waiter:
         """Read one block on any replica. Return a waiter if the version has not arrived. Raises `Refusal`."""
@@ -212,24 +183,7 @@ class ShardLeader:
     def _lacks_values(self, model: int, position: int, key: str) -> bool:
         aggregator = self._aggregators.get(model)
         serves = self._leading and not self._divergence.problem
-        return serves and aggregator is not None and bool(aggregator.missing_in(position, key))
-
-    # --- for streams -------------------------------------------------------------------------------------------------
-
-    def offered(self, stream: Stream) -> None:
-        if stream.state is StreamState.ENDED:
-            self._drop_pending_frame(stream)
-        elif stream.state is StreamState.OPEN:
-            if isinstance(stream, InitialStream):
-                self._initial[stream].process_pending_frame()
-            elif isinstance(stream, RankStream):
-                self._aggregators[stream.hello.model].process_pending_frame(stream)
-        self.effects.flush()
-
-    def closed(self, stream: Stream) -> None:
-        if stream.state is not StreamState.ENDED:
-            self._remove(stream)
-        self.effects.flush()
+        return serves and aggregator is not None and bool(aggregator.gathers.missing_in(position, key, aggregator.info))
 
     # --- for aggregators and initializations ------------------------------------------------------------------------
 
@@ -266,7 +220,7 @@ class ShardLeader:
         if self._leading:
             for aggregator in self._aggregators.values():
                 aggregator.process_pending_frames()
-            for initial in tuple(self._initial.values()):
+            for initial in tuple(self._streams.initial.values()):
                 initial.process_pending_frame()
         self.effects.flush()
 
@@ -284,10 +238,7 @@ class ShardLeader:
         self.handle().read_index(answered)
 
     def end(self, stream: Stream, refusal: Refusal) -> None:
-        if stream.state is StreamState.ENDED:
-            return
-        self._remove(stream)
-        self.effects.post(stream.sink.end, refusal)
+        self._streams.end(stream, refusal)
 
     def not_leader(self) -> Refusal:
         other = self._leader if self._leader != self._replica else 0
@@ -309,7 +260,7 @@ class ShardLeader:
         self._divergence.leads(self._replica)
         self._resync()
         self.effects.post(self._on_leading, term)
-        self._open_parked()
+        self._streams.open_parked()
         self.effects.flush()
 
     def deposed(self, term: int) -> None:
@@ -372,7 +323,7 @@ class ShardLeader:
             for aggregator in self._aggregators.values():
                 aggregator.propose_again()
                 aggregator.steps_changed()
-            for initial in tuple(self._initial.values()):
+            for initial in tuple(self._streams.initial.values()):
                 initial.process_pending_frame()
 
     def pause(self, cut: int) -> None:
@@ -455,56 +406,6 @@ class ShardLeader:
         for wake in self.reads.all():
             self.effects.post(wake)
 
-    def _can_open(self, hello: Hello) -> bool:
-        """Return True if the stream can open now, and False if its view has not arrived yet. Raises `Refusal`."""
-        info = self._info(hello)
-        ranks = info.create.spec.ranks
-        if hello.rank >= ranks:
-            raise invalid("hello.rank", f"0 to {ranks - 1}", hello.rank)
-        if not info.is_open:
-            raise not_open(hello.model)
-        if hello.want_sums and not info.create.stride:
-            self._check_all_return_sums()
-        view = info.view
-        if hello.view > view.number:
-            return False
-        held = view.lease_epochs[hello.rank]
-        if hello.lease_epoch != held or held == 0:
-            if hello.view < view.number and hello.lease_epoch > held:
-                raise view_changed(view.number)
-            raise Refusal(
-                Reason.STALE_LEASE,
-                f"rank {hello.rank} is held under lease epoch {held}, not {hello.lease_epoch}",
-                field="hello.lease_epoch",
-                expected=str(held),
-                received=str(hello.lease_epoch),
-                hint="claim the rank again",
-                view=view.number,
-                epoch=held,
-                rank=hello.rank,
-            )
-        if hello.view < view.number and not outlives_views(hello, info):
-            raise view_changed(view.number)
-        return True
-
-    def _check_all_return_sums(self) -> None:
-        if nodes := nodes_without(STRIPES, self.lacking):
-            raise Refusal(
-                Reason.CONFLICT,
-                f"local_update=True needs support on every node, and {nodes} may run an older version",
-                field="hello.want_sums",
-                hint=f"upgrade or start {nodes} with this server's version, or pass local_update=False",
-            )
-
-    def _info(self, hello: Hello) -> ShardInfo:
-        aggregator = self._aggregators.get(hello.model)
-        if aggregator is None or aggregator.info.create.generation != hello.generation:
-            raise unknown_model(self.group, hello.model, hello.generation, field="hello.model")
-        current = aggregator.info.create.placement_epoch
-        if hello.placement_epoch != current:
-            raise stale_epoch(current, hello.placement_epoch)
-        return aggregator.info
-
     def _check_group(self, hello: Hello) -> None:
         if hello.group != self.group:
             raise invalid("hello.group", str(self.group), hello.group)
@@ -517,24 +418,6 @@ class ShardLeader:
         """
         if self._leader != self._replica:
             raise self.not_leader()
-
-    def _busy(self, message: str) -> Refusal:
-        return Refusal(Reason.BUSY, message, retry_after_ms=self.options.retry_after_ms)
-
-    def _park(self, stream: RankStream) -> None:
-        self.count("streams_parked")
-        self._parked[stream] = None
-
-    def _open_parked(self) -> None:
-        for stream in tuple(self._parked):
-            try:
-                ripe = self._can_open(stream.hello)
-            except Refusal as refusal:
-                self.end(stream, refusal)
-                continue
-            if ripe:
-                del self._parked[stream]
-                self._aggregators[stream.hello.model].join(stream)
 
     def _resync(self) -> None:
         for model in [model for model in self._aggregators if model not in self._machine.shards]:
@@ -577,7 +460,7 @@ class ShardLeader:
             aggregator.changed()
         self.values_changed()
         if self._leading:
-            self._open_parked()
+            self._streams.open_parked()
 
     def _forget(self, model: int) -> None:
         """End the streams of a deleted model, and wake its waiting reads."""
@@ -586,8 +469,7 @@ class ShardLeader:
         refusal = unknown_model(self.group, model, generation, field="hello.model")
         if aggregator is not None:
             aggregator.end_all(refusal)
-        for stream in [one for one in (*self._parked, *self._initial) if one.hello.model == model]:
-            self.end(stream, refusal)
+        self._streams.end_parked_and_initial(refusal, model)
         self._divergence.forget(model)
         self.values_changed()
         for wake in self.reads.of(model):
@@ -597,21 +479,4 @@ class ShardLeader:
         self.values_changed()
         for aggregator in self._aggregators.values():
             aggregator.end_all(refusal)
-        for stream in (*self._parked, *self._initial):
-            self.end(stream, refusal)
-
-    def _remove(self, stream: Stream) -> None:
-        stream.state = StreamState.ENDED
-        if isinstance(stream, InitialStream):
-            self._initial.pop(stream, None)
-        elif isinstance(stream, RankStream):
-            self._parked.pop(stream, None)
-            if stream.hello.model in self._aggregators:
-                self._aggregators[stream.hello.model].leave(stream)
-        self._drop_pending_frame(stream)
-
-    def _drop_pending_frame(self, stream: Stream) -> None:
-        if stream.pending is not None:
-            _, admitted = stream.pending
-            stream.pending = None
-            self.effects.post(admitted)
+        self._streams.end_parked_and_initial(refusal)

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
 from paramserver.common.errors import Refusal
-from paramserver.consensus.core.interface import GroupId, Payload
+from paramserver.consensus.core.interface import GroupId, NodeId, Payload
 from paramserver.consensus.runtime.interface import Outcome
 from paramserver.server.shard.effects import Effects
 from paramserver.server.shard.leader.step_metrics import StepObserver
 from paramserver.server.shard.leader.streams import Stream
 from paramserver.server.shard.leader.window import SumWindow
+from paramserver.server.shard.options import LeaderOptions
 
 SUM_THREAD = "sum"
 T = TypeVar("T")
@@ -39,9 +40,11 @@ class ShardProposer(Protocol):
 
 
 class AggregatorHost(ShardProposer, Protocol):
-    """The additional methods that a `GradientAggregator` needs from `ShardLeader`."""
+    """The additional members that a `GradientAggregator` and the `StreamRegistry` need from `ShardLeader`."""
 
     step_metrics: StepObserver
+    options: LeaderOptions
+    lacking: Callable[[str], Sequence[NodeId]]
 
     @property
     def accepts_gradients(self) -> bool: ...

@@ -1,0 +1,177 @@
+"""Opens and ends the streams of a group's leader, and routes each frame to the model's aggregator.
+
+A stream's first frame (`Hello`) names its model, view, rank and lease, so these are checked once per stream.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from paramserver.common.errors import Reason, Refusal, invalid
+from paramserver.server.features import STRIPES, nodes_without
+from paramserver.server.shard.leader.aggregation import GradientAggregator, outlives_views
+from paramserver.server.shard.leader.initialization import Initialization, already_open, stream_open
+from paramserver.server.shard.leader.proposer import AggregatorHost
+from paramserver.server.shard.leader.responses import view_changed
+from paramserver.server.shard.leader.streams import InitialStream, RankStream, Sink, Stream, StreamState
+from paramserver.server.shard.machine.state import ShardInfo
+from paramserver.server.shard.reads.blocks import (
+    not_open,
+    stale_epoch,
+    unknown_model,
+)
+from paramserver.wire.frames import Hello
+
+
+class StreamRegistry:
+    """Owns the parked streams and the streams of initial values. An open push stream belongs to its aggregator."""
+
+    def __init__(self, leader: AggregatorHost, aggregators: Mapping[int, GradientAggregator]) -> None:
+        self._leader = leader
+        self._aggregators = aggregators
+        self._parked: dict[RankStream, None] = {}
+        self.initial: dict[InitialStream, Initialization] = {}
+
+    def new_push(self, hello: Hello, sink: Sink) -> RankStream:
+        open_streams = sum(len(aggregator.streams) for aggregator in self._aggregators.values())
+        if open_streams + len(self._parked) >= self._leader.options.streams_max:
+            raise self._busy(f"{self._leader.options.streams_max} streams are open already")
+        return RankStream(self, hello, sink)
+
+    def open_or_park(self, stream: RankStream) -> None:
+        if self._can_open(stream.hello):
+            self._aggregators[stream.hello.model].join(stream)
+        else:
+            self.park(stream)
+
+    def park(self, stream: RankStream) -> None:
+        self._leader.count("streams_parked")
+        self._parked[stream] = None
+
+    def open_parked(self) -> None:
+        for stream in tuple(self._parked):
+            try:
+                ripe = self._can_open(stream.hello)
+            except Refusal as refusal:
+                self.end(stream, refusal)
+                continue
+            if ripe:
+                del self._parked[stream]
+                self._aggregators[stream.hello.model].join(stream)
+
+    def open_initialization(self, hello: Hello, sink: Sink) -> InitialStream:
+        info = self._info(hello)
+        if info.is_open:
+            raise already_open(hello.model)
+        if not hello.initialization_epoch:
+            raise invalid("hello.initialization_epoch", "the epoch of the init lease", 0)
+        if len(self.initial) >= self._leader.options.streams_max:
+            raise self._busy(f"{self._leader.options.streams_max} streams are open already")
+        stream = InitialStream(self, hello, sink)
+        stream.state = StreamState.OPEN
+        shard = self._aggregators[hello.model].shard
+        self.initial[stream] = Initialization(
+            stream,
+            shard,
+            self._leader,
+            in_flight_max=self._leader.options.initial_blocks_in_flight,
+            lacking=self._leader.lacking,
+        )
+        self._leader.effects.post(sink.reply, stream_open(info, self._leader.term))
+        self._leader.effects.flush()
+        return stream
+
+    def offered(self, stream: Stream) -> None:
+        if stream.state is StreamState.ENDED:
+            self._drop_pending_frame(stream)
+        elif stream.state is StreamState.OPEN:
+            if isinstance(stream, InitialStream):
+                self.initial[stream].process_pending_frame()
+            elif isinstance(stream, RankStream):
+                self._aggregators[stream.hello.model].process_pending_frame(stream)
+        self._leader.effects.flush()
+
+    def closed(self, stream: Stream) -> None:
+        if stream.state is not StreamState.ENDED:
+            self._remove(stream)
+        self._leader.effects.flush()
+
+    def end(self, stream: Stream, refusal: Refusal) -> None:
+        if stream.state is StreamState.ENDED:
+            return
+        self._remove(stream)
+        self._leader.effects.post(stream.sink.end, refusal)
+
+    def end_parked_and_initial(self, refusal: Refusal, model: int | None = None) -> None:
+        for stream in (*self._parked, *self.initial):
+            if model in (None, stream.hello.model):
+                self.end(stream, refusal)
+
+    def _can_open(self, hello: Hello) -> bool:
+        """Return True if the stream can open now, and False if its view has not arrived yet. Raises `Refusal`."""
+        info = self._info(hello)
+        ranks = info.create.spec.ranks
+        if hello.rank >= ranks:
+            raise invalid("hello.rank", f"0 to {ranks - 1}", hello.rank)
+        if not info.is_open:
+            raise not_open(hello.model)
+        if hello.want_sums and not info.create.stride:
+            self._check_all_return_sums()
+        view = info.view
+        if hello.view > view.number:
+            return False
+        held = view.lease_epochs[hello.rank]
+        if hello.lease_epoch != held or held == 0:
+            if hello.view < view.number and hello.lease_epoch > held:
+                raise view_changed(view.number)
+            raise Refusal(
+                Reason.STALE_LEASE,
+                f"rank {hello.rank} is held under lease epoch {held}, not {hello.lease_epoch}",
+                field="hello.lease_epoch",
+                expected=str(held),
+                received=str(hello.lease_epoch),
+                hint="claim the rank again",
+                view=view.number,
+                epoch=held,
+                rank=hello.rank,
+            )
+        if hello.view < view.number and not outlives_views(hello, info):
+            raise view_changed(view.number)
+        return True
+
+    def _check_all_return_sums(self) -> None:
+        if nodes := nodes_without(STRIPES, self._leader.lacking):
+            raise Refusal(
+                Reason.CONFLICT,
+                f"local_update=True needs support on every node, and {nodes} may run an older version",
+                field="hello.want_sums",
+                hint=f"upgrade or start {nodes} with this server's version, or pass local_update=False",
+            )
+
+    def _info(self, hello: Hello) -> ShardInfo:
+        aggregator = self._aggregators.get(hello.model)
+        if aggregator is None or aggregator.info.create.generation != hello.generation:
+            raise unknown_model(self._leader.group, hello.model, hello.generation, field="hello.model")
+        current = aggregator.info.create.placement_epoch
+        if hello.placement_epoch != current:
+            raise stale_epoch(current, hello.placement_epoch)
+        return aggregator.info
+
+    def _busy(self, message: str) -> Refusal:
+        return Refusal(Reason.BUSY, message, retry_after_ms=self._leader.options.retry_after_ms)
+
+    def _remove(self, stream: Stream) -> None:
+        stream.state = StreamState.ENDED
+        if isinstance(stream, InitialStream):
+            self.initial.pop(stream, None)
+        elif isinstance(stream, RankStream):
+            self._parked.pop(stream, None)
+            if stream.hello.model in self._aggregators:
+                self._aggregators[stream.hello.model].leave(stream)
+        self._drop_pending_frame(stream)
+
+    def _drop_pending_frame(self, stream: Stream) -> None:
+        if stream.pending is not None:
+            _, admitted = stream.pending
+            stream.pending = None
+            self._leader.effects.post(admitted)
