@@ -30,6 +30,7 @@ WRONG = {
     "PyTorch: the products": ("paramserver/worker/adapters/pytorch/common", "paramserver.worker.adapters.pytorch.run"),
     "Run: the loop": ("worker/adapters/pytorch/run/state", "paramserver.worker.adapters.pytorch.run.job.signals"),
     "server: node, services": ("paramserver/server/shard", "paramserver.server.rpc"),
+    "data group: leader": ("paramserver/server/shard/machine", "paramserver.server.shard.leader.window"),
     "no import cycles": ("paramserver/server/catalogue/rounds", "paramserver.server.catalogue.leader"),
     "worker imports only itself": ("worker/bundled/data", "paramserver.server.known_answers"),
     "worker: adapters, API": ("worker/transport", "paramserver.worker.push"),
