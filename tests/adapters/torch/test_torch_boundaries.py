@@ -9,6 +9,7 @@ import itertools
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -16,6 +17,7 @@ import torch
 import paramserver
 from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.optimizer.gradients import kept_means
+from paramserver.worker.adapters.pytorch.optimizer.state import boundary
 from tests.adapters.forked.python import python
 from tests.adapters.torch.own import Average, Killed, assert_same
 from tests.adapters.torch.ranks import Job, Net, loss_of, step_once
@@ -226,3 +228,44 @@ def test_sys_exit_stores_nothing_unless_the_loop_has_ended(one_server):
     subprocess.run([python(), "-c", SCRIPT, one_server, *expected], check=True)
     with paramserver.connect(one_server) as client:
         assert {name: min(client.model(name).pull().versions) for name in expected} == expected
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_another_thread_sees_whether_the_training_function_has_failed(fails):
+    def train():
+        found.append(boundary.Boundary())
+        found[0].stepped()
+        assert not pool.submit(lambda: found[0].interrupted).result()
+        if fails:
+            raise Killed
+
+    found = []
+    with ThreadPoolExecutor(2) as pool, contextlib.suppress(Killed):
+        pool.submit(train).result()
+    assert found[0].interrupted == fails
+
+
+def test_a_thread_that_ends_during_a_garbage_collection_does_not_crash_the_check():
+    """Each iteration starts the collection one allocation earlier. Its finalizer lets the thread end."""
+    script = f"""
+import gc, runpy, threading
+boundary = runpy.run_path({boundary.__file__!r})["Boundary"]()
+boundary.stepped()
+def descend(depth):
+    descend(depth - 1) if depth else (arrived.set(), leave.wait())
+class Garbage:
+    def __del__(self):
+        leave.set()
+        thread.join()
+for allocations in range(40, 4, -1):
+    arrived, leave = threading.Event(), threading.Event()
+    (thread := threading.Thread(target=descend, args=[40])).start()
+    arrived.wait()
+    gc.collect(0)
+    garbage = Garbage()
+    garbage.cycle, garbage = garbage, None
+    gc.set_threshold(allocations)
+    assert not boundary.interrupted
+    gc.collect()
+"""
+    subprocess.run([sys.executable, "-X", "faulthandler", "-c", script], check=True)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import dis
+import gc
 import inspect
 import signal
 import sys
@@ -80,7 +81,9 @@ class Boundary:
         if self.signaled or self._abandoned or self._training is None:
             return self.signaled or self._abandoned
         frame, step = self._training
-        running = any(frame in _stack(top) for top in sys._current_frames().values())
+        # The garbage collector tracks a frame only after its function has ended. Do not search the stacks of other
+        # threads instead: Python 3.11 crashes or deadlocks if a collection lets them continue during the search.
+        running = not gc.is_tracked(frame)
         return not (running or _instruction(frame).startswith(_RETURNS) or _exited_after_loop(frame, step))
 
     def close(self) -> None:
