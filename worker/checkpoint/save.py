@@ -151,14 +151,15 @@ class Saver:
         rates: Callable[[], Awaitable[tuple[tuple[int, float], ...]]],
         *,
         exact: bool = False,
+        release: bool = True,
     ) -> Checkpoint:
-        """Read a version that is already pinned, like `run`, and release the pin.
+        """Read a version that is already pinned, like `run`. Release the pin unless `release` is False.
 
         `rates()` is called after the read to get the learning rates. With `exact`, wait for the pinned version even if
         training stalls.
         """
         self.model = model
-        async with self.released(model, pin):
+        async with self.released(model, pin) if release else contextlib.nullcontext():
             self.step = pin.step
             pulling = self._pull(model, pin, progress, exact=exact)
             blocks = await with_background(pulling, self.keep(model, pin))

@@ -59,7 +59,8 @@ async def read_with_shared_state(
             wanted = None
             continue
         try:
-            return await _read(catalogue, saver, model, pin, progress, exact=pin.step == step)
+            async with saver().released(model, pin):
+                return await _read(catalogue, saver, model, pin, progress, exact=pin.step == step)
         except PinnedTooFar:
             wanted, lead = None, 0
         except (_Passed, Gone, NotFound):
@@ -82,14 +83,11 @@ async def _read(
     async def rates() -> tuple[tuple[int, float], ...]:
         return (await catalogue.describe_again(model)).rates
 
-    try:
-        held = await _pin_store(catalogue, model, pin.step)
-    except BaseException:
-        async with saver().released(model, pin):
-            raise
+    held = await _pin_store(catalogue, model, pin.step)
     async with contextlib.nullcontext() if held is None else saver().released(*held):
         renewing = [] if held is None else [saver().keep(*held)]
-        checkpoint = await with_background(saver().read(model, pin, progress, rates, exact=exact), *renewing)
+        reading = saver().read(model, pin, progress, rates, exact=exact, release=False)
+        checkpoint = await with_background(reading, *renewing)
         while True:
             arrives = held is not None and checkpoint.step == pin.step
             if held is not None and arrives and await saver().lowest_version(held[0]) >= held[1].step:
@@ -103,6 +101,11 @@ async def _read(
                 if not arrives:
                     raise
                 await asyncio.sleep(_RETRY_S)
+    if state is not None and state[0] == checkpoint.step and any(one.step < state[0] for one in checkpoint.records):
+        # The ranks store their records after the weights but before the shared state, so the first read was too early.
+        if len(records := await saver().records(model, checkpoint.step)) < len(checkpoint.records):
+            raise _Passed
+        checkpoint = replace(checkpoint, records=records)
     if isinstance(model.spec.optimizer, Replace):
         # The optimizer runs on the workers. The checkpoint can omit a partly uploaded version, because the ranks will
         # upload that version again when they resume.
@@ -138,10 +141,12 @@ async def _at_common_step(
 
     async def newest() -> tuple[int, Description | None, int]:
         """Return the step, store and version of the newest complete shared state that is not after the checkpoint."""
-        for store in stores_in(await catalogue.models(), model):
+        for store in (stores := stores_in(await catalogue.models(), model)):
             described = await catalogue.describe(store.name)
             if (version := min(store.version(checkpoint.step), await saver.lowest_version(described))) >= 1:
                 return store.step(version), described, version
+        if not on_workers and any(store.version(checkpoint.step) < 1 for store in stores):
+            raise _Passed  # A store for later steps has replaced the store of this step.
         return 0, None, 0
 
     step, store, version = await newest()

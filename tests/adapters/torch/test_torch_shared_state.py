@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +18,8 @@ from paramserver import errors
 from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.api.model_shares import Shares
+from paramserver.worker.checkpoint import shared_state
+from paramserver.worker.checkpoint.blocks import BlockReader
 from tests.adapters.forked.python import python
 from tests.adapters.torch import own
 from tests.adapters.torch.own import MUON, Average, Run, assert_same, reference
@@ -125,6 +128,51 @@ def test_checkpoint_saved_during_training_resumes_exactly(servers, tmp_path, pla
         run.train(10**6, until_saved)
         client.load(tmp_path / "run.npz", name=(copy := Run(servers, ranks=1, **PLACES[place])).name)
     assert_same(copy.train(max(last))[0], last[max(last)])
+
+
+def test_a_save_that_reads_the_weights_before_the_ranks_store_their_state(servers, expected, tmp_path, monkeypatch):
+    """The weights of step 3 are read with the records of step 2. The job finishes before the save reads the store."""
+
+    async def read_and_train(*arguments):
+        blocks = await read(*arguments)
+        monkeypatch.setattr(BlockReader, "read", read)
+        assert (blocks.step, {one.step for one in blocks.records}) == (3, {2})
+        await asyncio.to_thread(run.train, STEPS)
+        return blocks
+
+    run, read = Run(servers, kills=[(0, 2, "stepped"), (1, 2, "stepped")], **PLACES["servers"]), BlockReader.read
+    run.restarts = False
+    run.train(STEPS)
+    monkeypatch.setattr(BlockReader, "read", read_and_train)
+    with paramserver.connect(servers, timeout=60) as client:
+        assert client.save(run.name, tmp_path / "run.npz").step == 3
+        client.load(tmp_path / "run.npz", name=(copy := Run(servers, **PLACES["servers"])).name)
+    assert_same(copy.train(STEPS)[0], expected["servers"])
+
+
+def test_a_save_whose_store_is_replaced_takes_a_later_step(servers, tmp_path, monkeypatch):
+    """The state outgrows its store after the save has pinned the model at step 2."""
+
+    def train(job, steps):
+        with job.wrap(torch.optim.SGD((net := Net()).parameters()), net) as optimizer:
+            optimizer.track(average=(average := Average(net)))
+            for step in optimizer.model.steps(steps):
+                step_once(net, optimizer, step)
+                average.values = torch.ones(270_000 if step < 2 else 400_000)
+        return len(average.values)
+
+    async def train_and_pin(*arguments):
+        monkeypatch.setattr(shared_state, "_pin_store", pin)
+        await asyncio.to_thread(train, job, 4)
+        return await pin(*arguments)
+
+    job, pin = Job(servers), shared_state._pin_store
+    train(job, 2)
+    monkeypatch.setattr(shared_state, "_pin_store", train_and_pin)
+    with paramserver.connect(servers, timeout=60) as client:
+        assert client.save(job.name, tmp_path / "run.npz").step == 4
+        client.load(tmp_path / "run.npz", name=(copy := Job(servers)).name)
+    assert train(copy, 4) == 400_000
 
 
 def test_all_servers_and_workers_die_and_a_backup_resumes_elsewhere(servers, expected, tmp_path):
