@@ -81,3 +81,11 @@ def test_the_two_core_targets_run_each_test_exactly_once(tmp_path):
         subprocess.run([tmp_path / "tools/test.sh", *arguments], env=environment, check=True)
         ran = (tmp_path / "ran").read_text().splitlines()
         assert len(ran) == len(set(ran)) == count
+
+
+def test_the_report_of_a_crashed_test_has_its_signal_and_stack(tmp_path):
+    (tmp_path / "test_it.py").write_text("import os\ndef test_it(): os.abort()\n")
+    command = [sys.executable, "-m", "pytest", "-p", "xdist", "-p", "tests.crashes", "-n1", "--max-worker-restart=0"]
+    environment = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert re.search(r"FAILURES.*test_it': Aborted.*line 2 in test_it", done.stdout, re.DOTALL), done
