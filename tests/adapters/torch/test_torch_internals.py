@@ -1,6 +1,7 @@
 """Tests for the private PyTorch behavior that `internals.py` relies on. Run them first after an upgrade."""
 
 import multiprocessing
+import signal
 import warnings
 
 import pytest
@@ -10,6 +11,7 @@ from torch.distributed.tensor import DTensor, init_device_mesh
 from torch.utils.checkpoint import checkpoint
 
 from paramserver.worker.adapters.pytorch.common import internals
+from paramserver.worker.adapters.pytorch.run.job import loader_shield
 
 
 @pytest.mark.parametrize(("nested", "expected"), [(False, [True]), (True, [False])])
@@ -101,3 +103,14 @@ def test_a_loaders_workers_are_stopped():
     (worker,) = set(multiprocessing.active_children()) - before
     internals.stop_workers(loader)
     assert not worker.is_alive()
+
+
+def blocked_signals(_):
+    return signal.pthread_sigmask(signal.SIG_BLOCK, ())
+
+
+def test_the_shield_recognizes_a_loaders_workers():
+    """It recognizes them by the name of PyTorch's private `_worker_loop`."""
+    loader = torch.utils.data.DataLoader([0], num_workers=1, collate_fn=blocked_signals, multiprocessing_context="fork")
+    loader_shield.shield_while_alive(loader)
+    assert list(loader) == [set(loader_shield.SIGNALS)]

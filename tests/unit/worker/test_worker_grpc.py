@@ -11,13 +11,16 @@ from typing import Any
 import grpc
 import numpy as np
 import pytest
+from grpc._cython import cygrpc
 
 import paramserver
-from paramserver.common.errors import ERROR_METADATA_KEY, Refusal
+from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import decode_push, encode_block
 from paramserver.worker import errors
-from paramserver.worker.transport.network import Method, PushMethod
+from paramserver.worker.concurrency.event_loop import LoopThread, outcome
+from paramserver.worker.transport.channels import GrpcPushStream
+from paramserver.worker.transport.network import Method, PushMethod, StreamEnded
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, applied_once, gradients, initial, model_of, until
 
@@ -198,3 +201,44 @@ def test_unreachable_server_gives_a_one_line_error() -> None:
     with pytest.raises(errors.Unavailable, match=r"no server responded within 3 s \(127.0.0.1:1: ") as caught:
         paramserver.connect("127.0.0.1:1", timeout=3)
     assert "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize("wrapped", [True, False])
+def test_a_failed_write_keeps_the_servers_status(wrapped: bool) -> None:
+    """This relies on gRPC's private `_cython_call`. If the unwrapped case fails, gRPC no longer needs the wrapper."""
+    failed = threading.Event()
+
+    class FailingWrites:
+        def __init__(self, call: Any) -> None:
+            self.call = call
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self.call, name)
+
+        async def send_serialized_message(self, _: bytes) -> None:
+            failed.set()
+            raise cygrpc.InternalError("the stream has ended")
+
+    def reject(_: Any, context: grpc.ServicerContext) -> None:
+        failed.wait()
+        _abort(context, Refusal(Reason.NOT_FOUND, "no such model"))
+
+    async def status(port: int) -> grpc.StatusCode:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            call = channel.stream_stream("/test/Push")()
+            call._cython_call = FailingWrites(call._cython_call)
+            with pytest.raises(StreamEnded if wrapped else grpc.aio.AioRpcError):
+                await (GrpcPushStream(call) if wrapped else call).write(b"")
+            return await call.code()
+
+    handler = grpc.method_handlers_generic_handler("test", {"Push": grpc.stream_stream_rpc_method_handler(reject)})
+    server = grpc.server(ThreadPoolExecutor(1), [handler])
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    thread = LoopThread("test")
+    try:
+        assert outcome(thread.submit(status(port))).name == ("NOT_FOUND" if wrapped else "INTERNAL")
+    finally:
+        failed.set()
+        thread.stop()
+        server.stop(0).wait()
