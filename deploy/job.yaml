@@ -64,6 +64,7 @@ spec:
         app.kubernetes.io/name: train
     spec:
       restartPolicy: OnFailure
+      dnsPolicy: ClusterFirstWithHostNet # The Services then also resolve with hostNetwork: true.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
       securityContext:
@@ -92,6 +93,7 @@ spec:
             - worker
             - --steps=500
           env:
+            - {name: PARAMSERVER_LISTEN, value: "0.0.0.0:7101"}
             - {name: PARAMSERVER_PEER_LISTEN, value: "0.0.0.0:7102"}
             - {name: PARAMSERVER_LANE_LISTEN, value: "0.0.0.0:7103"}
           volumeMounts:

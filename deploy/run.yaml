@@ -63,6 +63,7 @@ spec:
         app.kubernetes.io/name: train
     spec:
       restartPolicy: OnFailure
+      dnsPolicy: ClusterFirstWithHostNet # The Services then also resolve with hostNetwork: true.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 330 # The launcher's --grace, and time for the server to stop.
       securityContext:
@@ -94,6 +95,7 @@ spec:
             - train.py
           env:
             - {name: PARAMSERVER_STORAGE, value: /state/runs}
+            - {name: PARAMSERVER_LISTEN, value: "0.0.0.0:7101"}
             - {name: PARAMSERVER_PEER_LISTEN, value: "0.0.0.0:7102"}
             - {name: PARAMSERVER_LANE_LISTEN, value: "0.0.0.0:7103"}
           resources:

@@ -40,7 +40,6 @@ def bind(server: grpc.aio.Server, address: str, credentials: grpc.ServerCredenti
 
 
 def cannot_bind(address: str, cause: str) -> CannotStart:
-    return CannotStart(
-        f"cannot bind {address}: {cause}; stop the process that uses the port (see ss -ltnp), or change this node's "
-        "address in --members on every node"
-    )
+    foreign = "if this is a Service or NAT address, set --listen, --peer-listen and --lane-listen to 0.0.0.0:PORT"
+    fix = "stop the process that uses the port (see ss -ltnp)" if "in use" in cause else foreign
+    return CannotStart(f"cannot bind {address}: {cause}; {fix}, or change its entry in --members on every node")

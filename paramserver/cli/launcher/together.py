@@ -201,7 +201,7 @@ class JobTogether(Job):
             return
         hosts, port, token = located or ((), 0, "")
         problems = []
-        for host in hosts:
+        for host in hosts[-1:] if self._coordinator else hosts:  # This machine's name may lead to a Service.
             try:
                 if self._coordinator is not None:
                     self._connection = self._coordinator.attach(self._selector)

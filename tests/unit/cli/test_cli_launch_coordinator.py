@@ -79,3 +79,13 @@ def test_launcher_uses_the_published_address_if_the_name_leads_only_to_the_serve
             assert (job._master_address, lines) == ("127.0.0.1", [])
             with closing(job._connection), listener.accept()[0] as accepted:
                 assert accepted.recv(100) == b'["hello", "token", 1]\n'
+
+
+def test_node_rank_0_gives_its_own_workers_the_published_address(monkeypatch):
+    """With hostNetwork, the pod's own name also leads to its Service."""
+    monkeypatch.delenv("MASTER_ADDR", raising=False)
+    place, agent, own = Mock(hosts=("train-0:7101",)), Mock(coordinator=("127.0.0.1", 1, "token")), Mock()
+    job = JobTogether(Mock(nodes=1), (), print, (), own, lambda: _locate(place, own, agent), 600)
+    with job._selector:
+        job._connect()
+    assert job._master_address == "127.0.0.1"
