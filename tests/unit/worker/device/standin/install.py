@@ -78,6 +78,7 @@ def _cuda(world: World) -> types.SimpleNamespace:
             self._before: list[int] = []
 
         def __enter__(self) -> Device:
+            world.opens_current_device("with device")  # CuPy returns to the previous device.
             self._before.append(world.device)
             world.device = self.id
             return self
@@ -188,6 +189,7 @@ def installed(**options: Any) -> Iterator[World]:
     sys.modules.update(cupy=cupy, cupyx=cupyx)
     try:
         yield world
+        assert not world.strays, f"these calls open GPU 0, whatever the rank's GPU is: {world.strays}"
     finally:
         for name, module in before.items():
             if module is None:

@@ -138,6 +138,8 @@ class World:
         self.devices = devices
         self.contexts: set[int] = set()
         """The GPUs that were ever selected. Since CUDA 12, `cudaSetDevice` creates a context."""
+        self.strays: set[str] = set()
+        """The calls of the client's threads before they selected a GPU. On every rank, those would open GPU 0."""
         self._early = frozenset(early)
         self.lock = threading.RLock()
         self.compiled = compiled
@@ -167,7 +169,12 @@ class World:
         """
         self._faults.setdefault(what, []).append((self.counts[what] + after, error))
 
+    def opens_current_device(self, what: str) -> None:
+        if (name := threading.current_thread().name).startswith("paramserver") and not hasattr(self.current, "device"):
+            self.strays.add(f"{what} on {name}")
+
     def called(self, what: str) -> None:
+        self.opens_current_device(what)
         with self.lock:
             if self.lost is not None:
                 raise self.lost
