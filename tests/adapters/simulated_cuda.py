@@ -3,6 +3,8 @@
 The tensors are ordinary tensors of the device type "cuda", so libraries take their real CUDA branches. As on a GPU:
 - `.numpy()` raises, and so does an operator that mixes devices;
 - each thread has a current device, which is 0 at first, and each device has its own random number generator;
+- waiting for an event, selecting a stream and unlocking memory open the thread's current device, so they fail if
+  paramserver calls them without having selected the device that they concern;
 - the backward pass and its hooks run on autograd's thread of that device;
 - a group of `init_process_group(NCCL)` takes no CPU tensors, and no two of its processes may use the same device.
 
@@ -13,6 +15,7 @@ simulated. The first import compiles `simulated_cuda.cpp` into the user's cache 
 
 import contextlib
 import ctypes
+import functools
 import hashlib
 import importlib.metadata
 import importlib.util
@@ -21,6 +24,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import traceback
 import types
 import warnings
 from pathlib import Path
@@ -69,16 +73,48 @@ def _index(device):
     return torch.cuda._get_device_index(device, optional=True)
 
 
+def _opens_current_device(own):
+    """Raise if paramserver makes this call while another device than `own` is current. Scripts and PyTorch may."""
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
+    caller = next((one for one in modules if not one.endswith((__name__, "contextlib", "stream_recorder"))), "")
+    if caller.startswith("paramserver") and own not in (None, current := _native.get_device()):
+        raise WrongDevice(f"{caller} works on GPU {own}, but creates a CUDA context on GPU {current}")
+
+
+class WrongDevice(Exception):
+    """This is no RuntimeError, because the code under test may suppress those."""
+
+
+class _Runtime(dict):
+    """The device for which each address is page-locked."""
+
+    def cudaHostRegister(self, address, *_):
+        self[address] = _native.get_device()
+        return 0
+
+    def cudaHostUnregister(self, address):
+        _opens_current_device(self.pop(address))
+        return 0
+
+
 class Event:
     """A mock CUDA event that is always complete."""
 
     def __init__(self, *_, **__):
+        self._index = None
+
+    def record(self, stream=None):
+        self._index = (stream or _current_stream()).device.index
+
+    def wait(self, stream=None):
         pass
 
-    def query(self):
-        return True
+    def synchronize(self):
+        _opens_current_device(self._index)
 
-    record = wait = synchronize = __init__
+    def query(self):
+        _opens_current_device(self._index)
+        return True
 
 
 class Stream:
@@ -119,6 +155,7 @@ def _using(stream):
     if stream is None:
         yield
         return
+    _opens_current_device(stream.device.index)
     before = getattr(_thread, "streams", {})
     _thread.streams = before | {stream.device.index: stream}
     try:
@@ -142,7 +179,7 @@ def _install_cuda():
     sizes = {"total_memory": 1 << 34, "multi_processor_count": 1}
     properties = types.SimpleNamespace(name="simulated", major=8, minor=0, **sizes)
     cuda.get_device_properties = lambda device=None: properties
-    cuda.cudart = lambda: types.SimpleNamespace(cudaHostRegister=lambda *_: 0, cudaHostUnregister=lambda _: 0)
+    cuda.cudart = functools.cache(_Runtime)
     cuda.is_current_stream_capturing = lambda: False
     _default_streams.extend(map(Stream, range(DEVICES)))
     cuda.Stream, cuda.Event, cuda.stream = Stream, Event, _using

@@ -18,7 +18,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     find = LocalCopies.find
 
     def careless(self):
-        self._origin["base"] = None
+        self.origin["base"] = None
         return find(self)
 
     monkeypatch.setattr(LocalCopies, "find", careless)

@@ -18,7 +18,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     find = LocalCopies.find
 
     def careless(self):
-        self._origin["lineage"] = None
+        self.origin["lineage"] = None
         return find(self)
 
     monkeypatch.setattr(LocalCopies, "find", careless)

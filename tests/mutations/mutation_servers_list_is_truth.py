@@ -20,7 +20,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def from_servers(store: FileStore) -> tuple[History, list[str]]:
         found, names = read(store)
-        if store._servers is not None and store.address is None:
+        if store._servers is not None and found.job != store._job:
             found = replace(found, versions=store._servers.versions)
         return found, names
 

@@ -5,15 +5,18 @@ A restart needs no more device memory than training.
 
 import contextlib
 import gc
+import threading
 import types
 
 import pytest
 import torch
 
+from paramserver.cli.launcher.memory import WorkerMemory
 from paramserver.torch import Run
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.adapters.pytorch.run.state.capture import Copier
 from paramserver.worker.adapters.pytorch.run.state.modules import ModuleState
+from paramserver.worker.adapters.pytorch.run.store import slots
 from paramserver.worker.adapters.pytorch.run.store.slots import Buffer
 from tests.adapters.cuda.stream_recorder import Recorder
 from tests.adapters.devices import DEVICE
@@ -50,6 +53,26 @@ def test_page_locked_memory_is_not_rounded_up(monkeypatch, error):
         assert not recorder._pinned, "PyTorch's allocator would round the size up to a power of two"
         assert [size <= count <= 1.1 * size for count in locked.values()] == ([] if error else [True])
     assert not locked
+
+
+def test_a_local_copy_waits_on_its_own_gpu_and_is_charged_for_the_transfer(tmp_path, monkeypatch):
+    """On a fake clock, only the wait for the GPU takes time. The script selects no device."""
+    clock, devices, synchronize = threading.local(), set(), torch.cuda.Event.synchronize
+
+    def slow(event):
+        clock.now = 7
+        devices.add(f"cuda:{torch.cuda.current_device()}")
+        synchronize(event)
+
+    monkeypatch.setattr(torch.cuda.Event, "synchronize", slow)
+    monkeypatch.setattr(slots, "time", types.SimpleNamespace(monotonic=lambda: getattr(clock, "now", 0)))
+    with contextlib.closing(WorkerMemory(1)) as memory:
+        monkeypatch.setenv("PARAMSERVER_MEMORY", memory.paths)
+        with Run("job", storage=tmp_path, net=torch.nn.Linear(2, 2).to(DEVICE)) as run:
+            next(step for step in run.steps(9) if step == 2)
+            run._job.wait()
+            run._job._local.wait()
+            assert (devices, run._job._local.background_s) == ({DEVICE}, 7)
 
 
 class WideMomentum(torch.optim.Optimizer):

@@ -150,7 +150,8 @@ class Machines:
         self.on_all(lambda rank: self.ranks[rank].step_ended())
         self.step, self.on_trial = self.step + 1, None
 
-    def copy(self, countdown=-1):
+    def copy(self, countdown=-1, hurried=()):
+        """The `hurried` ranks abandon their transfer, as after a signal."""
         self.end_step()
         self.values = value = self.values + 1
         held = [contents(value, rank) for rank in range(self.wires.size)]
@@ -164,12 +165,12 @@ class Machines:
             for blob, start, size, offset in division.pieces[rank]:
                 data[offset : offset + size] = np.frombuffer(held[rank][blob], np.uint8, size, start)
             self.ranks[rank].seal(
-                Captured(data, [], division, [], [], lambda: True), manifest, lambda *_: [value, rank]
+                Captured(data, [], division, [], [], lambda: True), manifest, lambda *_: [value, rank], rank in hurried
             )
-            self.ranks[rank].wait()
+            self.ranks[rank].wait(abandon=bool(hurried))
 
         self.wires.countdown = countdown
-        if self.on_all(copy) is not None:
+        if self.on_all(copy) is not None and not hurried:
             self.promised, self.holders = self.step, [{one, (one + 1) % self.count} for one in range(self.count)]
         self.wires.countdown = -1
 
@@ -198,6 +199,8 @@ class Machines:
             self.copy()
             if draw.random() < 0.15:
                 self.store(str(self.jobs))
+        if draw.random() < 0.3:
+            self.copy(hurried=draw.sample(range(self.wires.size), draw.randint(1, self.wires.size)))
         if draw.random() < 0.6:
             self.copy(draw.randrange(9 * self.wires.size))
         event = draw.choice(["worker", *["machine"] * 4, "two machines", "rollback", "another job"])

@@ -71,6 +71,26 @@ def test_a_milestone_survives_the_end_of_its_iteration_but_a_restart_repeats_tha
     assert [one.resumable for one in Versions("job", storage=store).list() if "best" in one.names] == [True]
 
 
+@pytest.mark.parametrize(("every", "first"), [(100, 0), (3, 3)])
+def test_a_later_milestone_is_reported_by_a_restart_and_before_it_is_replaced(tmp_path, caplog, every, first):
+    def fit(last, name):
+        caplog.clear()
+        with (job := Small(tmp_path, every=every)).run as run:
+            for step in run.steps(9):
+                job.step()
+                if step + 1 == last:
+                    run.keep(name)
+                    break
+
+    fit(5, "last")
+    fit(4, "other")
+    assert f"is at step {first}, but its milestone 'last' has step 5; to continue" in caplog.text
+    assert ("rollback job@last" in caplog.text, "replaces" in caplog.text) == (True, False)
+    assert Versions("job", storage=tmp_path).read()["step"] == (first or 5)
+    fit(4, "last")
+    assert "is at step 4, but its milestone 'last' has step 5; this call replaces it" in caplog.text
+
+
 def test_weights_that_change_after_the_call_do_not_get_its_name(tmp_path, caplog):
     """The script keeps its initial weights, swapped-in weights, the weights before a step, and edited final ones."""
     job, expected = Small(tmp_path), {}

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
+import signal
 import subprocess
 import sys
 import threading
@@ -20,7 +22,7 @@ from paramserver.cli.launcher.memory import WorkerMemory, forbids_restart
 from paramserver.lab.cluster import wait_for
 from paramserver.torch import Run, Versions
 from paramserver.worker.adapters.pytorch.run.job import groups, pacing
-from paramserver.worker.adapters.pytorch.run.store import local, slots, watch
+from paramserver.worker.adapters.pytorch.run.store import local, places, slots, watch
 from paramserver.worker.publish.runs.storage import Storage
 from tests.adapters.torch.processes import Processes
 from tests.adapters.torch.runs import Crash, Training, train
@@ -63,13 +65,49 @@ def test_two_ranks_resume_exactly_without_servers(two, tmp_path):
 
 def in_own_directory(parent):
     os.chdir(os.path.join(parent, str(dist.get_rank())))
-    Run("job", storage="/proc/self/cwd/store", values={}).close()
+    count("/proc/self/cwd/store", 9)
 
 
-def test_a_directory_that_only_rank_0_sees_is_rejected(two, tmp_path):
-    for rank in "01":
-        (tmp_path / rank).mkdir()
-    assert all("rank 1 does not see the files" in one for one in two.errors(in_own_directory, parent=str(tmp_path)))
+@pytest.mark.parametrize("case", ["new", "copied", "outdated"])
+def test_a_directory_that_only_rank_0_sees_is_rejected(two, tmp_path, case):
+    """Rank 1 sees nothing, its own copy of the run, or an earlier state, as on a mount that caches listings."""
+    (store := tmp_path / "0" / "store").mkdir(parents=True)
+    count(store, int(case != "new"))
+    shutil.copytree(store.parent, tmp_path / "1")
+    count(store, 2 * (case == "outdated"))
+    for error in two.errors(in_own_directory, parent=str(tmp_path)):
+        assert re.search(r"rank 1 does not see the files.*must not cache listings", error)
+
+
+@pytest.mark.parametrize("stored", [False, True])
+def test_a_start_that_takes_no_step_leaves_the_running_job_alone(tmp_path, stored):
+    """The other scripts evaluate, have fewer steps than the run, or are rejected."""
+
+    def look():
+        Run("job", storage=tmp_path, keep=1, weight=torch.zeros(())).close()
+        assert count(tmp_path, int(stored)) == (2 * stored, 2 * stored)
+        with pytest.raises(errors.SpecMismatch) if stored else contextlib.nullcontext():
+            Run("job", storage=tmp_path, other=torch.zeros(2)).close()
+
+    def after(run, step):
+        if step == 3:
+            run._job.wait()
+            before = sorted(tmp_path.rglob("*"))
+            in_another_thread(look)
+            assert sorted(tmp_path.rglob("*")) == before
+
+    count(tmp_path, 5, after=after, every=1 if stored else 9)
+    assert count(tmp_path, 5) == (5, 5)
+
+
+@pytest.mark.parametrize("write", [lambda run: next(run.steps(9)), lambda run: run.keep("old")], ids=["loop", "keep"])
+def test_a_job_whose_restored_version_is_outdated_writes_nothing_and_may_restart(tmp_path, memory, write):
+    count(tmp_path, 1)
+    with Run("job", storage=tmp_path, weight=torch.zeros(())) as late:
+        in_another_thread(count, tmp_path, 3)
+        with pytest.raises(errors.FailedPrecondition, match="since this job opened it"):
+            write(late)
+    assert (count(tmp_path, 3), forbids_restart(memory.paths)) == ((3, 3), False)
 
 
 @pytest.mark.parametrize("options", [{}, {"storage": "servers"}])
@@ -194,6 +232,31 @@ def copy_without_room_for_mirrors(storage):
 
 def test_machines_without_room_for_mirrors_warn_and_keep_their_own_copies(two, tmp_path):
     assert two.run(copy_without_room_for_mirrors, storage=str(tmp_path)) == [((5, 5), 2), ((5, 5), 0)]
+
+
+def signal_during_a_transfer(storage, grace_s):
+    """The mirror of step 2 advances only once it is told to stop. Return the durable step, and the complete mirrors."""
+    shares, received = places.Transfer.shares, []
+
+    def slow(transfer, size, stops):
+        received.append(shares(transfer, size, lambda: wait_for(lambda: stops() or None, "the signal", 30)))
+        return received[-1]
+
+    with contextlib.closing(WorkerMemory(1)) as memory, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PARAMSERVER_MEMORY", memory.paths)
+        patch.setenv("PARAMSERVER_GRACE_S", grace_s)
+        patch.setattr(pacing.Pacer, "local_due", lambda *_: run.step <= 2)
+        patch.setattr(pacing.Pacer, "due", lambda *_, **__: False)
+        patch.setattr(places, "_PIECE_BYTES", 100)
+        patch.setattr(places.Transfer, "shares", slow)
+        with Run("job", storage=storage, weight=torch.zeros(9)) as run, pytest.raises(SystemExit):
+            [signal.raise_signal(signal.SIGTERM) for step in run.steps(9) if step == 4]
+    return run.durable_step, list(map(bool, received))
+
+
+@pytest.mark.parametrize(("grace_s", "copies"), [("0", 1), ("3600", 2)])
+def test_after_a_signal_the_durable_version_comes_before_the_mirrors(two, tmp_path, grace_s, copies):
+    assert two.run(signal_during_a_transfer, storage=str(tmp_path), grace_s=grace_s) == [(5, [False] * copies)] * 2
 
 
 def open_as_another_release(storage):

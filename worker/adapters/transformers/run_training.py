@@ -184,7 +184,7 @@ class _RunCallback(transformers.TrainerCallback):
         self.place.move(job.state.loaders.get("loader"))
         if job.first_step:  # Use the script's intervals for logging, evaluation and saving, and not the stored ones.
             state.compute_steps(args, state.max_steps)
-        job.enter_loop()
+        job.enter_loop(trains=job.first_step < state.max_steps)
 
     def batch_samples(self, fetch: Callable[..., Any], batches: Any, *args: Any, **kwargs: Any) -> Any:
         trainer, job, loader = self._trainer, self._job, self._job.state.loaders.get("loader")

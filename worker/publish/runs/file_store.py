@@ -19,6 +19,7 @@ from typing import Any
 from paramserver.common.checksum import digest
 from paramserver.worker.errors import (
     CheckpointError,
+    FailedPrecondition,
     Gone,
     NotFound,
     ParameterServerError,
@@ -67,6 +68,7 @@ class FileStore(Store):
         self._deleted: set[str] = set()
         """A storage may still list a directory that has been emptied."""
         self._copied: History | None = None
+        self.address = self.files.location, self.files.directory, history.sequence, history.job
         self._accept(history, [])
 
     def _accept(self, history: History, names: Sequence[str]) -> None:
@@ -202,13 +204,18 @@ class FileStore(Store):
     def take_over(self) -> None:
         def change(old: History) -> History:
             self._check_lease()
+            if len({(one.head and one.head.path, one.rollbacks) for one in (old, self._history)}) > 1:
+                cause = f"another job or a rollback has changed run {self.name!r} since this job opened it"
+                raise FailedPrecondition(cause, "stop the other job if it still runs, and start this one again")
             identity = self._inherited[-1].digest if self._inherited and not old.head else old.identity
             return old if old.job == self._job else replace(old, job=self._job, identity=identity).retagged()
 
         if not self._history.versions:
             self.files.make()
         self._change(change)
-        self.address = self.files.location, self.files.directory, self._history.sequence, self._job
+        # Ranks that have found the head in a bucket share that bucket. Their mounts may now cache its listing.
+        job = "" if self._history.head and self.files.free_bytes() is None else self._job
+        self.address = self.files.location, self.files.directory, self._history.sequence, job
         self.tidy()
         history = self._history
         unknown = [one for one in self._names if not history.lists(one) and not history.has_given_up(one)]
@@ -343,8 +350,9 @@ class FileShares(Shares):
         self.location, self.source = location, self._files.url
 
     def is_visible(self) -> bool:
-        with contextlib.suppress(CheckpointError):  # A new name is never hidden by a cached listing.
-            return self._job.encode() in self._files.read(self._list)
+        with contextlib.suppress(CheckpointError):  # On NFS, a lookup finds a new name before a listing does.
+            if not self._job or self._job.encode() in self._files.read(self._list):
+                return True
         return (found := newest_list(self._files)[0]) is not None and found.job == self._job
 
     def write(

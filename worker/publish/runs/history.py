@@ -146,7 +146,7 @@ class History:
             versions.insert(len(versions) - bool(head), version)
         versions = named(versions, version.path, names, metric)
         versions = [one for one in versions if one.names or one.resumable or one is versions[-1]]
-        kept = versions if keep is None else thinned(versions, keep)
+        kept = thinned(versions, keep) if keep else versions if head else sorted(versions, key=lambda one: one.step)
         return replace(self, versions=tuple(kept), headless=keep is None and head is None)
 
     def retagged(self) -> History:

@@ -22,7 +22,7 @@ from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.file_store import FileShares, FileStore, delete_files
 from paramserver.worker.publish.runs.history import History, Version, find
 from paramserver.worker.publish.runs.kept import Kept
-from paramserver.worker.publish.runs.lists import default_storage, directories, locate
+from paramserver.worker.publish.runs.lists import default_storage, directories, locate, newest_list
 from paramserver.worker.publish.runs.manifest import Manifest, unframed
 from paramserver.worker.publish.runs.reader import RunReader, ServerReader
 from paramserver.worker.publish.runs.server_store import ServerShares, ServerStore
@@ -58,7 +58,8 @@ def choose_store(name: str, servers: ServerStore | None, storage: str | None, ke
     found = locate(name, place, known.history, local=known.local)
     if found is None:
         assert place is not None
-        return FileStore(name, History(place, prefix_of(name) + NEW_DIRECTORY), keep, servers)
+        files = Storage(place, prefix_of(name) + NEW_DIRECTORY)  # Local copies may descend from an empty list.
+        return FileStore(name, newest_list(files)[0] or History(place, files.directory), keep, servers)
     if storage and storage not in (found.location, f"{found.location}/{found.directory}"):
         cause = f"run {name!r} keeps its versions in {found.location}, not in {storage}"
         raise InvalidArgument(cause, "omit storage=, or copy the run's directory there first")
@@ -68,7 +69,8 @@ def choose_store(name: str, servers: ServerStore | None, storage: str | None, ke
             f"but {found.location} has a run of that name at step {found.versions[-1].step}",
             "choose another storage, or use `paramserver model delete` on the servers to continue the storage's run",
         )
-    return FileStore(name, found, keep, servers)
+    (store := FileStore(name, found, keep, servers)).report()
+    return store
 
 
 def shares_at(link: Link, address: Any) -> Shares:
@@ -115,9 +117,7 @@ def write_bytes(
     with contextlib.closing(open_store(link, name, storage, None)) as store:
         if store.versions and new:
             raise SpecMismatch(f"run {name!r} already exists", "choose another name, or delete that run")
-        if store.versions and isinstance(store, FileStore):
-            store.report()
-        elif not store.versions or store.versions[-1].step < manifest.step:
+        if not store.versions or (store.versions[-1].step < manifest.step and not isinstance(store, FileStore)):
             store.keep = 1  # A restore needs room for only this version.
             store.take_over()
             target, end = store.begin(manifest), len(manifest.digests) * manifest.block_bytes

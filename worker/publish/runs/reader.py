@@ -158,7 +158,7 @@ class FileReader(RunReader):
     def _lost(self, name: str, how: str) -> CheckpointError:
         return CheckpointError(
             f"step {self.version.step} cannot be read: {self._files.url}/{self.version.path}/{name} {how}",
-            "restore the file, or return to an older version with `paramserver model rollback`",
+            "retry if a running job has replaced it; otherwise restore the file, or use `paramserver model rollback`",
         )
 
     def _read(self, blocks: Sequence[int]) -> dict[int, Bytes]:

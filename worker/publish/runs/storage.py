@@ -38,6 +38,7 @@ OBJECT_STORES = {"s3", "s3a", "gs", "gcs", "abfs", "abfss", "az", "oss"}
 """The protocols that have no directories. Their `mkdir` and `rmdir` concern buckets."""
 UNSUPPORTED = errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP
 """How a mounted bucket rejects an operation that it lacks."""
+NO_CACHE = "a mounted bucket must not cache listings (for rclone, pass --dir-cache-time 0s)"
 FREE_SPACE = "free some space, lower keep=, or delete a version with `paramserver model delete RUN@VERSION`"
 
 
@@ -103,7 +104,8 @@ class Storage:
             reason = "it does not exist" if isinstance(error, FileNotFoundError) else reason
             if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
                 raise ResourceExhausted(f"cannot {verb} {path}: {reason}", FREE_SPACE) from None
-            raise CheckpointError(f"cannot {verb} {path}: {reason}", "check the storage and its permissions") from None
+            hint = "check the storage and its permissions" + f"; {NO_CACHE}" * (verb == "read" and self._remote is None)
+            raise CheckpointError(f"cannot {verb} {path}: {reason}", hint) from None
 
     def make(self) -> None:
         """Create this directory. No other method does, so nothing is written below a mount that has gone."""

@@ -71,7 +71,7 @@ class Store(ABC):
 
     @abstractmethod
     def take_over(self) -> None:
-        """Make this the only job that can store a version (J2 one-job). Read the attributes after this call."""
+        """Make this the only job that can store a version, or raise if `head` is outdated (J2 one-job)."""
 
     @abstractmethod
     def stored_step(self) -> int:

@@ -124,9 +124,10 @@ def install(monkeypatch):
     """Mock the servers, and return the faults of the storage.
 
     `free` is the number of files that still fit. `countdown` counts the moments before and after each operation, and
-    `fault` is called when it reaches 0.
+    `fault` is called when it reaches 0. `changes` counts writes and deletions, each of which empties `readings`.
     """
     faults, do, write = SimpleNamespace(free=None, countdown=-1, fault=None), Storage._do, Storage.write
+    faults.changes, faults.readings = 0, {}
 
     async def on_servers(servers, name):
         if name not in servers.lists:
@@ -144,6 +145,9 @@ def install(monkeypatch):
             moment()
             if faults.free == 0 and verb == "write":
                 raise OSError(errno.ENOSPC, "No space left on device")
+            if verb in ("write", "delete"):
+                faults.changes += 1
+                faults.readings.clear()
             result = work(path)
             if faults.free is not None:
                 faults.free += {"write": -1, "delete": 1}.get(verb, 0)

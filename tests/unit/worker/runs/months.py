@@ -14,6 +14,7 @@ import contextlib
 import itertools
 import logging
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -24,7 +25,14 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from paramserver import errors
 from paramserver.processes.ports import ReservedPorts
@@ -74,6 +82,8 @@ class Operator(RuleBasedStateMachine):
         self.clusters, self.snapshots = [Servers(), Servers()], [({}, {})]
         self.promises = {"gpt": Promise(), "fork": Promise()}
         self.jobs, self.pending = [], None
+        self.readers = []
+        """The processes that have opened a run and have not trained yet, with the head that they have restored."""
         self.known, self.damaged = {}, set()
         """The contents of each path that has been listed, and the paths with a damaged file."""
         self.fragile, self.foreign, self.strays = set(), {}, set()
@@ -88,7 +98,12 @@ class Operator(RuleBasedStateMachine):
     # --- the oracle
 
     def read(self, run):
-        """Read every listed version with the storage alone."""
+        """Read every listed version with the storage alone. The result holds until any file changes."""
+        if (run, self.home) not in self.faults.readings:
+            self.faults.readings[run, self.home] = self.read_files(run)
+        return self.faults.readings[run, self.home]
+
+    def read_files(self, run):
         try:
             kept = opening.find_run(MockLink(), run, self.home)
         except errors.NotFound:
@@ -221,6 +236,41 @@ class Operator(RuleBasedStateMachine):
             return None
         self.jobs.append(job)
         return job
+
+    @rule(run=RUNS, cluster=CLUSTERS, keep=st.integers(1, 4))
+    def start_a_process_that_only_reads(self, run, cluster, keep):
+        """It writes nothing, and the running job stores its next version. Real servers reject it during a lease."""
+        running = [job for job in self.jobs if job.run == run and job.current]
+        link, changes = self.link(None if running or self.promises[run] == Promise() else cluster), self.faults.changes
+        try:
+            store = opening.open_store(link, run, self.home, keep)
+        except errors.CheckpointError:
+            assert run in self.strays
+            return
+        head = store.head and self.known[store.head.path]
+        assert head == self.promises[run].head
+        assert opening.shares_at(link, store.address).is_visible()
+        assert self.faults.changes == changes
+        self.counts["reader"] += 1
+        self.readers.append(Job(run, store, head, head[0] if head else 0))
+        for job in running[: keep % 2]:
+            self.store(job, (), False, None)
+
+    @precondition(lambda self: self.readers)
+    @rule(pick=PICK)
+    def run_an_older_script(self, pick):
+        """A script that opened the run earlier enters its loop. It continues the newest version, or changes nothing."""
+        job, changes = self.readers.pop(pick % len(self.readers)), self.faults.changes
+        outcome = self.attempt(job.run, job.store.take_over)
+        self.counts["older script rejected" if outcome else "older script"] += 1
+        if outcome is None:
+            assert job.head == self.promises[job.run].head, "an older script undoes a version"
+            self.fence(job.run, True)
+            self.jobs.append(job)
+            self.store(job, (), False, None)
+        elif not isinstance(outcome, errors.ResourceExhausted):
+            assert self.faults.changes == changes
+            assert re.search("since this job opened it|holds the lease|disappeared", str(outcome))
 
     def second_job(self, run, pick):
         if self.start(run, [1, None][pick % 2], 1 + pick % 3, None):
@@ -389,7 +439,7 @@ class Operator(RuleBasedStateMachine):
     @rule(move=st.booleans(), cluster=CLUSTERS)
     def move_or_copy_the_storage(self, move, cluster):
         old, self.home, self.jobs = self.home, f"{self.root}/{next(self.values)}", []
-        self.stale = None if move else old
+        self.stale, self.readers = None if move else old, []
         if (remote := Storage(old)._remote) is None:
             os.path.exists(old) and (os.rename if move else shutil.copytree)(old, self.home)
         for path in remote.find(old) if remote else ():
@@ -472,7 +522,7 @@ def play(location, monkeypatch, sequences, number, steps=30):
 def main(kind, sequences, number):
     logging.disable(logging.WARNING)
     with contextlib.ExitStack() as stack:
-        location = stack.enter_context(tempfile.TemporaryDirectory())
+        location = stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm" if kind == "directory" else None))
         if kind == "s3":
             server = S3(Path(location, "s3"), stack.enter_context(ReservedPorts(1)).numbers[0])
             os.environ.update(server.environment)

@@ -244,6 +244,18 @@ def test_the_free_space_of_a_fuse_mount_is_not_believed(tmp_path, monkeypatch, k
     assert (Storage(str(tmp_path)).free_bytes() is not None) == known
 
 
+def test_a_cached_listing_is_named_if_it_is_outdated_but_may_hide_the_jobs_own_list(place, monkeypatch):
+    """The other rank's mount reports no free space, and keeps the listing from which it has opened the run."""
+    monkeypatch.setattr(Storage, "free_bytes", lambda _: None)
+    cached, store = job(place, None, [1]).files.names(), job(place)
+    later = opening.open_store(MockLink(), "gpt", place, None)
+    Path(store.files.url, "list-3").unlink()
+    monkeypatch.setattr(Storage, "names", lambda *_: cached)
+    assert opening.shares_at(None, store.address).is_visible()
+    with pytest.raises(errors.CheckpointError, match="must not cache listings"):
+        opening.shares_at(None, later.address).is_visible()
+
+
 def test_a_url_in_a_path_object_is_rejected():
     with pytest.raises(errors.InvalidArgument, match="pass a URL as a string"):
         normalized(Path("s3://bucket") / "runs")

@@ -10,6 +10,7 @@ from tests.unit.worker.runs.months import play
 def test_no_sequence_of_actions_and_accidents_breaks_a_promise(tmp_path, monkeypatch):
     counts = play(tmp_path, monkeypatch, 60, 0)
     assert counts.keys() >= {"succeeded", "Killed", "RankTaken", "ResourceExhausted", "second job", "removal"}
+    assert counts.keys() >= {"reader", "older script", "older script rejected"}
 
 
 @pytest.mark.long

@@ -56,7 +56,7 @@ class Job:
         accept_changes: bool = False,
         options: Options = Options(),  # noqa: B008
     ) -> None:
-        """Take over the run, and open its newest version as `stored`."""
+        """Open the run's newest version as `stored`."""
         require("Run", "torch", oldest="2.9")
         check_arguments(name, every, timeout)
         self.name, self._every, self._timeout = name, every, timeout
@@ -138,6 +138,7 @@ class Job:
             self._pacer.resumed(time.monotonic(), size, self.position["costs"], pauses, opened.age_s)
             if group.leads:
                 log.warning("run %r resumes at step %d%s", self.name, self.first_step, opened.source)
+        self._milestones.report_later(self.first_step)
 
     def resume(self) -> None:
         """Finish restoring, just before the first step. A later call does nothing."""
@@ -147,8 +148,13 @@ class Job:
             own = following[self.group.index]
             self._witness.expect(self.first_step, own, rates=self.expects_rates, settings=not self.state.changed)
 
-    def enter_loop(self) -> None:
-        """Delay signals until a boundary, and report the steps to the launcher's watchdog."""
+    def enter_loop(self, *, trains: bool = True) -> None:
+        """Take over the run if steps remain, delay signals until a boundary, and report the steps to the watchdog."""
+        if trains and self._checks:
+            self.ballots.cast(Vote())  # Ranks wait for each other's script only in a vote.
+            self.ballots.count()
+            self.destination.take_over(self.destination.watch(self.group))
+            self._local.origin["lineage"] = self.group.decide(lambda: self.destination.store.lineage)
         self.notices.install()
         self.pulse.begin()
 
@@ -193,6 +199,8 @@ class Job:
         action = decide(previous, current, self.group.size, scheduled)
         if action is Action.FAIL:
             raise FailedPrecondition(f"only some ranks of run {self.name!r} ended at step {step}", SAME_STEPS)
+        if action is Action.WAIT or self.signalled is not None:
+            self._local.wait(abandon=True)  # The durable version comes first.
         if action is Action.WAIT:
             if not self._store_with_record(step, position, current):
                 self._store_and_wait(step, position, current)
@@ -243,7 +251,7 @@ class Job:
         """Copy the state, and upload it if it is to be `durable`. `watch` means that training continues meanwhile."""
         if step <= self._uploads.step or not (durable or self._local.slots):
             return
-        self._local.wait()
+        self._local.wait()  # The capture's collective calls then prove that all mirrors have arrived.
         began = time.monotonic()
         share = self._copier.capture(step, durable=durable)
         self.pause_s = time.monotonic() - began
@@ -253,7 +261,7 @@ class Job:
         following = self._witness.watch(self._pacer.stop_s(0)) if watch else None
         draft = replace(self._draft(step, position, share), label=label, following=following)
         if watch:  # A restart must repeat a step whose version the script was waiting for, in order to store it.
-            self._local.seal(share, draft.manifest, draft.following)
+            self._local.seal(share, draft.manifest, draft.following, hurried=self.signalled is not None)
         if durable:
             self._copied = step
             size = share.division.blocks[-1].stop * share.division.block_bytes
@@ -270,8 +278,8 @@ class Job:
         if step <= self._uploads.step or not all(self.group.collect(lambda: not waits and self._uploads.can_wait())):
             return False
         self._note_unstored(step)
-        self._store(step, position, watch=True)
         self.signalled = step
+        self._store(step, position, watch=True)
         self.ballots.replace(Vote(urgent=1))  # All ranks convene at the next boundary.
         return True
 

@@ -69,6 +69,14 @@ class Milestones:
         self._kept: str | None = None
         """The fingerprint of their weights."""
 
+    def report_later(self, step: int, moved: str | None = None) -> None:
+        """Warn about the milestones after `step`, at which the job begins or to which it has `moved` that name."""
+        message = "run %r is at step %d, but its milestone %r has step %d; %s"
+        for one in self._to.store.versions if self._group.leads else ():
+            for name in (name for name in one.names if one.step > step and moved in (None, name)):
+                advice = f"to continue from there, use `paramserver model rollback {self._to.name}@{name}`"
+                log.warning(message, self._to.name, step, name, one.step, "this call replaces it" if moved else advice)
+
     def keep(
         self,
         request: Request,
@@ -95,6 +103,7 @@ class Milestones:
         if len(set(group.collect(lambda: request.name))) > 1:
             raise FailedPrecondition("the ranks passed different names to keep()", "pass the same name on every rank")
         idle()
+        self.report_later(step, request.name)
         weights, label = self._weights(), Label((request.name,), request.metric)
         if (way != ALONE or self._group.leads) and self._store(group, label, step, weights, copy):
             return
@@ -120,8 +129,8 @@ class Milestones:
                 to.rename(to.watch(group), label) if draft is None else to.upload(to.watch(group), draft)
                 return bool(resumable)
             except ParameterServerError as error:
-                final = not may_pass(error) or isinstance(error, ResourceExhausted | InvalidArgument | Gone)
-                if final or not group.decide(lambda: time.monotonic() < deadline):
+                final = isinstance(error, ResourceExhausted | InvalidArgument | Gone | FailedPrecondition)
+                if final or not may_pass(error) or not group.decide(lambda: time.monotonic() < deadline):
                     raise
                 if group.leads:
                     log.warning("run %r could not store %r, and tries again: %s", to.name, label.names[0], error.cause)

@@ -1,4 +1,4 @@
-"""Takes over a run on all ranks together, and opens the version with which the job begins."""
+"""Opens the version with which a job begins, on all ranks together. This writes nothing to the storage."""
 
 from __future__ import annotations
 
@@ -56,21 +56,17 @@ class Opening:
     ) -> None:
         self._group, self._link, self._name, self._closing = group, link, name, closing
         self._place = options.storage or os.environ.get(STORAGE) or "its storage"
-        found = group.decide(lambda: self._take_over(options))
+        found = group.decide(lambda: self._find(options))
         self.token: str = found["job"]
         self.age_s: float = found["age_s"]
         """The age of the newest durable version."""
-        shares = opening.shares_at(link, found["address"])
-        if not all(seen := self._watch(group).collect(shares.is_visible)):
-            raise FailedPrecondition(
-                f"rank {seen.index(False)} does not see the files that rank 0 writes to {shares.location}",
-                'mount that directory on every machine, or pass a URL or "servers" as the storage',
-            )
+        self.destination = Destination(name, link, shares := opening.shares_at(link, found["address"]))
+        if (step := found["step"]) is not None:
+            self.destination.check_shared(self._watch(group), found["address"])
         self.holding = closing.enter_context(contextlib.ExitStack())
         """The servers keep the version that the job reads until this closes."""
-        reader = self._open(name, shares.source) if found["resumes"] else None
+        reader = None if step is None else self._open(f"{name}@{step}", shares.source)
         self.durable = reader.manifest if reader else None
-        self.destination = Destination(name, shares, link.timeout)
         if group.leads:
             self.destination.store = self._store
             self.destination.newest = (reader.manifest, self._store.versions[-1].path) if reader else None
@@ -89,14 +85,13 @@ class Opening:
     def _watch(self, group: WorkerGroup) -> Watch:
         return Watch(group, self._name, self._place, self._link.timeout + _SERVERS_FIRST_S)
 
-    def _take_over(self, options: Options) -> dict[str, Any]:
+    def _find(self, options: Options) -> dict[str, Any]:
         watch, arguments = self._watch(WorkerGroup()), (self._link, self._name, options.storage, options.keep)
         self._store = store = once_free(lambda: watch.decide(lambda: opening.open_store(*arguments)))
         self._closing.callback(store.close)
-        watch.decide(store.take_over)
         newest = store.head
         age_s = max(0.0, time.time() - (newest.time or math.inf)) if newest else math.inf
-        found = {"address": store.address, "lineage": store.lineage, "resumes": newest is not None, "age_s": age_s}
+        found = {"address": store.address, "lineage": store.lineage, "step": newest and newest.step, "age_s": age_s}
         return found | {"job": secrets.token_hex(8)}
 
     def _open(self, source: str | Path, location: str | None) -> RunReader:

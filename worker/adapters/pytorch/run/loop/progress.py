@@ -196,8 +196,8 @@ class Progress:
             # New rates between `Run()` and the loop are deliberate, unless the stored job has also set them there.
             self._sets_rates, self._rates = self._rates != self._current_rates(), None
             job.expects_rates = not self._sets_rates or job.position.get("sets_rates", False)
-        self._enter_stage(((self.epoch or 0) + self._mid_epoch / 2 if epochs else self.step) - count)
-        job.enter_loop()
+        self._enter_stage(beyond := ((self.epoch or 0) + self._mid_epoch / 2 if epochs else self.step) - count)
+        job.enter_loop(trains=beyond < 0)
         self.phase, self._thread, ended = "looping", threading.current_thread(), "left"
         self._ready_at, self._waited, self.stepped = time.monotonic(), 0, False
         try:

@@ -68,16 +68,25 @@ def _described(tensor: Any, blob: str) -> StoredTensor:
 
 @dataclass(frozen=True, slots=True)
 class Captured:
-    """A rank's share of a version. `data` is valid once all `events` have completed, and until the next capture."""
+    """A rank's share of a version. `data` is valid once `wait` has returned, and until the next capture."""
 
     data: Bytes
-    events: list[Any]
+    events: list[tuple[torch.device, Any]]
     division: Division
     objects: list[dict[str, str]]
     weights: list[str]
     """The result of `Copier.weights` on each rank."""
     is_finite: Callable[[], bool]
     """Makes the checks that the capture of a local copy has left out. If they fail, the next capture raises."""
+
+    def wait(self) -> None:
+        for gpu, event in self.events:
+            with torch.cuda.device(gpu):  # A new thread would otherwise create a CUDA context on GPU 0.
+                event.synchronize()
+
+    def digests(self) -> list[str]:
+        self.wait()
+        return [digest([block.data]).hex() for block in self.data.reshape(-1, self.division.block_bytes)]
 
 
 class Copier:
@@ -151,7 +160,7 @@ class Copier:
             # A copy from a GPU is queued on the training stream, so the next step cannot overtake it.
             source = bytes_of(blobs[blob])[start : start + size]
             share[offset : offset + size].copy_(source, non_blocking=source.device in gpus)
-        events = [torch.cuda.current_stream(gpu).record_event(torch.cuda.Event(blocking=True)) for gpu in gpus]
+        events = [(gpu, torch.cuda.current_stream(gpu).record_event(torch.cuda.Event(blocking=True))) for gpu in gpus]
         data, objects, weights = share.numpy(), [one["objects"] for one in reports], [one["weights"] for one in reports]
         copies = {guarded[key]: torch.frombuffer(data[at : at + n], dtype=blobs[key].dtype) for key, _, n, at in later}
         return Captured(data, events, division, objects, weights, partial(self._is_finite, copies, step))

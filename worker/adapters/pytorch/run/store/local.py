@@ -36,7 +36,7 @@ class LocalCopies:
         self, group: TorchGroup, name: str, job: str, lineage: str, durable: Manifest | None, *, wanted: bool
     ) -> None:
         self._group, self._name, self._step = group, name, durable.step if durable else 0
-        self._origin = {"job": job, "lineage": lineage, "base": durable.position.get("job") if durable else None}
+        self.origin = {"job": job, "lineage": lineage, "base": durable.position.get("job") if durable else None}
         self._private, self._reserved, self._on_trial, self._numbers = Buffer(), 0, False, itertools.count()
         self.reserve_s = 0.0
         """How long the last copy waited for new memory, which later copies do not need."""
@@ -53,10 +53,8 @@ class LocalCopies:
 
         def usable(record: Mapping[str, Any]) -> bool:
             # If a third job has stored a version meanwhile, the copy belongs to a branch that the run has left.
-            continues = self._origin["base"] in (record["job"], record["base"])
-            return (
-                continues and record["lineage"] == self._origin["lineage"] and record["manifest"]["step"] > self._step
-            )
+            continues = self.origin["base"] in (record["job"], record["base"])
+            return continues and record["lineage"] == self.origin["lineage"] and record["manifest"]["step"] > self._step
 
         reader = self.slots.find(self._group, self._distance, usable) if self.slots else None
         self._on_trial = reader is not None
@@ -76,10 +74,13 @@ class LocalCopies:
     def background_s(self) -> float | None:
         return self.slots.background_s if self.slots else 0.0
 
-    def wait(self) -> None:
-        """Wait for the last copy and its mirror. Call this before a capture, whose collective calls then prove it."""
-        if self.slots is not None:
-            self.slots.join()
+    def wait(self, *, abandon: bool = False) -> None:
+        """Wait for the last copy and its mirror, before a capture. All ranks together may `abandon` the mirrors."""
+        if (slots := self.slots) is not None:
+            slots.hurried |= abandon
+            slots.join()
+            if abandon and self._distance and any(self._group.collect(lambda: slots.abandoned)):
+                slots.newest, slots.abandoned = 1 - slots.newest, False  # Only the copy before it has all mirrors.
 
     def memory(self, size: int, largest: int, gpu: torch.device | None) -> torch.Tensor | None:
         """Return memory for the next copy, or None if it has run out while an upload still reads from it."""
@@ -119,8 +120,8 @@ class LocalCopies:
             slots.prepare(size)
         return buffer.memory(size, gpu)
 
-    def seal(self, share: Captured, manifest: Manifest, following: Callable[[], Any] | None) -> None:
-        """Make the last copy usable after a restart, once it has arrived, and send it to the next machine."""
+    def seal(self, share: Captured, manifest: Manifest, following: Callable[[], Any] | None, hurried: bool) -> None:
+        """Make the last copy usable after a restart, and send it to the next machine unless the job is `hurried`."""
         if self.slots is None:
             return
         rank, first = (self._group.index, self._group.size), share.division.blocks[self._group.index].start
@@ -128,7 +129,7 @@ class LocalCopies:
 
         def record() -> dict[str, Any]:
             fields = {name: getattr(manifest, name) for name in manifest.__slots__} | {"position": position}
-            return self._origin | {
+            return self.origin | {
                 "manifest": fields,
                 "number": number,
                 "rank": rank,
@@ -136,6 +137,7 @@ class LocalCopies:
                 "following": following and following(),
             }
 
+        self.slots.hurried = hurried
         self.slots.seal(share, record, self._group, self._distance)
 
     def set_uploading(self, uploading: bool) -> None:

@@ -12,6 +12,7 @@ import json
 import mmap
 import os
 import struct
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
@@ -63,11 +64,11 @@ class Transfer(NamedTuple):
     target: Place | None
     sender: int
 
-    def shares(self, size: int) -> int | None:
-        """Send a share of `size` bytes, which needs no record yet. Return the size of the received share."""
+    def shares(self, size: int, stops: Callable[[], bool] = bool) -> int | None:
+        """Send a share of `size` bytes, until `stops` returns True. Return the size of the received share."""
         if self.target:
             self.target.write_header()
-        return self._stream(0, size)
+        return self._stream(0, size, stops)
 
     def records(self, received: int | None) -> None:
         """Complete the transfer. `received` is the result of `shares`."""
@@ -75,19 +76,22 @@ class Transfer(NamedTuple):
         if self.target and length and received is not None:
             self.target.write_header(received, length)
 
-    def _stream(self, first: int, count: int) -> int | None:
-        """Send `count` bytes from offset `first`. Return how many arrived, or None if they could not be stored."""
+    def _stream(self, first: int, count: int, stops: Callable[[], bool] = bool) -> int | None:
+        """Send `count` bytes from offset `first`. Return how many arrived, or None if some are missing."""
         group, source, receiver, target, sender = self
         sent, received = torch.tensor([[first, count], [0, 0]], device="cpu")
         group.swap(sent[: 2 * bool(source)], receiver, received[: 2 * bool(target)], sender)
-        (offset, expected), written = received.tolist(), 0
-        outgoing, incoming = torch.empty(2, _PIECE_BYTES, dtype=torch.uint8, device="cpu")
-        for at in range(0, max(count, expected), _PIECE_BYTES):
-            piece, room = outgoing[: max(0, count - at)], incoming[: max(0, expected - at)]
-            if source:
-                os.preadv(source.descriptor, [piece.numpy().data], source.start + first + at)
+        (offset, expected), written, at = received.tolist(), 0, 0
+        # The first byte of a piece is 1 if the sender stops after it.
+        outgoing, incoming = torch.zeros(2, 1 + _PIECE_BYTES, dtype=torch.uint8, device="cpu")
+        while (sends := at < count and not outgoing[0]) | (receives := at < expected and not incoming[0]):
+            piece, room = outgoing[: sends * (1 + count - at)], incoming[: receives * (1 + expected - at)]
+            if source and sends:
+                piece[0] = stops()
+                os.preadv(source.descriptor, [piece[1:].numpy().data], source.start + first + at)
             group.swap(piece, receiver, room, sender)
             if target:
                 with contextlib.suppress(OSError):  # The sender still needs a receiver for the rest.
-                    written += os.pwrite(target.descriptor, room.numpy().data, target.start + offset + at)
+                    written += os.pwrite(target.descriptor, room[1:].numpy().data, target.start + offset + at)
+            at += _PIECE_BYTES
         return written if written == expected else None

@@ -26,7 +26,7 @@ from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.adapters.pytorch.run.state.capture import Captured
 from paramserver.worker.adapters.pytorch.run.store.places import START, Place, Transfer
 from paramserver.worker.api import plain_data
-from paramserver.worker.environment import FINAL_NOTE, LOCAL_RANK, MEMORY
+from paramserver.worker.environment import LOCAL_RANK, MEMORY
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.manifest import Manifest
 from paramserver.worker.publish.runs.reader import Blobs, RunReader
@@ -51,10 +51,6 @@ def leave_note(run: str, text: str | None) -> None:
         path.write_text(json.dumps({name: one for name, one in notes.items() if one}))
 
 
-def forbid_restarts(cause: str) -> None:
-    leave_note(FINAL_NOTE, cause)
-
-
 def available_bytes() -> int:
     """Return how much more memory this machine and this process's control groups can provide."""
     found = [1024 * int(re.findall(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())[0])]
@@ -75,7 +71,8 @@ class Buffer:
     def __init__(self, descriptor: int = -1) -> None:
         self.descriptor = descriptor
         self._tensor = torch.empty(0, dtype=torch.uint8, device="cpu")
-        self._unlock: Callable[[], object] | None = None
+        self.locked: torch.device | None = None
+        """The GPU for which the memory is page-locked. Without one, the host waits for each copy from a GPU."""
         self._turn, self._is_new = threading.Lock(), False
 
     def memory(self, size: int, gpu: torch.device | None) -> torch.Tensor:
@@ -103,21 +100,16 @@ class Buffer:
     def _lock(self, tensor: torch.Tensor, gpu: torch.device) -> None:
         # PyTorch's own page-locked memory cannot be shared, and its size is rounded up to a power of two.
         with torch.cuda.device(gpu), contextlib.suppress(AttributeError, AssertionError, RuntimeError):
-            runtime = torch.cuda.cudart()
-            if int(runtime.cudaHostRegister(tensor.data_ptr(), len(tensor), 1)):
+            if int(torch.cuda.cudart().cudaHostRegister(tensor.data_ptr(), len(tensor), 1)):
                 torch.zeros(1, device=gpu)  # CUDA reports the failure once more, from the next kernel.
             else:
-                self._unlock = lambda: runtime.cudaHostUnregister(tensor.data_ptr())
-
-    @property
-    def locked(self) -> bool:
-        """Whether the memory is page-locked. Otherwise, the host waits for each copy from a GPU."""
-        return self._unlock is not None
+                self.locked = gpu
 
     def _release(self) -> None:
-        if self._unlock is not None:
-            self._unlock()
-        self._tensor, self._unlock = torch.empty(0, dtype=torch.uint8, device="cpu"), None
+        if self.locked is not None:
+            with torch.cuda.device(self.locked):
+                torch.cuda.cudart().cudaHostUnregister(self._tensor.data_ptr())
+        self._tensor, self.locked = torch.empty(0, dtype=torch.uint8, device="cpu"), None
 
     def close(self) -> None:
         with self._turn:
@@ -147,7 +139,9 @@ class Slots:
         self.share_bytes = 0
         """The size of this rank's share in the copy that `find` has opened."""
         self.background_s: float | None = 0.0
-        """How long it took to check the last copy and to send it, or None until that has ended."""
+        """How long it took to receive the last copy, check it and send it, or None until that has ended."""
+        self.hurried = self.abandoned = False
+        """Whether this rank is to stop sending the last copy, and whether its mirror of that copy is incomplete."""
         self._background: list[threading.Thread] = []
 
     def has_room(self, size: int) -> bool:
@@ -183,11 +177,10 @@ class Slots:
         def send() -> None:
             began = time.monotonic()
             try:
-                for event in share.events:
-                    event.synchronize()
-                    began = time.monotonic()
+                share.wait()  # This counts, because the transfer from a GPU delays the next step's kernels.
                 writer = self._start(write) if share.is_finite() else None
-                received = mirror.shares(size) if mirror else None
+                received = mirror.shares(size, lambda: self.hurried) if mirror else None
+                self.abandoned = received is None
             finally:
                 self.background_s = time.monotonic() - began
             if writer:

@@ -10,15 +10,17 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.run.state.capture import Captured
-from paramserver.worker.adapters.pytorch.run.store.slots import forbid_restarts
+from paramserver.worker.adapters.pytorch.run.store.slots import leave_note
 from paramserver.worker.adapters.pytorch.run.store.watch import STALL_S, Watch
 from paramserver.worker.api.group import WorkerGroup
-from paramserver.worker.errors import Closed, DeadlineExceeded, RankTaken
+from paramserver.worker.environment import FINAL_NOTE
+from paramserver.worker.errors import Closed, DeadlineExceeded, FailedPrecondition, RankTaken
 from paramserver.worker.publish.runs.history import Version
 from paramserver.worker.publish.runs.manifest import Manifest
-from paramserver.worker.publish.runs.store import Shares, Store
+from paramserver.worker.publish.runs.opening import shares_at
+from paramserver.worker.publish.runs.storage import NO_CACHE
+from paramserver.worker.publish.runs.store import Link, Shares, Store
 
 _MEASUREMENTS = {"costs": None, "pauses": None}
 
@@ -50,9 +52,9 @@ class Destination:
 
     store: Store
 
-    def __init__(self, name: str, shares: Shares, timeout: float) -> None:
-        self.name, self.timeout, self._shares, self.location = name, timeout, shares, shares.location
-        self.place = shares.location or "the servers"
+    def __init__(self, name: str, link: Link, shares: Shares) -> None:
+        self.name, self.timeout, self._shares, self.location = name, link.timeout, shares, shares.location
+        self.place, self._link, self._writing_ranks = shares.location or "the servers", link, 0
         self.newest: tuple[Manifest, Any] | None = None
         """The version that this job has last stored or restored, and its path."""
         self.closed = False
@@ -60,12 +62,25 @@ class Destination:
     def watch(self, group: WorkerGroup) -> Watch:
         return Watch(group, self.name, self.place, self.timeout)
 
+    def take_over(self, watch: Watch) -> None:
+        """Stop earlier jobs from storing versions, unless these ranks have already done so (J2 one-job)."""
+        if self._writing_ranks < watch.group.size:
+            self._change(watch, lambda: None if self._writing_ranks else self.store.take_over())
+            self.check_shared(watch, watch.group.decide(lambda: self.store.address))
+            self._writing_ranks = watch.group.size
+
+    def check_shared(self, watch: Watch, address: Any) -> None:
+        if not all(seen := watch.collect(shares_at(self._link, address).is_visible)):
+            cause = f"rank {seen.index(False)} does not see the files that rank 0 writes to {self.location}"
+            raise FailedPrecondition(cause, f'mount it on every machine, or pass a URL or "servers"; {NO_CACHE}')
+
     def upload(self, watch: Watch, draft: Draft) -> None:
+        self.take_over(watch)
         group, share = watch.group, draft.share
         if draft.label.names and draft.resumable and group.decide(lambda: self._has(draft.manifest)):
             self.rename(watch, draft.label, promote=True)
             return
-        digests = [one for own in group.collect(lambda: _digests(share)) for one in own]
+        digests = [one for own in group.collect(share.digests) for one in own]
         if draft.following is not None:
             draft.manifest.position["following"] = group.collect(draft.following)
         manifest = replace(draft.manifest, digests=digests)
@@ -105,6 +120,7 @@ class Destination:
             assert self.newest is not None
             self.store.give_names(self.newest[1], *label, promote=promote)
 
+        self.take_over(watch)
         self._change(watch, change)
         self._tidy(watch)
 
@@ -126,7 +142,7 @@ class Destination:
                 return work()
             except RankTaken as taken:
                 if self.location is not None:  # A restart would take the run back from the other job.
-                    forbid_restarts(taken.cause)
+                    leave_note(FINAL_NOTE, taken.cause)
                 raise
 
         return watch.decide(change)
@@ -134,12 +150,6 @@ class Destination:
     def _tidy(self, watch: Watch) -> None:
         with contextlib.suppress(DeadlineExceeded):  # The watch has warned, and the next version tries again.
             watch.decide(lambda: self.store.tidy())
-
-
-def _digests(share: Captured) -> list[str]:
-    for event in share.events:
-        event.synchronize()
-    return [digest([block.data]).hex() for block in share.data.reshape(-1, share.division.block_bytes)]
 
 
 class Upload(threading.Thread):
