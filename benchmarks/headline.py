@@ -111,8 +111,8 @@ def _run() -> str:
 **[`Run`](docs/benchmarks/run.md#a-large-job).** A DDP job with 1.5 GB of state trains on three emulated hosts with
 emulated accelerators. A job that stores nothing has a speed of 1. `async_save` is PyTorch's distributed checkpoint with
 a persistent stager. Both may spend 2% of the time on storing. `Run` resumes from memory, and `async_save` from
-a fast shared disk ({len(runs)} runs, with {failures} failures of each kind). The differences are within the
-spread of the samples.{_release(result)}
+a fast shared disk ({len(runs)} runs, with {failures} failures of each kind).
+The costs of a failure differ by less than the spread of the samples.{_release(result)}
 
 {_table(run.LARGE_HEAD, run.large_rows(result))}"""
 
