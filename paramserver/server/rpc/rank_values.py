@@ -76,9 +76,8 @@ class RankValuesService:
                     async with asyncio.timeout_at(deadline):
                         await changed.wait()
                         continue
-                return pb.GatherResponse(
-                    missing=ranks_in(aggregator.gathers.missing_in(command.position, command.key, aggregator.info))
-                )
+                missing = aggregator.gathers.missing_in(command.position, command.key, aggregator.info)
+                return pb.GatherResponse(missing=ranks_in(missing))
 
     async def put_state(self, request: pb.PutStateRequest, context: Context) -> pb.PutStateResponse:
         command = read(PutState, request.put)

@@ -114,14 +114,12 @@ class GradientAggregator(PushResponder):
         """
         if self.streams:
             return
-        for block_sum in self._order.sums:
-            if block_sum is None or (block_sum.proposed and block_sum.summed is None):
+        for one in self._order.sums:
+            if one is None or (one.proposed and one.summed is None):
                 continue
-            if block_sum.contributors != self._all_ranks or self._proposals.releases.missing(
-                block_sum.step, block_sum.holders
-            ):
+            if one.contributors != self._all_ranks or self._proposals.releases.missing(one.step, one.holders):
                 self._leader.count("sums_dropped")
-                self._order.discard(block_sum)
+                self._order.discard(one)
         self._order.rewind()
 
     def _count_requested_codec(self, stream: RankStream, change: int) -> None:
@@ -420,20 +418,18 @@ class GradientAggregator(PushResponder):
         Only the command of the block's current sum matters. The sums of earlier views were dropped when the view
         changed.
         """
-        block_sum = self._order.sums[index]
-        if (
-            block_sum is None
-            or not block_sum.proposed
-            or (block_sum.step, block_sum.view) != (result.step, result.view)
-        ):
+        current = self._order.sums[index]
+        if current is None or not current.proposed or (current.step, current.view) != (result.step, result.view):
             return
         if result.reason is RejectReason.HELD:
             self._leader.count("updates_held")
-            self._proposals.await_rate_change(block_sum)
+            self._proposals.await_rate_change(current)
             return
+        self._end_all_after(result)
+
+    def _end_all_after(self, result: Rejected) -> None:
         self._leader.count("updates_refused")
-        number = self.shard.info.view.number
-        if number != block_sum.view:
+        if (number := self.shard.info.view.number) != result.view:
             self.end_all(view_changed(number))
         else:
             self._leader.alarm(f"the state machine rejected this leader's command: {result.message}")

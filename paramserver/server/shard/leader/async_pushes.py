@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from paramserver.common.errors import Reason, Refusal, invalid
+from paramserver.common.errors import invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Outcome, Refused
 from paramserver.model import clocks
@@ -20,7 +20,6 @@ from paramserver.model.plan import decode_plan
 from paramserver.server.shard.leader.aggregation import GradientAggregator
 from paramserver.server.shard.leader.open_sum import HeaderlessSum, SumCommand, SumFailure
 from paramserver.server.shard.leader.proposer import SUM_THREAD, AggregatorHost
-from paramserver.server.shard.leader.responses import view_changed
 from paramserver.server.shard.leader.streams import RankStream, StreamState
 from paramserver.server.shard.leader.sum_kinds import sum_of
 from paramserver.server.shard.machine.encodings import EncodedBlock
@@ -138,15 +137,10 @@ class AsyncPushes(GradientAggregator):
 
         A rank that has no block in progress can always reserve memory, even if the node has reached its memory limit.
         """
-        if (
-            not self._leader.accepts_gradients
-            or in_flight >= self._window
-            or min(now) < clocks.floor(self.info.create.spec, step)
-        ):
+        leader, spec = self._leader, self.info.create.spec
+        if not leader.accepts_gradients or in_flight >= self._window or min(now) < clocks.floor(spec, step):
             return False
-        return self._leader.sum_window.take(
-            self._bytes_of(index), always=not in_flight, later=self._leader.retry_pending_frames
-        )
+        return leader.sum_window.take(self._bytes_of(index), always=not in_flight, later=leader.retry_pending_frames)
 
     def _begin(self, push: _Push, frame: PushFrame) -> None:
         self._pushes[push.rank][push.index] = push
@@ -219,7 +213,8 @@ class AsyncPushes(GradientAggregator):
         if index is None:
             return
         if isinstance(result, Rejected):
-            self._rejected(result)
+            if result.view == self.info.view.number:  # Pushes of earlier views are already dropped.
+                self._end_all_after(result)
             return
         self._order.versions[index] = max(self._order.versions[index], result.version)
         if isinstance(result, Duplicate):
@@ -232,17 +227,6 @@ class AsyncPushes(GradientAggregator):
                 missed = max(0, result.version - 1 - push.base_version)
                 self._leader.step_metrics.applied_late(result.model, rank, missed)
         self._acknowledge(index)
-
-    def _rejected(self, result: Rejected) -> None:
-        """Handle a command that the state machine rejected. Pushes of earlier views are already dropped."""
-        if result.view != self.info.view.number:
-            return
-        self._leader.count("updates_refused")
-        if (number := self.shard.info.view.number) != result.view:
-            self.end_all(view_changed(number))
-        else:
-            self._leader.alarm(f"the state machine rejected this leader's command: {result.message}")
-            self.end_all(Refusal(Reason.INTERNAL, result.message))
 
     def _acknowledge(self, index: int) -> None:
         waiters, now = self._waiters.get(index), self.shard.block_versions[index]

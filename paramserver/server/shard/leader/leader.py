@@ -36,13 +36,7 @@ from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.results import Duplicate, Rejected, RejectReason, StatusResult, Updated, each
 from paramserver.server.shard.machine.state import Shard
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.server.shard.reads.blocks import (
-    BlockRead,
-    ShardReads,
-    Value,
-    Waiter,
-    unknown_model,
-)
+from paramserver.server.shard.reads.blocks import BlockRead, ShardReads, Value, Waiter, unknown_model
 from paramserver.wire.frames import Hello
 
 T = TypeVar("T")

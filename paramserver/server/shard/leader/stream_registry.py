@@ -15,11 +15,7 @@ from paramserver.server.shard.leader.proposer import AggregatorHost
 from paramserver.server.shard.leader.responses import view_changed
 from paramserver.server.shard.leader.streams import InitialStream, RankStream, Sink, Stream, StreamState
 from paramserver.server.shard.machine.state import ShardInfo
-from paramserver.server.shard.reads.blocks import (
-    not_open,
-    stale_epoch,
-    unknown_model,
-)
+from paramserver.server.shard.reads.blocks import not_open, stale_epoch, unknown_model
 from paramserver.wire.frames import Hello
 
 
@@ -69,14 +65,9 @@ class StreamRegistry:
             raise self._busy(f"{self._leader.options.streams_max} streams are open already")
         stream = InitialStream(self, hello, sink)
         stream.state = StreamState.OPEN
-        shard = self._aggregators[hello.model].shard
-        self.initial[stream] = Initialization(
-            stream,
-            shard,
-            self._leader,
-            in_flight_max=self._leader.options.initial_blocks_in_flight,
-            lacking=self._leader.lacking,
-        )
+        shard, leader = self._aggregators[hello.model].shard, self._leader
+        limit = leader.options.initial_blocks_in_flight
+        self.initial[stream] = Initialization(stream, shard, leader, in_flight_max=limit, lacking=leader.lacking)
         self._leader.effects.post(sink.reply, stream_open(info, self._leader.term))
         self._leader.effects.flush()
         return stream

@@ -70,9 +70,7 @@ class SumProposals:
             self._handle_proposal(block_sum, complete, outcome)
 
         def propose() -> None:
-            block_sum.logged = (
-                True  # If the log rejects the proposal, `done` resets this flag before `propose` returns.
-            )
+            block_sum.logged = True  # If the log rejects the proposal, `done` resets this before `propose` returns.
             self._leader.propose(complete.payload, complete.crc, done)
 
         self._leader.effects.post(propose)

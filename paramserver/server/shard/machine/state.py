@@ -331,10 +331,8 @@ class Shard:
         """Return whether all parts of the block's initial values have arrived under the lease `epoch`."""
         wanted = (1 << 1 + self.slots_of(index)) - 1 if self.info.create.loaded is not None else 1
         private = self.private[index]
-        return self.block_versions[index].weights is not None and (private.initial_epoch, private.parts) == (
-            epoch,
-            wanted,
-        )
+        stored = self.block_versions[index].weights is not None
+        return stored and (private.initial_epoch, private.parts) == (epoch, wanted)
 
     def fill(self, index: int, part: int, values: Flat, epoch: int) -> bool:
         """Store the optimizer array number `part`. Return False unless the weights came from the same epoch."""
@@ -388,9 +386,8 @@ class Shard:
         norm = self.norm_in(self.private[index].scalars)
         ticks = self.clocks_in(self.private[index].scalars)
         version = sum(ticks) if ticks else self.info.first_version
-        self.block_versions[index] = BlockVersion(
-            version, weights, crc32c(weights.data.cast("B")), norm=norm, clocks=ticks
-        )
+        crc = crc32c(weights.data.cast("B"))
+        self.block_versions[index] = BlockVersion(version, weights, crc, norm=norm, clocks=ticks)
 
     def load_rows(self, command: LoadRows) -> None:
         """Store initial rows of a table. Raises `MalformedCommand` before any change."""

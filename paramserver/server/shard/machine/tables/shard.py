@@ -86,10 +86,8 @@ class TableShard(Shard):
     def _start_over(self, epoch: int, ticks: clocks.Clocks = ()) -> None:
         scalars = first_scalars(self.info.layout, self.info.block_at(self._part))
         self.initialise(self._part, np.empty(0, FLOAT), epoch, clocks.ending(scalars, ticks))
-        tables, step = (
-            zip(self.info.create.spec.tables, self._buckets, strict=True),
-            self.block_versions[self._part].version,
-        )
+        tables = zip(self.info.create.spec.tables, self._buckets, strict=True)
+        step = self.block_versions[self._part].version
         self.stores = tuple(RowStore(*one, step=step, revised=self.info.create.revised) for one in tables)
 
     def load_rows(self, command: LoadRows) -> None:
