@@ -256,7 +256,7 @@ def _create(path: str, data: bytes) -> None:
         try:
             os.link(temporary, path)
         except OSError as error:
-            if error.errno not in UNSUPPORTED:
+            if error.errno not in (errno.EIO, *UNSUPPORTED):  # rclone 1.60 rejects a link with EIO.
                 raise
             _write(path, "xb", memoryview(data))
     finally:

@@ -29,7 +29,6 @@ from hypothesis.stateful import (
     RuleBasedStateMachine,
     initialize,
     invariant,
-    precondition,
     rule,
     run_state_machine_as_test,
 )
@@ -256,10 +255,13 @@ class Operator(RuleBasedStateMachine):
         for job in running[: keep % 2]:
             self.store(job, (), False, None)
 
-    @precondition(lambda self: self.readers)
     @rule(pick=PICK)
     def run_an_older_script(self, pick):
         """A script that opened the run earlier enters its loop. It continues the newest version, or changes nothing."""
+        if not self.readers:
+            self.start_a_process_that_only_reads("gpt", None, 1 + pick % 4)
+        if not self.readers:
+            return
         job, changes = self.readers.pop(pick % len(self.readers)), self.faults.changes
         outcome = self.attempt(job.run, job.store.take_over)
         self.counts["older script rejected" if outcome else "older script"] += 1

@@ -225,8 +225,9 @@ def test_nothing_is_written_or_forgotten_while_the_mount_is_gone(place):
     assert listed(None, servers) == [(1,), (3,)]
 
 
-def test_a_mounted_bucket_needs_no_links_renames_or_figures_of_free_space(place, monkeypatch, caplog):
-    for name, code in {"link": errno.EPERM, "rmdir": errno.EPERM, "replace": errno.ENOSYS}.items():
+@pytest.mark.parametrize("link", [errno.EPERM, errno.EIO])
+def test_a_mounted_bucket_needs_no_links_renames_or_figures_of_free_space(place, monkeypatch, caplog, link):
+    for name, code in {"link": link, "rmdir": errno.EPERM, "replace": errno.ENOSYS}.items():
         monkeypatch.setattr(os, name, refuse(code))
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 0, 0, 0, 0, 0, 0, 0, 255)))
     files = job(place, None, [1, 2, 3], keep=1).files
