@@ -99,7 +99,7 @@ def _train(device: torch.device, first: int, **place: Any) -> dict[str, torch.Te
 
 
 def _run(case: Case, device: torch.device, **place: Any) -> str:
-    with torch.cuda.stream(torch.cuda.Stream(device) if case.own_stream else None):
+    with torch.cuda.device(device), torch.cuda.stream(torch.cuda.Stream(device) if case.own_stream else None):
         return _compare_with_sgd(case, device, **place)
 
 
