@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable
 from typing import Protocol
 
 from paramserver.common.errors import Reason, Refusal
@@ -209,12 +208,12 @@ class GroupPusher:
         self._resend = False
         reading = asyncio.create_task(self._read(stream, route, hello))
         writing = asyncio.create_task(self._write(stream, hello))
-        leaving = [
-            asyncio.create_task(_done(self._routes.wait_until_moved(route))),
-            asyncio.create_task(_done(self._reopen.wait())),
+        leaving: list[asyncio.Task[object]] = [
+            asyncio.create_task(self._routes.wait_until_moved(route)),
+            asyncio.create_task(self._reopen.wait()),
         ]
         try:
-            waiting: set[asyncio.Task[None]] = {reading, writing, *leaving}
+            waiting: set[asyncio.Task[object]] = {reading, writing, *leaving}
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             if done == {writing} and writing.exception() is None:
                 # The writer found the stream broken. Wait for the reader to report the reason.
@@ -279,7 +278,3 @@ class GroupPusher:
             if step is not None and step.handle_answer(frame) and step.complete:
                 self._step = None
                 self._owner.group_complete(self.group)
-
-
-async def _done(awaitable: Awaitable[object]) -> None:
-    await awaitable

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from paramserver.worker import errors
+from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.types.tensors import Pushed
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of, until
@@ -260,3 +264,19 @@ def test_pull_later_returns_a_future_and_validates_immediately() -> None:
         assert nothing.result() is None
         with pytest.raises(errors.InvalidArgument):
             model.pull_later(version=-1)
+
+
+def test_closing_while_a_stream_opens_leaves_no_coroutine_unawaited() -> None:
+    """A closing client cancels all its tasks, including those that have not started."""
+    pusher, coroutines = Mock(), [asyncio.Event().wait() for _ in range(4)]
+    for method in (pusher._read, pusher._write, pusher._routes.wait_until_moved, pusher._reopen.wait):
+        method.side_effect = lambda *_: next(unused)
+    unused = iter(coroutines)
+
+    async def open_and_close() -> None:
+        asyncio.get_running_loop().call_soon(lambda: [task.cancel() for task in asyncio.all_tasks()])
+        await GroupPusher._stream(pusher, Mock(), Mock())
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(open_and_close())
+    assert set(map(inspect.getcoroutinestate, coroutines)) == {inspect.CORO_CLOSED}
