@@ -1,9 +1,12 @@
 """A state machine that trains, changes, edits, saves and kills a model, and compares it with plain dictionaries.
 
 python -m tests.process.change_sequences SEED SEQUENCES SERVERS [LEASE_MS]
+
+The change after a kill waits for the dead worker's lease, so a LEASE_MS of 2000 saves time unless the machine is busy.
 """
 
 import copy
+import gc
 import itertools
 import random
 import shutil
@@ -421,4 +424,6 @@ def run(number, sequences, nodes, lease_ms=10_000):
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.set_threshold(20_000)
     print(dict(run(*map(int, sys.argv[1:]))))
