@@ -54,6 +54,9 @@ class Verb:
     work: Callable[[flags.Values], int]
     check: Callable[[flags.Values, list[str]], None] | None = None
     """An optional function that appends a message to the list of problems for each invalid combination of flags."""
+    COMMAND: str = ""
+    """An example, if the subcommand accepts a program after `--`."""
+    COMMAND_IS_OPTIONAL: bool = True
 
     def run(self, values: flags.Values, problems: list[str]) -> int:
         if self.check is not None:

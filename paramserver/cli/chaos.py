@@ -6,21 +6,11 @@ into real server processes and checks the outcome.
 
 from __future__ import annotations
 
-import textwrap
-from typing import TYPE_CHECKING
-
-from paramserver.cli.text import SENTENCE_MAX, escape, listing
-from paramserver.lab.chaos import overview
-from paramserver.lab.chaos.table import network_lines
-from paramserver.lab.chaos.targets import TARGETS, by_target
-
-if TYPE_CHECKING:
-    from paramserver.lab.chaos.result import ChaosResult, FaultResult
-
 import json
 import os
 import shlex
 import sys
+import textwrap
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -32,11 +22,16 @@ from paramserver.cli.changes import Verb
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 from paramserver.cli.protocol import PROTOCOL, server_flags
+from paramserver.cli.rehearse import SCRIPT_FLAGS, script_of
+from paramserver.cli.text import SENTENCE_MAX, escape, listing
+from paramserver.lab.chaos import overview
+from paramserver.lab.chaos.table import network_lines
+from paramserver.lab.chaos.targets import TARGETS, by_target
 from paramserver.logs import now
 
 if TYPE_CHECKING:
     from paramserver.lab.chaos.plan import FaultPlan
-    from paramserver.lab.chaos.result import ChaosResult
+    from paramserver.lab.chaos.result import ChaosResult, FaultResult
     from paramserver.lab.hosts import Hosts
 
 
@@ -48,7 +43,7 @@ KINDS = Flag("--kinds", "inject only these kinds of faults (comma-separated)", f
 OUT = Flag("--out", "directory for chaos.json, chaos.md and chaos.html, and for logs and server data during the run",
            flags.path, None, "FOLDER")  # fmt: skip
 NETWORK = Flag("--network", "how partitions and rate limits are injected: namespaces (real packets; needs root, "
-               "iproute2 and nftables), proxies, or auto (namespaces where available)",
+               "iproute2 and nftables), proxies, or auto (namespaces where available, but proxies for a script)",
                flags.choice("auto", "namespaces", "proxies"), "auto", "NAME")  # fmt: skip
 KEEP = Flag("--keep", "keep logs and server data even if all checks pass")
 JSON = Flag("--json", "print the result as one JSON object, and progress to standard error")
@@ -61,6 +56,8 @@ SIZES = (
          lambda text: tuple(map(flags.number(0, 100_000), text.split(","))), None, "RATE,..."),
     Flag("--disk-mb", "capacity of each server's disk", flags.integer(0, 10**7), None, "MB"),
 )  # fmt: skip
+OWN_WORKERS = dict.fromkeys(("kill_worker_for_good", "join_worker"), "it acts on a built-in workload, not on a script")
+BY_SIZE = ("bitflip_snapshot", "rate_limit", "lane_cut", "lane_one_way", "lane_trickle")
 KINDS_HELP = "\nkinds of faults:\n" + "".join(
     textwrap.fill(f"  {target}: {', '.join(kinds.split())}", 78, subsequent_indent="    ") + "\n"
     for target, kinds in TARGETS.items()
@@ -77,14 +74,13 @@ def lines(result: ChaosResult) -> list[str]:
     """Format the result for a terminal."""
     summary = result.summary
     failed = len(result.problems)
-    verdict = f"{failed} check{'s' * (failed != 1)} failed" if failed else "Nothing was lost"
+    fine = "Training continued" if "weights" in result.unchecked else "Nothing was lost"
+    verdict = f"{failed} check{'s' * (failed != 1)} failed" if failed else fine
     out = [
         f"{verdict}: {summary.faults} fault{'s' * (summary.faults != 1)} in {result.seconds:.0f} s.",
         *[overview.INCOMPLETE] * result.incomplete,
-        f"  updates lost: {summary.lost}",
-        f"  updates applied twice: {summary.duplicated}",
-        f"  stale reads: {summary.stale_reads}",
-        f"  faults that changed the weights: {summary.not_identical}",
+        *(part for line in overview.unchecked(result) for part in textwrap.wrap(escape(line, None), 80)),
+        *(f"  {what}: {count}" for what, count in overview.counts(result).items()),
         f"  faults after which training did not resume: {summary.hangs}",
         *(f"  {label}: {value}" for label, value in overview.replication(result).items()),
         "Most expensive faults:",
@@ -106,7 +102,7 @@ def _row(kind: str, some: list[FaultResult]) -> tuple[str, ...]:
     """Return the table row for one kind of fault. The stall times leave out faults with an inconclusive result."""
     valid = [one for one in some if one.valid]
     stalls = overview.stalls(one.stall_ms for one in valid)
-    if any(one.lost or one.duplicated or one.stale_reads or one.hang or not one.bit_identical for one in valid):
+    if any(one.lost or one.duplicated or one.stale_reads or one.hang or one.bit_identical is False for one in valid):
         found = "FAILED"
     else:
         found = "inconclusive" if len(valid) < len(some) else "passed"
@@ -133,13 +129,15 @@ def _check(values: flags.Values, problems: list[str]) -> None:
     out = Path(values["out"]) if values["out"] else None
     if out is not None:
         problems += paths.not_empty(out, "--out")
-    if find_spec("sklearn") is None:
+    wrong, why = (SIZES[:2], "does not apply to a script") if values.command else (SCRIPT_FLAGS, "needs a script")
+    problems += [f"{flag.name} {why} after --" for flag in wrong if flag.key in values.given]
+    if not values.command and find_spec("sklearn") is None:
         problems.append("the digits data set needs scikit-learn: pip install 'paramserver[demo]'")
     _plan(values, problems)
 
 
-def _plan(values: flags.Values, problems: list[str]) -> FaultPlan | None:
-    """Return the fault plan that the flags select. If it is invalid, append to `problems` and return None."""
+def _plan(values: flags.Values, problems: list[str]) -> tuple[FaultPlan, dict[str, str]] | None:
+    """Return the selected plan and the kinds that cannot run. If it is invalid, add to `problems` and return None."""
     from paramserver.lab.chaos.plan_file import PlanError, load, narrowed
     from paramserver.lab.chaos.schedule import skipped
     from paramserver.lab.chaos.suites import SUITES
@@ -149,12 +147,17 @@ def _plan(values: flags.Values, problems: list[str]) -> FaultPlan | None:
         kinds = [kind.strip() for kind in (values["kinds"] or "").split(",") if kind.strip()]
         plan = replace(narrowed(plan, kinds, values["repetitions"]), **values.set_ones(flag.key for flag in SIZES))
         away = skipped(plan)
-        if len(away) == len(plan.faults):
+        if values.command:
+            sized = () if kinds or values["plan"] else BY_SIZE
+            unfit = OWN_WORKERS | dict.fromkeys(sized, "it suits only some model sizes; select it with --kinds")
+            away |= {one.kind: unfit[one.kind] for one in plan.faults if one.kind in unfit}
+            plan = replace(plan, faults=tuple(one for one in plan.faults if one.kind not in unfit))
+        if all(one.kind in away for one in plan.faults):
             raise PlanError([f"{kind} cannot run: {why}" for kind, why in away.items()])
     except PlanError as error:
         problems += error.problems
         return None
-    return plan
+    return plan, away
 
 
 def _chaos(values: flags.Values, mode: str) -> int:
@@ -165,8 +168,9 @@ def _chaos(values: flags.Values, mode: str) -> int:
     from paramserver.processes.errors import ProcessError
 
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # keep gRPC's log lines out of our output
-    plan = _plan(values, [])
-    assert plan is not None
+    selected = _plan(values, [])
+    assert selected is not None
+    plan, skipped = selected
     minutes = values["minutes"] if mode == "soak" else None
     out = Path(values["out"]) if values["out"] else None
     if out is not None:
@@ -177,6 +181,8 @@ def _chaos(values: flags.Values, mode: str) -> int:
         time = "" if stream.isatty() else f"{now()} "  # omit timestamps on a terminal to save width
         print(f"{time}{escape(text, 1000)}", file=stream, flush=True)
 
+    if values.command:
+        tell("warning: the script runs several times, and writes its usual checkpoints and logs")
     network = _network(values, plan) if mode == "run" else ""
     try:
         with _hosts(network, plan.nodes, tell) as hosts:
@@ -190,6 +196,8 @@ def _chaos(values: flags.Values, mode: str) -> int:
                 keep=values["keep"],
                 server_flags=server_flags(values),
                 hosts=hosts,
+                script=script_of(values) if values.command else None,
+                skipped=skipped,
             )
             result = run_chaos(options, tell)
     except ProcessError as error:
@@ -198,7 +206,8 @@ def _chaos(values: flags.Values, mode: str) -> int:
     print(shown, file=stream, flush=True)
     _close(result)
     if values["json"]:
-        print(json.dumps(to_json(result.summary) | {"incomplete": result.incomplete}), flush=True)
+        more = {"problems": result.problems, "unchecked": result.unchecked} if values.command else {}
+        print(json.dumps(to_json(result.summary) | {"incomplete": result.incomplete} | more), flush=True)
     if out is not None:
         # Write the files last, so that the user still sees the result if the disk is full.
         with paths.writing(out):
@@ -216,8 +225,8 @@ def _network(values: flags.Values, plan: FaultPlan) -> str:
     """Return the value of --network, or "" if no fault in the plan can use network namespaces."""
     from paramserver.lab.chaos.schedule import on_hosts
 
-    if on_hosts(plan):
-        return str(values["network"])
+    if on_hosts(plan):  # In a namespace, a script could not download its data.
+        return "proxies" if values.command and values["network"] == "auto" else str(values["network"])
     if values["network"] == "namespaces":
         raise CommandError(
             "--network namespaces: no fault of this plan can run on network namespaces",
@@ -277,26 +286,30 @@ def _replay(values: flags.Values, mode: str, network: str) -> str:
             words += [f"--{name.replace('_', '-')}", value]
     if network:
         words += ["--network", network]
-    return shlex.join([*words, "--seed", str(values["seed"])])
+    script = ["-n", str(values["workers"]), *script_of(values).flags, "--", *values.command] if values.command else []
+    return shlex.join([*words, "--seed", str(values["seed"]), *script])
 
 
 REPETITIONS = Flag(
     "--repetitions", "number of faults of each kind; overrides the plan", flags.integer(1, 10_000), None, "N"
 )
+SCRIPT_EXAMPLE = "paramserver chaos run -n 2 -- python train.py"
 RUN = Verb(
     "Start a cluster on this machine and inject faults under load. Report stall times, lost or duplicated updates, "
-    "stale reads, and whether the weights are bit-identical to a run without faults.",
-    "examples:\n  paramserver chaos run --suite quick --json\n  paramserver chaos run --kinds "
+    "stale reads, and whether the weights are bit-identical to a run without faults. A training script after -- "
+    "replaces the built-in workloads.",
+    f"examples:\n  {SCRIPT_EXAMPLE}\n  paramserver chaos run --suite quick --json\n  paramserver chaos run --kinds "
     "kill_leader,pause_leader --repetitions 10 --seed 7 --out results\n\nExits with 1 after a lost or duplicated "
-    "update, a stale read, differing weights, a hang, or an inconclusive fault.\n" + KINDS_HELP,
+    "update, a stale read, differing weights, a hang, a failed script, or an inconclusive fault.\n" + KINDS_HELP,
     (
         Flag("--suite", "a built-in plan: slice (45 s), quick (a few minutes) or full (more than 500 faults)",
              flags.choice(*SUITE_NAMES), "quick", "NAME"),
-        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, *SIZES, NETWORK, OUT, KEEP, JSON,
+        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, *SIZES, NETWORK, OUT, KEEP, JSON, *SCRIPT_FLAGS,
     ),
     "chaos run",
     _run,
     _check,
+    COMMAND=SCRIPT_EXAMPLE,
 )  # fmt: skip
 SOAK = Verb(
     "Inject a mix of faults into one cluster for a given time, and check the servers for memory and file descriptor "

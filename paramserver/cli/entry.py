@@ -53,7 +53,7 @@ COMMANDS = (
     Command("server", "run one server of a cluster", "paramserver.cli.server"),
     Command("worker", "train a bundled network as one rank", "paramserver.cli.worker"),
     Command("launch", "run N copies of a training script and restart those that fail", "paramserver.cli.launch"),
-    Command("rehearse", "check that a PyTorch script resumes exactly after kills", "paramserver.cli.rehearse"),
+    Command("rehearse", "check that a training script resumes exactly after kills", "paramserver.cli.rehearse"),
     Command("check-gpu", "check that PyTorch trains correctly on this machine's GPU", "paramserver.cli.check_gpu"),
     Command("certs create", "create a CA and certificates for mutual TLS", "paramserver.cli.certs"),
     Command("status", "show health, models, runs, nodes and groups", "paramserver.cli.status"),

@@ -9,7 +9,6 @@ import json
 import math
 import signal
 import time
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from paramserver.cli import codes, flags
@@ -130,13 +129,7 @@ def _barrier_lines(barriers: list[dict[str, Any]]) -> list[str]:
     return listing(("barrier", "parties", "passed step", "waiting"), rows) if rows else []
 
 
-@dataclass(frozen=True, slots=True)
-class _RunsCommand(Verb):
-    COMMAND: str = "paramserver lock nightly --servers 127.0.0.1:7101 -- ./export.sh"
-    COMMAND_IS_OPTIONAL: bool = True
-
-
-LOCK = _RunsCommand(
+LOCK = Verb(
     "Acquire a lock, run the command after -- while holding it, and release it.\n"
     "Without a command, print the fencing token and hold the lock until interrupted.",
     """\
@@ -153,6 +146,7 @@ example:
     (NAME, SERVERS, TTL, TIMEOUT, LEAVE_DAEMONS),
     "lock",
     _lock,
+    COMMAND="paramserver lock nightly --servers 127.0.0.1:7101 -- ./export.sh",
 )
 LIST = Verb(
     "List the holder and waiters of each lock, and the parties that wait at barriers.",

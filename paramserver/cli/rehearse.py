@@ -15,21 +15,21 @@ from paramserver.cli.flags import Flag
 from paramserver.common import rehearsal
 from paramserver.common.listing import listed
 from paramserver.common.rehearsal import Observation, Plan
+from paramserver.lab.script import Recording, Script, Trace
 
 DESCRIPTION = """\
-Run the first steps of a script that uses DistributedOptimizer or Run three times on temporary servers: twice without
+Run the first steps of a NumPy, CuPy, JAX or PyTorch training script three times on temporary servers: twice without
 faults, and once with kills. Report the first step at which the runs differ, and the likely cause. The script writes its
 usual files, so give it a scratch output directory."""
 COMMAND = "paramserver rehearse -n 2 -- python train.py"
 EPILOG = f"example:\n  {COMMAND}\n"
-FLAGS = (
-    Flag("--workers", "number of workers", flags.integer(1, 64), 1, "N", short="-n"),
-    Flag("--steps", "stop each run after this many steps", flags.integer(4, 10_000), 12, "N"),
+SCRIPT_FLAGS = (
+    Flag("--workers", "number of workers that run the script", flags.integer(1, 64), 1, "N", short="-n"),
     Flag("--restart-together", "as for launch; needed for Run with several workers"),
     Flag("--process-group", "as for launch"),
 )
+FLAGS = (*SCRIPT_FLAGS, Flag("--steps", "stop each run after this many steps", flags.integer(4, 10_000), 12, "N"))
 
-Trace = dict[tuple[int, int, str], Observation]
 Items = set[tuple[str, str]]
 
 _HINTS = (rehearsal.RANDOM, rehearsal.VALUE)
@@ -48,7 +48,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "rehearse")
     print("warning: the script runs three times, and writes its usual checkpoints and logs", file=sys.stderr)
     first = _launch(values, "run 1 of 3, without faults", [])
-    kills = _kills(first, values["workers"])
+    kills = _kills(first)
     second = _launch(values, "run 2 of 3, without faults", [])
     if first.keys() != second.keys():
         raise CommandError(
@@ -58,8 +58,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
     unsteady: Items = set()
     for key, items in _differences(first, second):
         if tensors := {one for one in items if one[0] == rehearsal.TENSOR}:
-            print(f"The script is not deterministic: two runs without faults differ {_where(key, tensors)}")
-            print("Likely cause: a generator has no seed, or torch.use_deterministic_algorithms(True) is needed")
+            where = f"{first[key].where}, in {_named(tensors)}"
+            print(f"The script is not deterministic: two runs without faults differ {where}")
+            print("Likely cause: a generator has no seed, or PyTorch needs use_deterministic_algorithms(True)")
             return codes.CHECK_FAILED
         unsteady |= items
     if ignored := {one for one in unsteady if one[0] not in _HINTS}:
@@ -68,15 +69,17 @@ def run(values: flags.Values, problems: list[str]) -> int:
     return _report(first, _launch(values, title, kills), unsteady)
 
 
+def script_of(values: flags.Values) -> Script:
+    return Script(values.command, values["workers"], tuple(one.name for one in SCRIPT_FLAGS[1:] if values[one.key]))
+
+
 def _launch(values: flags.Values, title: str, kills: list[tuple[int, int, bool]]) -> Trace:
     print(title, flush=True)
     with tempfile.TemporaryDirectory(prefix="paramserver-rehearsal-") as directory, tempfile.TemporaryFile() as log:
-        command = [sys.executable, "-m", "paramserver", "launch", "-n", str(values["workers"]), "--cold-restarts"]
-        command += ["--local-servers", f"{directory}/servers", "--max-restarts", str(len(kills))]
-        command += [flag.name for flag in FLAGS[2:] if values[flag.key]]
+        own = "--cold-restarts", "--local-servers", f"{directory}/servers", "--max-restarts", str(len(kills))
         environment = os.environ | {rehearsal.VARIABLE: json.dumps(Plan(directory, values["steps"], kills))}
         environment.pop("PARAMSERVER_STORAGE", None)  # The rehearsal would otherwise continue the real run.
-        with subprocess.Popen([*command, "--", *values.command], env=environment, stdout=log, stderr=log) as job:
+        with subprocess.Popen(script_of(values).launch(*own), env=environment, stdout=log, stderr=log) as job:
             try:
                 job.wait()
             finally:
@@ -87,20 +90,19 @@ def _launch(values: flags.Values, title: str, kills: list[tuple[int, int, bool]]
             print(*log.read().decode(errors="replace").splitlines()[-_LOG_LINES:], sep="\n", file=sys.stderr)
             when = "after a restart" if kills else "without any fault"
             raise CommandError(f"the script fails {when}, with exit code {job.returncode}", "see its output above")
-        found = (Observation(*json.loads(file.read_text())) for file in Path(directory).glob("*.json"))
-        return {one[:3]: one for one in found}
+        recording = Recording(Path(directory), {})
+        if len({one.step for one in recording.read()}) < 4 and not kills:
+            raise CommandError(recording.too_short(), "a rehearsal needs at least 4 steps")
+        return recording.trace
 
 
-def _kills(trace: Trace, workers: int) -> list[tuple[int, int, bool]]:
+def _kills(trace: Trace) -> list[tuple[int, int, bool]]:
     """Kill the last rank after an update, rank 0 before an update, and rank 0 at the start of the second epoch."""
     epochs = {key[0]: trace[key].epoch for key in sorted(trace)}
-    if len(steps := list(epochs)) < 4:
-        raise CommandError(
-            f"the script made {len(steps)} steps with DistributedOptimizer or Run", "a rehearsal needs at least 4"
-        )
+    steps = list(epochs)
     later = [step for step in steps[:-1] if epochs[step] > epochs[steps[0]]]
     kills = dict.fromkeys(later[:1], (0, False))
-    kills |= {steps[len(steps) // 4]: (workers - 1, False), steps[len(steps) * 2 // 3]: (0, True)}
+    kills |= {steps[len(steps) // 4]: (max(key[1] for key in trace), False), steps[len(steps) * 2 // 3]: (0, True)}
     return [(step, *kills[step]) for step in sorted(kills)]
 
 
@@ -119,7 +121,7 @@ def _report(expected: Trace, found: Trace, unsteady: Items) -> int:
         variables |= {one for one in items if one[0] == rehearsal.VALUE}
         if wrong := {one for one in items if one[0] not in _HINTS}:
             kind = next(kind for kind in _CAUSES if kind in dict(items))
-            print(f"The script resumes wrongly: the run with kills differs {_where(key, wrong)}")
+            print(f"The script resumes wrongly: the run with kills differs {found[key].where}, in {_named(wrong)}")
             print("Likely cause:", _CAUSES[kind].format(", ".join(sorted(one[1] for one in items if one[0] == kind))))
             if variables:
                 print(f"These differ too, so put them into a dict for track() or Run: {_named(variables)}")
@@ -133,10 +135,6 @@ def _report(expected: Trace, found: Trace, unsteady: Items) -> int:
     if variables:
         print(f"These differ after a restart, so track them if they matter later: {_named(variables)}")
     return codes.OK
-
-
-def _where(key: tuple[int, int, str], items: Items) -> str:
-    return f"after {key[0]} steps of {key[2]!r} on rank {key[1]}, in {_named(items)}"
 
 
 def _named(items: Items) -> str:

@@ -8,5 +8,6 @@ The modules are, in reading order:
 - `aio.py` and `aio_tables.py` have the asyncio versions.
 - `link.py` moves weights and gradients between a model and a GPU.
 - `replaying.py` recomputes the weights of a model that was trained in rounds.
+- `probe.py` records a script's steps for `paramserver rehearse` and `chaos run`.
 - `group.py`, `run_identity.py`, `plain_data.py` and `arguments.py` are helpers for these modules and the adapters.
 """

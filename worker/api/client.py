@@ -32,6 +32,7 @@ from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.worker import terminal
+from paramserver.worker.api import probe
 from paramserver.worker.api.arguments import Rank, check_rank, given_fields, parse_servers, shapes_of, spec_asked_for
 from paramserver.worker.api.locks import ClientLocks
 from paramserver.worker.api.model import Model, components
@@ -155,6 +156,7 @@ def client_of(
     if name is not None:
         check_name("name", name)
     check_descriptors()
+    probe.connecting(addresses)
     return Client(addresses, name=name or default_name(), timeout=timeout, policy=policy, zone=zone, network=network)
 
 

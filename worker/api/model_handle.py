@@ -12,8 +12,11 @@ from functools import partial
 from numbers import Real
 from typing import Any
 
+from paramserver.common import rehearsal
 from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode, rate_problems
+from paramserver.numerics.types import GradientCodec
+from paramserver.worker.api import probe
 from paramserver.worker.api.arguments import Rank, check_version
 from paramserver.worker.api.model_admin import ModelAdmin
 from paramserver.worker.api.rank_holders import claim_when_free
@@ -61,6 +64,9 @@ class Handle:
         engine = MemberEngine if mode is Mode.ROUNDS else AsyncEngine if mode.asynchronous else Engine
         self.engine: Engine = engine(model=described, **parts)
         self.preparer = GradientPreparer(self.engine.layout, self.engine.codec, norms, frozen)
+        self.exact = mode in (Mode.FIXED, Mode.PUBLISHED) and not isinstance(self.engine.codec, GradientCodec)
+        if not self.exact:
+            probe.mark(rehearsal.INEXACT)
         self.parts = Parts(self.engine.layout)
         if isinstance(rank, int):
             await claim_when_free(partial(self.engine.claim, rank), timeout_s)

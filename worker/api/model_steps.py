@@ -23,7 +23,10 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from paramserver.common import rehearsal
+from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
+from paramserver.model.companions import internal
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import SKIPPED
@@ -34,6 +37,7 @@ from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model_creation import start_over
 from paramserver.worker.api.model_handle import Handle
 from paramserver.worker.api.model_pull import Pulls
+from paramserver.worker.api.probe import StepProbe, adapted
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.concurrency.futures import Future
@@ -127,6 +131,7 @@ class ModelSteps:
     def __init__(self, handle: Handle, pulls: Pulls) -> None:
         self._handle = handle
         self._pulls = pulls
+        self._probe = StepProbe.if_rehearsing(handle.name)
         self.lock = threading.Lock()
         self.pending: Future[Any] | None = None
         """The future of the step or contribution that was pushed last."""
@@ -529,6 +534,29 @@ class ModelSteps:
 
     # --- helpers
 
+    def probed(self, work: Coroutine[Any, Any, T], budget: Budget | None = None) -> Coroutine[Any, Any, T]:
+        """In a rehearsal or a chaos run, record the step that `work` completes. A round has no `budget`."""
+        probe, handle, engine = self._probe, self._handle, self._handle.engine
+        if probe is None or (internal(handle.name, engine.model.spec.mode) or [handle.name])[0] in adapted:
+            return work
+        if probe.plan.steps and not handle.exact:
+            work.close()
+            raise FailedPrecondition(f"cannot rehearse: {rehearsal.WHY_INEXACT}", "use `paramserver chaos run`")
+
+        async def recorded() -> T:
+            probe.reach(engine.step + 1, before_update=True)
+            result, digests = await work, {}
+            if handle.exact and budget is not None:
+                flight = await engine.wait(budget)
+                weights = result if isinstance(result, Tensors) else await self._weights(budget)
+                rows = digest(data for part in flight.control.rows or () for data, _ in part).hex()
+                digests = {"values": weights.digest(), "gradients of tables": rows}
+            probe.write(engine.step, 0, {rehearsal.TENSOR: digests}, engine.model.spec.ranks)
+            probe.reach(engine.step)
+            return result
+
+        return recorded()
+
     def _prepare(
         self, gradients: Mapping[str, Any] | None, rows: Rows | None, partial: bool, step: int
     ) -> PreparedGradient:
@@ -608,6 +636,7 @@ class ModelSteps:
 
     def _future(self, work: Coroutine[Any, Any, T], budget: Budget) -> Future[T]:
         self.report("push")
+        work = self.probed(work, budget)
         return self._handle.calls.start_step(
             work, budget, f"step {self._handle.engine.step} of {self._handle.name!r}", self._handle.engine.why
         )

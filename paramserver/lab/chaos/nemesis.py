@@ -17,16 +17,18 @@ from paramserver.admin import status
 from paramserver.lab.chaos.growth import Sampler
 from paramserver.lab.chaos.kinds import During, Need
 from paramserver.lab.chaos.load import COUNTING, DIGITS, Load
-from paramserver.lab.chaos.observed import LARGE, Observed
+from paramserver.lab.chaos.observed import LARGE, SCRIPT, Observed, Worker
 from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.replicas import Replicas
 from paramserver.lab.chaos.replication import Position, Replication
 from paramserver.lab.chaos.result import Growth
 from paramserver.lab.chaos.scene import Scene
 from paramserver.lab.chaos.schedule import Planned, StagePlan
+from paramserver.lab.chaos.script_load import ScriptError, ScriptLoad
 from paramserver.lab.chaos.verdict import DURING_STEPS_MIN, Struck
 from paramserver.lab.cluster import READY_TIMEOUT_S, Cluster, ServerOptions
 from paramserver.lab.hosts import Hosts
+from paramserver.lab.script import Script, Trace
 from paramserver.processes.errors import ProcessError
 
 SERVER_FLAGS = ("--snapshot-log-bytes-min", str(1 << 20), "--segment-bytes", str(8 << 20))
@@ -52,6 +54,8 @@ class StageRun:
     final: list[str] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
     growth: tuple[Growth, ...] = ()
+    trace: Trace = field(default_factory=dict)
+    script_ended: bool = False
     interrupted: bool = False
     checked: bool = False
     elections: int = 0
@@ -88,6 +92,7 @@ def run_stage(
     environment: dict[str, str] | None = None,
     server_flags: tuple[str, ...] = (),
     hosts: Hosts | None = None,
+    script: Script | None = None,
 ) -> StageRun:
     """Run one stage and return its outcome.
 
@@ -96,6 +101,8 @@ def run_stage(
     only bugs raise exceptions.
     """
     run = StageRun(stage, time.monotonic(), folder)
+    if script:
+        run.seen = Observed([Worker(SCRIPT, 0)], compared_until_s=float("-inf"))
     options = ServerOptions(
         flags=(*flags_of(plan), *server_flags),
         environment=environment or {},
@@ -112,16 +119,17 @@ def run_stage(
             plan.nodes, folder=folder, options=options, links=run.proxied, faults=run.seams, seed=seed, hosts=hosts
         ) as cluster:
             run.nodes = plan.nodes
-            tell("workers are training; faults begin in a few seconds")
-            load = Load(cluster, plan, seed)
+            tell("starting the script" if script else "workers are training; faults begin in a few seconds")
+            load = ScriptLoad(cluster, plan, script, run.seen, run.trace) if script else Load(cluster, plan, seed)
             run.seen = load.seen
             nemesis = _Nemesis(plan, cluster, load, run, struck)
             sampler = Sampler(cluster, nemesis.sample)
             try:
                 load.start()
                 nemesis.go(faults)
-            except ProcessError as error:
-                run.failed.append(f"{error.cause} ({error.hint})" if error.hint else error.cause)
+            except ScriptError as error:
+                run.failed.append(f"{nemesis.phase}, {error}")
+                run.script_ended = True
             finally:
                 run.growth = sampler.stop()
                 load.stop()
@@ -139,6 +147,7 @@ class _Nemesis:
     ) -> None:
         self._plan, self._cluster, self._load, self._run, self._told = plan, cluster, load, run, told
         self._replicas = Replicas(cluster, load)
+        self._script, self.phase = isinstance(load, ScriptLoad), "before the first fault"
         self._since_s = 0.0
         """The start of the undisturbed period before the next fault. `_position` was sampled at that time."""
         self._position = Position(0, {}, frozenset())
@@ -159,6 +168,7 @@ class _Nemesis:
                 raise ProcessError("training stopped before the first fault", f"logs are in {self._cluster.folder}")
             self._load.await_steps(margin, self._since_s, self._plan.hang_s, large=3)
             for planned in faults:
+                self.phase = f"at {planned.kind.name}"
                 if not self._strike(planned):
                     return
             self._end()
@@ -212,7 +222,7 @@ class _Nemesis:
             one.hang = one.hang or not self._load.await_steps(1, one.healed_s, self._plan.hang_s)
             if not one.hang:
                 self._rest(one, planned.rest_s)
-                one.unseen = self._replicas.look()
+                one.unseen = [] if self._script else self._replicas.look()
         except ProcessError as error:
             one.lag_ms = max(one.lag_ms or 0.0, self._replication.take_lag_ms())
             one.problem = f"{error.cause} ({error.hint})" if error.hint else error.cause
@@ -266,13 +276,14 @@ class _Nemesis:
         scene = self._scene()
         scene.await_whole(SETTLE_S)
         scene.until(self._equal, "all replicas to be at one version", SETTLE_S)
-        self._run.final += self._replicas.look()
+        self._run.final += [] if self._script else self._replicas.look()
         self._run.checked = True
 
     def _equal(self) -> bool:
         answers = self._cluster.statuses(blocks=True)
         nodes = status.reached(answers)
-        models = {model.model for node in nodes for model in node.models if model.name in (DIGITS, COUNTING, LARGE)}
+        names = {model.model: model.name for node in nodes for model in node.models}
+        models = [model for model, name in names.items() if self._script or name in (DIGITS, COUNTING, LARGE)]
         for model in models:
             for copies in status.block_states(answers, model).values():
                 if len({copy.version for copy in copies.values()}) > 1:

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 
 LARGE = "large"
 """The workload whose steps can take seconds. A fault waits for fewer of its steps."""
+SCRIPT = "script"
+"""A user's script, which replaces all other workloads."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +115,9 @@ class Observed:
     replicas: list[Counted] = field(default_factory=list)
     """The checks of the counting model on individual replicas."""
     differences: list[tuple[float, str]] = field(default_factory=list)
-    """The time and description of each wrong result of the large model."""
+    """The time and description of each wrong result of the large model or the script."""
+    compared_until_s: float = float("inf")
+    """Later weights were not compared, or follow from weights that already differed."""
 
     def worker(self, load: str, rank: int) -> Worker:
         """Return the observations of a rank, and create them if they do not exist."""

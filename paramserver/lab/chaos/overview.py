@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from paramserver.lab.chaos.figures import distribution
-from paramserver.lab.chaos.result import ChaosResult, Distribution
+from paramserver.lab.chaos.result import ChaosResult, Distribution, FaultResult
 
 EXPENSIVE_SHOWN = 3
 INCOMPLETE = "The run was interrupted, so its results are incomplete."
@@ -19,6 +19,28 @@ def stalls(values: Iterable[float | None]) -> Distribution:
 def meaningful(some: Distribution) -> Distribution:
     """Remove the percentiles that would only repeat the maximum, because there are too few samples."""
     return replace(some, p50=some.p50 if some.n > 1 else None, p99=some.p99 if some.n >= 100 else None)
+
+
+def total(counts: Iterable[int | None]) -> int | None:
+    """Add the counts that were measured. Return None if there are only unmeasured ones."""
+    some = list(counts)
+    return None if set(some) == {None} else sum(filter(None, some))
+
+
+def identical(faults: Iterable[FaultResult]) -> bool | None:
+    found = {one.bit_identical for one in faults}
+    return False if False in found else None if None in found else True
+
+
+def counts(result: ChaosResult) -> dict[str, int]:
+    own = result.summary
+    found = {"updates lost": own.lost, "updates applied twice": own.duplicated, "stale reads": own.stale_reads}
+    found["faults that changed the weights"] = own.not_identical
+    return {label: count for label, count in found.items() if count is not None}
+
+
+def unchecked(result: ChaosResult) -> list[str]:
+    return [f"Not checked: {what}, because {why}." for what, why in result.unchecked.items()]
 
 
 def most_expensive(result: ChaosResult) -> list[str]:

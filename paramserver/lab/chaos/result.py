@@ -68,12 +68,12 @@ class FaultResult:
     """The number of steps completed by the slowest worker, apart from the large model's worker."""
     commits: Around
     """The log entries committed by all groups together."""
-    reads_unavailable_ms: float
+    reads_unavailable_ms: float | None
     writes_unavailable_ms: float
-    lost: int
-    duplicated: int
-    stale_reads: int
-    bit_identical: bool
+    lost: int | None
+    duplicated: int | None
+    stale_reads: int | None
+    bit_identical: bool | None
     leader_changes: int
     step_p99_ms: float | None
     """The 99th percentile of the step times between `start_ms` and `healed_ms`."""
@@ -150,12 +150,12 @@ class Stage:
     """The step times of each workload while no fault was active."""
     final: tuple[str, ...]
     """The problems found at the end of the stage. It is empty if every replica was correct."""
-    lost: int = 0
-    duplicated: int = 0
+    lost: int | None = 0
+    duplicated: int | None = 0
     """`lost` and `duplicated` count only the errors that were first observed after the stage's last fault."""
-    stale_reads: int = 0
+    stale_reads: int | None = 0
     """The number of stale reads after the last fault."""
-    bit_identical: bool = True
+    bit_identical: bool | None = True
     namespaces: bool = False
     """Whether each server had its own network namespace, in which the kernel carried out the network faults."""
     checked: bool = True
@@ -192,10 +192,10 @@ class Summary:
     faults: int
     """The number of valid faults."""
     invalid: int
-    lost: int
-    duplicated: int
-    stale_reads: int
-    not_identical: int
+    lost: int | None
+    duplicated: int | None
+    stale_reads: int | None
+    not_identical: int | None
     hangs: int
     stall_ms: Mapping[str, Distribution]
     """The stalls of the valid faults, by kind."""
@@ -238,6 +238,8 @@ class ChaosResult:
     """The directory with the logs and server data, or "" if they were removed."""
     incomplete: bool = False
     """Whether Ctrl-C ended the run early."""
+    unchecked: Mapping[str, str] = field(default_factory=dict)
+    """The checks that could not be made on a user's script, each with the reason. Their values are None."""
     format: int = field(default=FORMAT)
 
     @property

@@ -16,11 +16,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from paramserver.lab import machine
-from paramserver.lab.chaos import counting, reference, verdict
+from paramserver.lab.chaos import counting, reference, script_verdict, verdict
 from paramserver.lab.chaos.growth import unwatched
 from paramserver.lab.chaos.load import COUNTING, DIGITS, READS
 from paramserver.lab.chaos.nemesis import StageRun, flags_of, run_stage
-from paramserver.lab.chaos.observed import LARGE
+from paramserver.lab.chaos.observed import LARGE, SCRIPT, Observed
 from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.result import (
     BIN_MS,
@@ -32,8 +32,11 @@ from paramserver.lab.chaos.result import (
     WorkerTimeline,
 )
 from paramserver.lab.chaos.schedule import Planned, drawn, skipped
+from paramserver.lab.chaos.script_load import ScriptLoad
 from paramserver.lab.chaos.verdict import Conditions, Struck
+from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.hosts import Hosts
+from paramserver.lab.script import Script, Trace
 
 DURABILITY = "fsync"
 GENTLE_ROUNDS = 3
@@ -51,6 +54,8 @@ class ChaosOptions:
         environment: Additional environment variables for the servers.
         hosts: One network namespace per node, for real network faults. This process must be inside `Hosts.entered`.
             With None, proxies emulate all network faults.
+        script: A user's script, which replaces the built-in workloads.
+        skipped: The kinds that were removed from the plan, each with the reason.
     """
 
     plan: FaultPlan
@@ -63,6 +68,8 @@ class ChaosOptions:
     environment: dict[str, str] | None = None
     server_flags: tuple[str, ...] = ()
     hosts: Hosts | None = None
+    script: Script | None = None
+    skipped: dict[str, str] | None = None
 
 
 def run_chaos(options: ChaosOptions, tell: Tell) -> ChaosResult:
@@ -100,6 +107,13 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
     def struck(one: Struck, run: StageRun) -> None:
         tell(line_of(one, run, next(counter), total))
 
+    def repeat(number: int, wanted: Trace) -> Trace:
+        assert options.script is not None
+        tell(f"running the script without faults{' again' * (number > 1)}, to compare the weights")
+        servers = ServerOptions(flags=(*flags_of(plan), *options.server_flags))
+        with Cluster(plan.nodes, folder=folder / f"stage-undisturbed-{number}", options=servers) as cluster:
+            return script_verdict.undisturbed(ScriptLoad(cluster, plan, options.script, Observed(), {}), wanted)
+
     runs = []
     for number, stage in enumerate(stages):
         faults: Iterable[Planned] = stage.faults
@@ -117,15 +131,18 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
                 environment=options.environment,
                 server_flags=options.server_flags,
                 hosts=options.hosts,
+                script=options.script,
             )
         )
-        if runs[-1].interrupted:
+        if runs[-1].interrupted or runs[-1].script_ended:
             break
+    unchecked = script_verdict.unchecked(runs, repeat) if options.script else {}
     incomplete = any(run.interrupted for run in runs)
     if incomplete and not any(run.struck for run in runs):
         raise KeyboardInterrupt
     try:
-        tell("repeating the training without faults, to compare the weights")
+        if not options.script:
+            tell("repeating the training without faults, to compare the weights")
         judged = [_judge(one, plan, options.seed, origin_s) for one in runs]
     except KeyboardInterrupt:
         tell("the results need this comparison; press Ctrl-C again to discard them")
@@ -157,13 +174,14 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
         versions=machine.versions(),
         machine=machine.machine(),
         durability=DURABILITY,
-        loads=_loads(plan, options.server_flags),
+        loads=_loads(plan, options.server_flags, options.script),
         stages=judged_stages,
         faults=faults_found,
         timeline=_timeline(runs, faults_found, origin_s),
         summary=verdict.summary(faults_found, judged_stages),
         problems=problems,
-        skipped=skipped(plan),
+        skipped=skipped(plan) | (options.skipped or {}),
+        unchecked=unchecked,
         growth=growth,
         kept=kept,
         incomplete=incomplete,
@@ -212,10 +230,7 @@ def _judge(run: StageRun, plan: FaultPlan, seed: int, origin_s: float) -> tuple[
         end_ms=round((run.ended_s - origin_s) * 1000, 1),
         undisturbed=verdict.undisturbed(run.struck, run.seen),
         final=tuple(final),
-        lost=lost,
-        duplicated=duplicated,
-        stale_reads=stale,
-        bit_identical=not different,
+        **verdict.checks(run.seen, last_s, (lost, duplicated, stale), identical=not different),
         checked=run.checked,
         elections=run.elections,
         lag_ms=run.lag_ms,
@@ -223,9 +238,9 @@ def _judge(run: StageRun, plan: FaultPlan, seed: int, origin_s: float) -> tuple[
     return faults, stage
 
 
-def _loads(plan: FaultPlan, server_flags: Sequence[str]) -> dict[str, dict[str, object]]:
+def _loads(plan: FaultPlan, server_flags: Sequence[str], script: Script | None) -> dict[str, dict[str, object]]:
     large = {"model_mb": plan.model_mb, "table_mb": plan.table_mb, "checked": "all weights and updated rows, per step"}
-    return {
+    built_in: dict[str, dict[str, object]] = {
         DIGITS: {
             "ranks": plan.digits_ranks, "mode": "BSP", "model": "64-128-64-10 perceptron on handwritten digits, adam",
             "pace_ms": plan.digits_pace_ms, "checked": "bits of every block at every look, against plain NumPy",
@@ -239,6 +254,9 @@ def _loads(plan: FaultPlan, server_flags: Sequence[str]) -> dict[str, dict[str, 
             "checked": "linearizable reads against what was acknowledged or read before each began",
         },
         **({LARGE: large} if plan.large else {}),
+    }  # fmt: skip
+    return {
+        **({SCRIPT: {"ranks": script.workers, "command": " ".join(script.command)}} if script else built_in),
         **({"disks": {"mb_per_s": list(plan.disk_mb_per_s), "mb": plan.disk_mb}} if plan.limits_disks else {}),
         "servers": {"flags": " ".join((*flags_of(plan), *server_flags))},
     }  # fmt: skip

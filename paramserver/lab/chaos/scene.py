@@ -17,7 +17,6 @@ from paramserver.admin.requests import Admin, AdminError, ClusterView
 from paramserver.admin.stopped_groups import stopped
 from paramserver.lab.chaos.load import DIGITS, Load
 from paramserver.lab.cluster import CATALOGUE_GROUP, WAITING, Cluster
-from paramserver.lab.final import find_model
 from paramserver.processes.errors import DeadlinePassed, Died, ProcessError
 from paramserver.processes.patience import Patience
 
@@ -88,10 +87,13 @@ class Scene:
         return self.cluster.statuses(timeout_s=ASK_S)
 
     def groups(self) -> tuple[int, ...]:
-        """Return the groups that store blocks of the digits model."""
+        """Return the groups that store blocks of the digits model, or of any model of a user's script."""
         nodes = self.cluster.wait_for(lambda: status.reached(self.answers()) or None, "a server to answer")
-        model = find_model(tuple(nodes), DIGITS)
-        return tuple(sorted({shard.group for shard in model.shards if shard.blocks}))
+        models = [one for node in nodes for one in node.models]
+        shards = [shard for one in [one for one in models if one.name == DIGITS] or models for shard in one.shards]
+        if not shards:
+            raise ProcessError("no server has a model", "see the workers' logs")
+        return tuple(sorted({shard.group for shard in shards if shard.blocks} or {shard.group for shard in shards}))
 
     def leader(self, draw: Draw) -> tuple[int, int]:
         """Return a random data group and its leader."""

@@ -23,16 +23,14 @@ def markdown(result: ChaosResult) -> str:
         f"# Faults injected: {text(result.suite)}, seed {result.seed}",
         "",
         f"Verdict: {result.verdict}." + f" {overview.INCOMPLETE}" * result.incomplete,
+        *map(text, overview.unchecked(result)),
         "",
         f"Most expensive faults: {text('; '.join(overview.most_expensive(result)) or 'none measured')}.",
         "",
-        (
-            f"{summary.faults} faults, {summary.invalid} invalid; {summary.lost} updates lost, {summary.duplicated} "
-            f"applied twice, {summary.stale_reads} stale linearizable reads, {summary.not_identical} not "
-            f"bit-identical, {summary.hangs} hangs. Times are in milliseconds; unavailable times are medians."
-        ),
+        f"{summary.faults} faults, {summary.invalid} invalid, {summary.hangs} hangs.",
+        "Times are in milliseconds; unavailable times are medians.",
         "",
-        *(f"- {label}: {value}" for label, value in overview.replication(result).items()),
+        *(f"- {label}: {value}" for label, value in (overview.counts(result) | overview.replication(result)).items()),
         "",
         (
             f"{code(result.command)}: {text(result.machine.get('cores'))} cores of {text(result.machine.get('cpu'))}, "
@@ -71,22 +69,21 @@ def network_lines(result: ChaosResult) -> list[str]:
 
 def row(kind: str, some: Sequence[FaultResult]) -> list[str]:
     stalls = overview.stalls(one.stall_ms for one in some)
-    reads = distribution(one.reads_unavailable_ms for one in some).p50
+    reads = distribution(one.reads_unavailable_ms for one in some if one.reads_unavailable_ms is not None).p50
     writes = distribution(one.writes_unavailable_ms for one in some).p50
     errors = sorted({one.error for one in some if one.error != NO_ERROR})
     seen = "hang" if any(one.hang for one in some) else ", ".join(errors) or "a pause"
     if seen == "a pause" and (stalls.max or 0.0) < 10.0:
         seen = "nothing"
+    counts = map(overview.total, zip(*((one.lost, one.duplicated, one.stale_reads) for one in some), strict=True))
     return [
         text(kind),
         str(len(some)),
         text(seen),
         *("-" if value is None else _ms(value) for value in (stalls.p50, stalls.p99)),
-        *(_ms(value) for value in (stalls.max, reads, writes)),
-        str(sum(one.lost for one in some)),
-        str(sum(one.duplicated for one in some)),
-        str(sum(one.stale_reads for one in some)),
-        "yes" if all(one.bit_identical for one in some) else "NO",
+        _ms(stalls.max),
+        *("-" if value is None else _ms(value) for value in (reads, writes, *counts)),
+        {True: "yes", False: "NO", None: "-"}[overview.identical(some)],
         f"{sum(one.leader_changes for one in some) / len(some):.1f}",
     ]
 

@@ -15,7 +15,8 @@ from typing import Any
 
 from paramserver.lab.chaos import figures
 from paramserver.lab.chaos.kinds import During
-from paramserver.lab.chaos.observed import LARGE, Digests, Observed
+from paramserver.lab.chaos.observed import LARGE, SCRIPT, Digests, Observed
+from paramserver.lab.chaos.overview import total
 from paramserver.lab.chaos.result import NO_ERROR, Around, Distribution, FaultResult, Growth, Stage, Summary
 
 DURING_STEPS_MIN = 3
@@ -94,6 +95,13 @@ def stall_ms(one: Struck, observed: Observed) -> float | None:
     """Return a fault's stall. Later steps do not change it, so its progress line and the report agree."""
     workers = [*(worker.times for worker in observed.workers), *one.workers]
     return None if one.hang else _rounded(figures.stall_ms(workers, one.start_s, one.end_s, usual_until_s=one.start_s))
+
+
+def checks(observed: Observed, since_s: float, counts: tuple[int, int, int], *, identical: bool) -> dict[str, Any]:
+    """Return the fields of a result that hold the checks since `since_s`. A check that was not made is None."""
+    found = dict(zip(("lost", "duplicated", "stale_reads"), counts, strict=True))
+    weights = identical if since_s < observed.compared_until_s else None
+    return {**(dict.fromkeys(found) if SCRIPT in observed.loads() else found), "bit_identical": weights}
 
 
 def judge(
@@ -208,6 +216,8 @@ def _judge(
     different = differing((look for look in observed.digests if since_s <= look.time_s < one.until_s), reference)
     different += [what for time_s, what in observed.differences if since_s <= time_s < one.until_s]
     stale = sum(read.stale for read in observed.reads if since_s <= read.ended_s < one.until_s)
+    script = SCRIPT in observed.loads()
+    unread_ms = figures.without_answer_ms(answered, one.start_s, one.until_s, figures.READS_LEAST_S)
     return FaultResult(
         kind=one.kind,
         repetition=one.repetition,
@@ -218,7 +228,7 @@ def _judge(
         end_ms=_ms(one.end_s, conditions),
         healed_ms=_ms(one.healed_s, conditions),
         until_ms=_ms(one.until_s, conditions),
-        invalid=_invalid(one, steps, reads=len(reads), looks=len(looks), margin=conditions.margin),
+        invalid=_invalid(one, steps, reads=script or len(reads), looks=script or len(looks), margin=conditions.margin),
         error=errors[0] if errors else NO_ERROR,
         hang=one.hang,
         stall_ms=stall_ms(one, observed),
@@ -233,9 +243,7 @@ def _judge(
             during=one.commits[2] - one.commits[1],
             after=one.commits[3] - one.commits[2],
         ),
-        reads_unavailable_ms=round(
-            figures.without_answer_ms(answered, one.start_s, one.until_s, figures.READS_LEAST_S), 1
-        ),
+        reads_unavailable_ms=None if script else round(unread_ms, 1),
         writes_unavailable_ms=round(
             max(
                 (figures.without_answer_ms(times, one.start_s, end_s, figures.WRITES_LEAST_S) for times, end_s in ends),
@@ -243,10 +251,7 @@ def _judge(
             ),
             1,
         ),
-        lost=lost,
-        duplicated=duplicated,
-        stale_reads=stale,
-        bit_identical=not different,
+        **checks(observed, since_s, (lost, duplicated, stale), identical=not different),
         leader_changes=one.terms[3] - one.terms[1],
         step_p99_ms=_rounded(p99_ms),
         step_p99_ratio=_rounded(ratio),
@@ -319,13 +324,14 @@ def summary(faults: Sequence[FaultResult], stages: Sequence[Stage]) -> Summary:
         stalls.setdefault(one.kind, []).extend([one.stall_ms] if one.stall_ms is not None else [])
         if "stalls_ms" in one.parameters:
             stalls.setdefault("transfer", []).extend(one.parameters["stalls_ms"])
+    both: list[FaultResult | Stage] = [*faults, *stages]
     return Summary(
         faults=len(valid),
         invalid=len(faults) - len(valid),
-        lost=sum(one.lost for one in faults) + sum(stage.lost for stage in stages),
-        duplicated=sum(one.duplicated for one in faults) + sum(stage.duplicated for stage in stages),
-        stale_reads=sum(one.stale_reads for one in faults) + sum(stage.stale_reads for stage in stages),
-        not_identical=sum(not one.bit_identical for one in faults) + sum(not stage.bit_identical for stage in stages),
+        lost=total(one.lost for one in both),
+        duplicated=total(one.duplicated for one in both),
+        stale_reads=total(one.stale_reads for one in both),
+        not_identical=total(None if one.bit_identical is None else not one.bit_identical for one in both),
         hangs=sum(one.hang for one in faults),
         stall_ms={kind: figures.distribution(values) for kind, values in sorted(stalls.items())},
         elections_without_fault=sum(stage.elections or 0 for stage in stages),
@@ -353,7 +359,7 @@ def problems(
             (one.lost, f"{one.lost} acknowledged updates are lost"),
             (one.duplicated, f"{one.duplicated} updates were applied twice"),
             (one.stale_reads, f"{one.stale_reads} linearizable reads were stale"),
-            (not one.bit_identical, "weights differ from the run without faults"),
+            (one.bit_identical is False, "weights differ from the run without faults"),
         ):
             if wrong:
                 found.append(f"{name}: {said}")

@@ -12,9 +12,9 @@ import pytest
 
 import paramserver.torch
 from paramserver.cli import main, rehearse
-from paramserver.common.rehearsal import VARIABLE, Observation, Plan
-from paramserver.worker.adapters.pytorch.resume import probe
-from paramserver.worker.api import run_identity
+from paramserver.common.rehearsal import VARIABLE, Plan
+from paramserver.lab.script import Recording
+from paramserver.worker.api import probe, run_identity
 from tests.adapters.forked.python import python
 from tests.adapters.torch.own import Killed
 from tests.sampling import pairs
@@ -51,12 +51,13 @@ PORTS = {"Run": WITH_RUN, "DistributedOptimizer": {}}
 
 
 def test_rehearsal_rejects_a_script_that_connects_to_other_servers(one_server, servers, monkeypatch):
-    monkeypatch.setenv(VARIABLE, "[]")
+    monkeypatch.setenv(VARIABLE, json.dumps(Plan("", 4, [])))
     monkeypatch.setenv("PARAMSERVER_SERVERS", servers)
-    with paramserver.connect(one_server) as client:
-        for own in (one_server, [one_server], client):
-            with pytest.raises(paramserver.errors.FailedPrecondition, match="own servers"):
-                paramserver.torch.Run("real", servers=own, values={})
+    for own in (one_server, [one_server]):
+        with pytest.raises(paramserver.errors.FailedPrecondition, match="own servers"):
+            paramserver.torch.Run("real", servers=own, values={})
+        with pytest.raises(paramserver.errors.FailedPrecondition, match="own servers"):
+            paramserver.connect(own)
 
 
 def test_the_command_passes_an_example(capfd):
@@ -88,12 +89,14 @@ def test_rehearsal_detects_untracked_state(one_server, monkeypatch, capsys, tmp_
             run_identity._openings.first.clear()
             with pytest.raises(Killed) if attempt else contextlib.nullcontext():
                 exec(source, {"__name__": "__main__", "contextlib": contextlib})
-        observations = (Observation(*json.loads(file.read_text())) for file in directory.glob("*.json"))
+        observations = Recording(directory, {}).read()
         return {(observation.step, observation.rank, "gpt"): observation for observation in observations}
 
     monkeypatch.setenv("PARAMSERVER_SERVERS", one_server)
     monkeypatch.setenv("RANK", "0")
-    monkeypatch.setattr(probe, "os", SimpleNamespace(environ=os.environ, getpid=os.getpid, kill=kill))
+    monkeypatch.setattr(
+        probe, "os", SimpleNamespace(environ=os.environ, getpid=os.getpid, getpgrp=os.getpgrp, kill=kill)
+    )
     monkeypatch.setattr(rehearse, "_launch", launch)
     assert main(["rehearse", "--", "train.py"]) == bool(OMISSIONS[expected])
     assert expected in capsys.readouterr().out

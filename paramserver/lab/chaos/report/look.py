@@ -15,7 +15,7 @@ def outcome(fault: FaultResult) -> str:
         (fault.lost, "updates lost"),
         (fault.duplicated, "updates applied twice"),
         (fault.stale_reads, "stale reads"),
-        (not fault.bit_identical, "weights differ"),
+        (fault.bit_identical is False, "weights differ"),
     )
     found = ", ".join(said for was, said in wrong if was)
     return found or (FINE if fault.valid else INVALID)

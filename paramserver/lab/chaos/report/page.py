@@ -111,18 +111,10 @@ def document(title: str, parts: Iterable[str]) -> str:
 
 def verdict(result: ChaosResult) -> str:
     summary = result.summary
-    figures = (
-        ("faults", summary.faults, False),
-        ("invalid", summary.invalid, summary.invalid > 0),
-        ("updates lost", summary.lost, summary.lost > 0),
-        ("applied twice", summary.duplicated, summary.duplicated > 0),
-        ("stale reads", summary.stale_reads, summary.stale_reads > 0),
-        ("weights differ", summary.not_identical, summary.not_identical > 0),
-        ("hangs", summary.hangs, summary.hangs > 0),
-    )
+    failures = {"invalid": summary.invalid, **overview.counts(result), "hangs": summary.hangs}
     cards = "".join(
-        f'<div class="card{" bad" if bad else ""}"><b>{value}</b><span>{name}</span></div>'
-        for name, value, bad in figures
+        f'<div class="card{" bad" if failures.get(name) else ""}"><b>{value}</b><span>{name}</span></div>'
+        for name, value in {"faults": summary.faults, **failures}.items()
     )
     found = f"{badge(result)}<div class=cards>{cards}</div>{problems(result)}"
     if result.kept:
@@ -135,7 +127,8 @@ def badge(result: ChaosResult) -> str:
 
 
 def problems(result: ChaosResult) -> str:
-    return "<ul class=problems>" + "".join(f"<li>{html(one)}</li>" for one in result.problems) + "</ul>"
+    unchecked = "".join(f"<p>{html(one)}</p>" for one in overview.unchecked(result))
+    return "<ul class=problems>" + "".join(f"<li>{html(one)}</li>" for one in result.problems) + "</ul>" + unchecked
 
 
 def expensive(result: ChaosResult) -> str:
@@ -180,12 +173,12 @@ def kind_row(kind: str, all_of: Sequence[FaultResult]) -> list[object]:
         kind, len(valid) if len(valid) == len(all_of) else f"{len(valid)} of {len(all_of)}", seen(valid),
         ms(stall.max), ms(stall.p50), ms(recovery.max), ms(recovery.p50),
         ms(middle([one.redundancy_ms for one in valid if one.redundancy_ms is not None])),
-        ms(middle([one.reads_unavailable_ms for one in valid])),
+        ms(middle([one.reads_unavailable_ms for one in valid if one.reads_unavailable_ms is not None])),
         ms(middle([one.writes_unavailable_ms for one in valid])),
         DASH if not ratios else f"{median(ratios):.1f}",
-        wrong(sum(one.lost for one in all_of)), wrong(sum(one.duplicated for one in all_of)),
-        wrong(sum(one.stale_reads for one in all_of)),
-        "yes" if all(one.bit_identical for one in all_of) else bad("no"),
+        wrong(overview.total(one.lost for one in all_of)), wrong(overview.total(one.duplicated for one in all_of)),
+        wrong(overview.total(one.stale_reads for one in all_of)),
+        identical(all_of),
         f"{sum(one.leader_changes for one in valid) / len(valid):.1f}",
     ]  # fmt: skip
 
@@ -226,7 +219,7 @@ def every_fault(result: ChaosResult) -> str:
                 f"{one.steps.before}, {one.steps.during}, {one.steps.after}",
                 f"{one.commits.before}, {one.commits.during}, {one.commits.after}",
                 wrong(one.lost), wrong(one.duplicated), wrong(one.stale_reads),
-                "yes" if one.bit_identical else bad("no"), one.leader_changes, "; ".join(notes),
+                identical([one]), one.leader_changes, "; ".join(notes),
             ]
         )  # fmt: skip
     return table(head, rows, "numbers long")
@@ -247,6 +240,7 @@ def stages(result: ChaosResult) -> str:
         "final check",
     )
     rows: list[list[object]] = []
+    fine = "all replicas agree" if result.unchecked else "all replicas are correct"
     for one in result.stages:
         usual = "; ".join(
             f"{load}: median {ms(overview.meaningful(some).p50)}, max {ms(some.max)}, n {some.n}"
@@ -256,7 +250,7 @@ def stages(result: ChaosResult) -> str:
             [
                 one.name, one.nodes, "no, namespaces" if one.namespaces else yes(one.proxied), yes(one.seams),
                 f"{(one.end_ms - one.start_ms) / 1000:.1f}", usual,
-                bad("; ".join(one.final)) if one.final else "all replicas are correct" if one.checked else "not made",
+                bad("; ".join(one.final)) if one.final else fine if one.checked else "not made",
             ]
         )  # fmt: skip
     return table(head, rows, "numbers")
@@ -329,8 +323,12 @@ def bad(text: str) -> Raw:
     return Raw(f"<b class=bad>{html(text)}</b>")
 
 
-def wrong(count: int) -> object:
-    return bad(str(count)) if count else 0
+def wrong(count: int | None) -> object:
+    return bad(str(count)) if count else DASH if count is None else 0
+
+
+def identical(some: Sequence[FaultResult]) -> object:
+    return {True: "yes", False: bad("no"), None: DASH}[overview.identical(some)]
 
 
 def yes(value: bool) -> str:

@@ -15,10 +15,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from paramserver.common import rehearsal
 from paramserver.worker.api.client import Client, connect
 from paramserver.worker.environment import SERVERS, SESSION
-from paramserver.worker.errors import FailedPrecondition, RankTaken
+from paramserver.worker.errors import RankTaken
 from paramserver.worker.transport.retry import TIMEOUT_S
 
 log = logging.getLogger("paramserver")
@@ -42,10 +41,6 @@ class OptimizerClient:
 
         `timeout` is the caller's timeout for every call. If it is None, a new client uses `default` for its calls.
         """
-        if servers is not None and os.environ.get(rehearsal.VARIABLE):
-            named = servers.nodes.values() if isinstance(servers, Client) else servers
-            if not set(named.split(",") if isinstance(named, str) else named) <= set(os.environ[SERVERS].split(",")):
-                raise FailedPrecondition("a rehearsal must not train on the script's own servers", "omit the addresses")
         self._owned = not isinstance(servers, Client)
         if isinstance(servers, Client):
             self.client = servers

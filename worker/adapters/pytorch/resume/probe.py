@@ -1,18 +1,13 @@
-"""Runs in a worker of `paramserver rehearse`: records its state after each step, and kills it where planned."""
+"""Runs in a worker of `paramserver rehearse`: records the state of its PyTorch objects after each step."""
 
 from __future__ import annotations
 
 import contextlib
-import json
-import os
-import signal
 import sys
 import sysconfig
-import time
 import traceback
 from argparse import Namespace
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
@@ -27,49 +22,24 @@ from paramserver.worker.adapters.pytorch.resume.objects import ObjectState
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state
 from paramserver.worker.adapters.pytorch.resume.snapshot import digests_of
 from paramserver.worker.adapters.pytorch.resume.values import NAMESPACES, accessors
+from paramserver.worker.api.probe import StepProbe, adapted
 
-_POLL_S = 0.05
 
-
-class Probe:
-    def __init__(self, model: str) -> None:
-        self._plan = rehearsal.Plan(*json.loads(os.environ[rehearsal.VARIABLE]))
-        self._model, self._directory, self._rank = model, Path(self._plan.directory), int(os.environ["RANK"])
-
-    @classmethod
-    def if_rehearsing(cls, model: str) -> Probe | None:
-        return cls(model) if os.environ.get(rehearsal.VARIABLE) else None
+class Probe(StepProbe):
+    def __init__(self, plan: rehearsal.Plan, model: str) -> None:
+        super().__init__(plan, model)
+        adapted.add(model)
 
     def record(self, step: int, epoch: int, objects: Mapping[str, Any], tensors: Mapping[str, Any]) -> None:
-        """Record the state after `step` steps, unless this is a repeated step. Exit after the plan's last step."""
-        prefix = f"{self._rank}-{digest([self._model.encode()]).hex()}"
-        if not (file := self._directory / f"{prefix}-{step}.json").exists():
-            found = rehearsal.Observation(step, self._rank, self._model, epoch, _digests(objects, dict(tensors)))
-            file.with_suffix(".new").write_text(json.dumps(found))
-            file.with_suffix(".new").replace(file)
-        first = min(int(one.stem.rpartition("-")[2]) for one in self._directory.glob(f"{prefix}-*.json"))
-        if step - first + 1 >= self._plan.steps:
-            (self._directory / f"{self._rank}.done").touch()
-            while len(list(self._directory.glob("*.done"))) < int(os.environ["WORLD_SIZE"]):
-                time.sleep(_POLL_S)
-            os._exit(0)  # The code after the loop must not save a barely trained model.
-
-    def kills_in(self, step: int) -> bool:
-        return any(one[0] == step for one in self._plan.kills)
-
-    def reach(self, step: int, *, before_update: bool = False) -> None:
-        """Kill this process once if the plan names this point, or an earlier point of the step."""
-        for planned, rank, before in self._plan.kills:
-            if (planned, rank) == (step, self._rank) and before >= before_update:
-                with contextlib.suppress(FileExistsError):
-                    (self._directory / f"{step}.killed").touch(exist_ok=False)
-                    os.kill(os.getpid(), signal.SIGKILL)
+        self.write(step, epoch, _digests(objects, dict(tensors), brief=self.plan.steps is None))
 
 
-def _digests(objects: Mapping[str, Any], tensors: dict[str, Any]) -> dict[str, dict[str, str]]:
+def _digests(objects: Mapping[str, Any], tensors: dict[str, Any], *, brief: bool) -> dict[str, dict[str, str]]:
     modules = [one for one in objects.values() if isinstance(one, torch.nn.Module)]
     if modules and not tensors:
         tensors = {name: one for net in modules[::-1] for name, one in net.state_dict(keep_vars=True).items()}
+    if brief:
+        return {rehearsal.TENSOR: {"values": _digest(tensors)}}
     known = set(map(id, (*objects.values(), *tensors.values(), *(one for net in modules for one in net.parameters()))))
     variables = {name: one for name, one in _variables().items() if id(one) not in known}
     others = {
