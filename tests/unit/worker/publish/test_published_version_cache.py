@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import weakref
+
 import numpy as np
 import pytest
 
@@ -60,6 +62,21 @@ def test_only_unreferenced_buffers_are_reused() -> None:
     fourth = advance(versions, held, 4)
     assert fourth.raw.ctypes.data == address
     assert third["w"][4] == 0
+
+
+@pytest.mark.parametrize("referenced", [False, True])
+def test_a_single_reference_decides_whether_the_spare_is_used(referenced: bool) -> None:
+    """This fails if Python changes what `sys.getrefcount` counts. An address could be equal by chance."""
+    versions, held, first = cache_with_first_version()
+    spare = weakref.ref(first.raw.base)
+    kept = spare() if referenced else None
+    before = spare().tobytes()
+    del first
+    advance(versions, held, 2)
+    held.catch_up()
+    assert (spare().tobytes() == before) == referenced
+    room = held.room(len(before) // 4)
+    assert (room is spare()) == (kept is None)
 
 
 def test_modifying_cached_weights_forces_a_full_download() -> None:
