@@ -7,7 +7,6 @@ also has the helpers that read and write FSDP2's sharded tensors (DTensors).
 from __future__ import annotations
 
 import contextlib
-import gc
 import math
 import os
 from collections import Counter
@@ -19,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from paramserver.common.instances import instances_of
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.device.arrays import check_plain
@@ -126,7 +126,7 @@ def wrappers_around(parameters: Iterable[torch.Tensor]) -> list[DistributedDataP
     if not (dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1):
         return []
     wanted = set(map(id, parameters))
-    found = (one for one in gc.get_objects() if issubclass(type(one), DistributedDataParallel))
+    found = instances_of(DistributedDataParallel)
     return [one for one in found if "reducer" in vars(one) and not wanted.isdisjoint(map(id, one.parameters()))]
 
 

@@ -5,12 +5,12 @@ SyncBatchNorm synchronizes through `torch.distributed`, whose process group may 
 
 from __future__ import annotations
 
-import gc
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from paramserver.common.instances import instances_of
 from paramserver.worker.adapters.pytorch.optimizer import collectives
 from paramserver.worker.errors import FailedPrecondition
 
@@ -50,8 +50,8 @@ class SyncBatchNorms:
 
 
 def _modules_of(groups: list[dict[str, Any]]) -> list[torch.nn.Module]:
-    modules = [one for one in gc.get_objects() if issubclass(type(one), torch.nn.Module) and "_modules" in vars(one)]
-    if not any(isinstance(one, torch.nn.SyncBatchNorm) for one in modules):
+    if not instances_of(torch.nn.SyncBatchNorm):
         return []
+    modules = [one for one in instances_of(torch.nn.Module) if "_modules" in vars(one)]
     wanted = {id(one) for group in groups for one in group["params"]}
     return [one for one in modules if not wanted.isdisjoint(map(id, one.parameters()))]
