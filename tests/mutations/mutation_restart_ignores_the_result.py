@@ -12,4 +12,4 @@ CAUGHT_BY = [
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     from paramserver.worker.adapters.pytorch.run.state import witness
 
-    monkeypatch.setattr(witness, "agree", lambda before, now: True)
+    monkeypatch.setattr(witness, "agree", lambda before, now, **_: True)

@@ -110,7 +110,7 @@ def test_a_job_that_cannot_be_exact_gets_a_warning(client, case, cause):
         parameter(Case(carries="forgotten tensor"), "warned: different step, forgotten tensors"),
         parameter(Case(carries="module's generator"), "warned: different step, object in a module"),
         parameter(Case(carries="shards"), "warned: different step, replaced file"),
-        parameter(Case(carries="later module"), "rejected: later module"),
+        parameter(Case(carries="later module"), "warned: later module"),
     ],
 )
 def test_state_that_is_not_stored_is_named(client, case, expected):

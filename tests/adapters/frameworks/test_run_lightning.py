@@ -308,3 +308,43 @@ def test_keep_best_names_the_logged_metrics(tmp_path):
     with pytest.raises(errors.InvalidArgument, match="'accuracy' is not logged") as raised:
         fit(RunCallback("job", storage=tmp_path, keep_best="accuracy"))
     assert "val_loss" in raised.value.hint
+
+
+class Halving(L.Callback):
+    """Like a home-made average, it replaces the weights only during a validation."""
+
+    def on_validation_start(self, trainer, module):
+        module.net[0].weight.data /= 2
+
+    def on_validation_end(self, trainer, module):
+        module.net[0].weight.data *= 2
+
+
+@pytest.mark.parametrize("swap", [lambda: WeightAveraging(use_buffers=False), Halving], ids=["average", "home-made"])
+def test_the_best_milestone_has_the_weights_that_were_validated(tmp_path, swap):
+    seen = {}
+
+    def note(trainer, module, *_):
+        seen[trainer.global_step] = copy.deepcopy(dict(module.state_dict()))
+
+    watcher = L.pytorch.callbacks.LambdaCallback(on_validation_batch_end=note)
+    result, _ = fit(swap(), watcher, RunCallback("job", storage=tmp_path, keep_best="val_loss"))
+    with paramserver.torch.Versions("job", storage=tmp_path) as versions:
+        (step,) = (one.step for one in versions.list() if one.names)
+        torch.testing.assert_close(dict(versions.read("best")["net"]), seen[step], rtol=0, atol=0)
+    torch.testing.assert_close(result, fit(swap())[0], rtol=0, atol=0)
+
+
+def test_a_fit_without_a_best_version_warns(tmp_path, caplog):
+    class Diverging(Classifier):
+        def validation_step(self, *_):
+            self.log("val_loss", float("nan"))
+
+    fit(RunCallback("job", storage=tmp_path, keep_best="val_loss"), module=Diverging, max_epochs=1)
+    assert "keep_best='val_loss' kept nothing" in caplog.text
+
+
+def test_a_restart_uses_the_patience_of_the_script(tmp_path):
+    for patience in (1, 3):
+        stopping = EarlyStopping("val_loss", min_delta=9, patience=patience)
+        assert fit(stopping, RunCallback("job", storage=tmp_path), max_epochs=9)[0]["step"] == 3 * (patience + 1)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import copy
+import datetime
 import logging
 import multiprocessing
 import pathlib
@@ -114,6 +116,15 @@ def test_the_tolerance_depends_on_the_arithmetic(cpu, tolerated, reported):
     assert list(map(results.agree, before, summary(reported, cpu))) == [False, False]
 
 
+@pytest.mark.parametrize(("gradient", "change", "reported"), [(1.001, 1.1, False), (1.001, 2, True), (1, 1.1, True)])
+def test_an_optimizer_may_magnify_the_rounding_of_its_gradients(gradient, change, reported):
+    def seen(*values):
+        entries = ({"cpu": None, "digest": str(one), "sums": {"weight": [0, one]}} for one in values)
+        return dict(zip((results.GRADIENTS, results.CHANGE), entries, strict=True))
+
+    assert witness._differences(seen(1, 1), seen(gradient, change)) == [results.CHANGE] * reported
+
+
 def test_a_module_or_tensor_that_the_loop_updates_is_named_even_if_that_is_rare(start, caplog):
     job = linear()
     target, mean, shadow = copy.deepcopy(job["net"]), torch.zeros(()), {"bias": torch.zeros(1)}
@@ -124,6 +135,7 @@ def test_a_module_or_tensor_that_the_loop_updates_is_named_even_if_that_is_rare(
             shadow["bias"].add_(1)
             if step == 20:
                 target.load_state_dict(job["net"].state_dict())
+            target(torch.ones(4))
     assert [one.partition(", which")[0] for one in warnings(caplog)] == [
         "a restart would reset mean, shadow",
         "a restart would reset target",
@@ -133,14 +145,16 @@ def test_a_module_or_tensor_that_the_loop_updates_is_named_even_if_that_is_rare(
 def test_views_constants_and_refilled_buffers_are_not_named(start, caplog):
     job = linear()
     teacher, wrapper, view = nn.Linear(4, 1), nn.Sequential(job["net"]), job["net"].weight.data
+    previous = nn.Linear(4, 1)
     static, rollout, losses = torch.zeros(4), torch.zeros(3), torch.zeros(9)
     with start(**job) as run:
         for step in run.steps(9):
             static.copy_(torch.randn(4))
+            previous.load_state_dict(job["net"].state_dict())
             for at in range(3):
                 rollout[at] = float(torch.rand(()))
             losses[step] = wrapper(static).item() + view.sum()
-            take_step(**job, target=teacher(static) + rollout.sum())
+            take_step(**job, target=teacher(static) + previous(static) + rollout.sum())
     assert warnings(caplog) == []
 
 
@@ -149,16 +163,28 @@ class Holder:
         vars(self).update(attributes)
 
 
-@pytest.mark.parametrize(
-    "value", [nn.Linear(1, 1), pathlib.Path("b"), len, torch.float16], ids=lambda one: type(one).__name__
-)
-@pytest.mark.parametrize("step", [0, 1])
-def test_a_value_that_a_restart_cannot_create_is_rejected_in_the_first_step_and_named_later(start, caplog, value, step):
-    holder, rejection = Holder(late=None), pytest.raises(errors.InvalidArgument, match="'late' of holder is a new")
-    with contextlib.nullcontext() if step else rejection, start(holder=holder, every=1) as run:
-        for now in run.steps(4):
-            holder.late = value if now >= step else None
-    assert caplog.text.count("'late' of holder is a new") == step
+ODD = [
+    nn.Linear(1, 1),
+    pathlib.Path("b"),
+    len,
+    torch.float16,
+    datetime.date.min,
+    signal.SIGINT,
+    iter([]),
+    {len},
+    {len: 1},
+]
+
+
+@pytest.mark.parametrize("value", ODD, ids=lambda one: type(one).__name__)
+@pytest.mark.parametrize("kind", [Holder, argparse.Namespace])
+def test_a_value_that_a_restart_cannot_create_is_named_and_stops_neither_job(tmp_path, caplog, value, kind):
+    for steps in (2, 4):
+        holder = kind(late=None, count=0, device=torch.device("cpu"))
+        with Run("job", storage=tmp_path, holder=holder) as run:
+            for _ in run.steps(steps):
+                holder.late, holder.count = value, holder.count + 1
+    assert (caplog.text.count("'late' of holder is a"), holder.count, "device" in caplog.text) == (2, 4, False)
 
 
 def test_a_replaced_memory_map_is_named_and_a_state_dict_then_continues_the_run(start, caplog, tmp_path):
@@ -174,12 +200,12 @@ def test_a_replaced_memory_map_is_named_and_a_state_dict_then_continues_the_run(
     assert ("'shard' of reader is a new memmap" in first, "is not restored" in second, reader.count) == (True, True, 1)
 
 
-def test_a_file_without_a_position_and_a_pipe_are_rejected_by_name(start):
+def test_a_file_without_a_position_is_rejected_and_a_pipe_is_named(start, caplog):
     with open(__file__) as file, start(reader=Holder(file=file)) as run:
         with pytest.raises(errors.InvalidArgument, match=r"reader cannot report its position.*readline"):
             [next(file) for _ in run.steps(2)]
-    with pytest.raises(errors.InvalidArgument, match=r"'pipes\[0\]' of envs is a Connection"):
-        start(envs=Holder(pipes=multiprocessing.Pipe()))
+    start(envs=Holder(pipes=multiprocessing.Pipe())).close()
+    assert "'pipes[0]' of envs is a Connection" in caplog.text
 
 
 def test_new_lists_and_strings_are_reported_or_applied_but_drawn_values_are_not(start, caplog):

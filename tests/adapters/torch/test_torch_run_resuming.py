@@ -96,9 +96,8 @@ def test_a_home_made_replay_buffer_is_passed_like_any_object(start):
     assert type(replay.memory[0]) is Transition
 
 
-@pytest.mark.parametrize("attribute", [iter([]), torch.ones(2).to_sparse()], ids=["iterator", "sparse"])
-def test_state_that_cannot_be_stored_is_rejected_in_the_first_step(start, attribute):
-    (replay := Replay()).odd = attribute
+def test_a_sparse_tensor_is_rejected_in_the_first_step(start):
+    (replay := Replay()).odd = torch.ones(2).to_sparse()
     with pytest.raises(errors.InvalidArgument, match="'odd'"), start(replay=replay, every=1000) as run:
         [pytest.fail("the second step began") for step in run.steps(9) if step]
 

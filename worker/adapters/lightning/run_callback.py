@@ -22,6 +22,7 @@ from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signatu
 from paramserver.worker.adapters.lightning.progress import FitProgress
 from paramserver.worker.adapters.pytorch.resume import resizing
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
+from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
 from paramserver.worker.adapters.pytorch.resume.objects import State
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state, set_random_state
 from paramserver.worker.adapters.pytorch.run.job.job import Job
@@ -29,6 +30,7 @@ from paramserver.worker.adapters.pytorch.run.job.milestones import Request, chec
 from paramserver.worker.adapters.pytorch.run.job.options import TIMEOUT_S, separate
 from paramserver.worker.adapters.pytorch.run.loop.wrapping import wrapped_method
 from paramserver.worker.adapters.pytorch.run.state import changes
+from paramserver.worker.adapters.pytorch.run.state.capture import blob_keys
 from paramserver.worker.adapters.pytorch.run.state.state import ACCEPT
 from paramserver.worker.api.client import Client
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
@@ -119,6 +121,10 @@ class RunCallback(pl.Callback):
             if self._tuned:  # The Tuner may suggest another rate at each start. The stored one counts.
                 changes.trained.update(trainer.optimizers)
             self._fit.restore(self._objects)
+            if self._monitor:
+                self._fit.closing.enter_context(
+                    wrapped_method(trainer.fit_loop.epoch_loop.val_loop, "run", self._fit.validate)
+                )
 
     def on_train_start(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         """Delay Lightning's signal handlers until the current step is stored."""
@@ -137,13 +143,17 @@ class RunCallback(pl.Callback):
             raise InvalidArgument(
                 f"keep_best={self._monitor!r} is not logged", f"the metrics are: {', '.join(metrics)}"
             )
-        request = replace(self._request, metric=float(metrics.get(self._monitor, 0)))
-        self._fit.job.keep(request, trainer.global_step, self._fit.position(last=False))
+        request, swapped = replace(self._request, metric=float(metrics.get(self._monitor, 0))), self._fit.swapped
+        with wrapped_method(self._fit.job.state.modules["net"], "state_dict", lambda get: get() | swapped):
+            self._fit.job.keep(request, trainer.global_step, self._fit.position(last=False))
 
     def on_train_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         """Store the last step."""
         if self._fit is not None:
             self._fit.boundary(last=True)
+            if self._monitor and trainer.is_global_zero:
+                if not any(self._request.name in one.names for one in self._fit.job.destination.store.versions):
+                    log.warning("keep_best=%r kept nothing, because no validation gave a finite value", self._monitor)
         self._close()
 
     def on_fit_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
@@ -170,7 +180,7 @@ class _Fit:
         self._trainer, self.job, self.progress = trainer, job, _RunProgress(trainer)
         self._mid_epoch = job.position.get("mid_epoch", False)
         self._ranks = len(job.stored.manifest.objects) if job.stored else job.group.size
-        self._step = 0
+        self._step, self.swapped = 0, dict[str, Any]()
         self._random: dict[str, Any] | None = None
         """The random state before the validation that Lightning adds when it stops early."""
         self.progress.position.adapt = self._adapt
@@ -210,6 +220,22 @@ class _Fit:
         self.job.enter_loop()
         if not self._mid_epoch:
             self.job.resume()
+
+    def validate(self, run: Callable[[], Any]) -> Any:
+        """Copy the weights that a hook swaps in, such as an average. They are gone before the metric is known."""
+        net = self.job.state.modules["net"]
+        before = blob_keys(tensors_in(net.state_dict()))
+
+        def step(original: Callable[..., Any], *args: Any) -> Any:
+            state = net.state_dict() if before else {}
+            now = blob_keys({name: state[name] for name in before if name in state})
+            self.swapped |= {name: state[name].clone() for name in now if now[name] != before[name]}
+            before.clear()
+            return original(*args)
+
+        with wrapped_method(self._trainer.strategy, "validation_step", step):
+            results, self.swapped = run(), {}
+        return results
 
     def _process_loader(self, process: Callable[[Any], Any], loader: Any) -> Any:
         return self.progress.position.track(process(loader)) if self._trainer.training else process(loader)
@@ -289,6 +315,9 @@ class _RunProgress(FitProgress):
             for own in filter(None, (state, state.get("interrupted"))):
                 own["fields"]["should_stop"] = False
                 own["objects"].pop("Timer", None)
+        for own in filter(None, (state, state.get("interrupted"))):
+            for one in self._trainer.early_stopping_callbacks:
+                own["objects"].get(one.state_key, {})["patience"] = one.patience
 
     def _stopped_early(self, callback: Any) -> bool:
         assert self._stored is not None

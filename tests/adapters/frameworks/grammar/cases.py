@@ -122,7 +122,8 @@ def _outcome(case, client):
         assert change in named, "the change was not reported"
     elif result == job(case, None, change=change, changed_at=first)[0]:
         # A job without its loader is exact only by chance, so the warning at its first start is true.
-        assert named <= {"forgotten loader"}, f"false alarm: {warned}"
+        # A later module is lost, although the weights do not depend on it.
+        assert named <= {"forgotten loader", "later module"}, f"false alarm: {warned}"
     else:
         assert named, "silent difference"
     return f"warned: {', '.join(sorted(named))}" if named else "exact"

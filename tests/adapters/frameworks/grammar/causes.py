@@ -18,7 +18,7 @@ CAUSES = {
     "forgotten loader": (r"a restart would reset \w+", lambda case: case.forgets_loader),
     "forgotten tensors": (r"a restart would reset job,", lambda case: "forgotten" in str(case.carries)),
     "hidden state": (r"(?!)", lambda case: case.carries == "closure"),
-    "object in a module": (r"a restart would reset net\.2\.noise;", lambda case: case.carries == "module's generator"),
+    "object in a module": (r"a restart \w+ reset net\.2\.noise;", lambda case: case.carries == "module's generator"),
     "replaced file": (r"'rows' of reader (is a new|was replaced)", lambda case: case.carries == "shards"),
     "later module": (
         r"'best' of record is a new Sequential|'best' does not exist yet",

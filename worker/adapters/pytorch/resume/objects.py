@@ -50,8 +50,6 @@ class Stateful(ABC):
     """
     is_counters = False
     """Whether the object is a container, such as a dict of counters, which may change before or after the step."""
-    strict = True
-    """Whether `get` raises an error if a restart would lack a value. Otherwise it warns once."""
     target: Any = None
 
     @abstractmethod
@@ -96,7 +94,7 @@ class ObjectState(Stateful):
             iterable = hasattr(target, "__iter__") and not isinstance(target, torch.nn.Module)
             self.is_source = "loader" in name or hasattr(target, "__next__") or iterable
         self.per_rank = not (self.is_counters or has_state_dict(target) or torch.is_tensor(target))
-        self._warned = False
+        self._warned = not name  # An object without a name is only inspected.
         self._look()
 
     def _look(self, kept: Collection[str] | None = None) -> None:
@@ -115,11 +113,10 @@ class ObjectState(Stateful):
         except OSError as error:
             hint = "read a file with readline() instead of iterating over it, or count its lines in state_dict()"
             raise InvalidArgument(f"{self.name} cannot report its position: {error}", hint) from error
-        if encoder.lost and self.strict:
-            raise encoder.lost[0]
-        if encoder.lost and not self._warned:  # An error would lose the steps since the last version.
+        if encoder.lost and not self._warned:
             self._warned = True
-            log.warning("%s; %s", encoder.lost[0].cause, encoder.lost[0].hint)
+            remedy = "keep the value that it had at the start, or give its owner state_dict() and load_state_dict()"
+            log.warning("%s, which a restart cannot create; %s", ", and ".join(encoder.lost[:5]), remedy)
         return State(values, [path for path, one in encoder.items.items() if path and self._initial.get(path) is one])
 
     def set(self, state: State) -> None:

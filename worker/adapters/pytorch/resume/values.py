@@ -28,7 +28,7 @@ import torch
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
 from paramserver.worker.adapters.pytorch.resume.nested import extended
 from paramserver.worker.api import plain_data
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.errors import InvalidArgument
 
 log = logging.getLogger("paramserver")
 
@@ -40,7 +40,6 @@ _SCALARS = (type(None), bool, int, float, str, bytes, np.generic)
 _SEQUENCES = (list, tuple, collections.deque)
 _WITHOUT_STATE = ("logging", "threading", "multiprocessing", "concurrent", "queue", "pathlib", "paramserver.")
 """The modules whose objects are tools of a script, and not a part of its state."""
-_REMEDY = "create it before the run and do not replace it, or give its owner state_dict() and load_state_dict()"
 _PACKED_FROM = 64
 """Longer sequences of records are stored as one value, because each separate tensor has a fixed cost."""
 
@@ -96,15 +95,18 @@ def is_home_made(target: Any) -> bool:
 class Encoder:
     """Converts one value to plain data. Tensors and arrays are not copied."""
 
-    def __init__(self, name: str, others: Collection[int] = (), known: Mapping[str, Any] | None = None) -> None:
+    def __init__(
+        self, name: str, others: Collection[int] | None = None, known: Mapping[str, Any] | None = None
+    ) -> None:
         """`others` has the IDs of objects that are stored separately, and `known` is `fixed` at the start."""
-        self._name, self._others, self._known, self._open = name, others, known, set[int]()
+        self._name, self._others, self._known, self._open = name, others or (), known, set[int]()
+        self._partial = others is not None  # Otherwise the value is a state dict, which must be complete.
         self.items: dict[str, Any] = {}
         """Everything but the scalars and the contents of packed sequences, by path."""
         self.fixed: dict[str, Any] = {}
         """The values that a restart cannot create, by path."""
-        self.lost: list[InvalidArgument] = []
-        """An error for each of those that a restart would lack."""
+        self.lost: list[str] = []
+        """A description of each of those that a restart would lack."""
 
     def encode(self, value: Any, path: str = "", *, owned: bool = False) -> Any:
         """`owned` is True within a home-made object, whose constant attributes need not be storable."""
@@ -124,8 +126,7 @@ class Encoder:
         """Return whether the script had this value at the start, or one for which `same` is true."""
         self.fixed[path], before = value, value if self._known is None else self._known.get(path)
         if not (found := before is value or (type(before) is type(value) and same(before))):
-            cause = f"{path!r} of {self._name} is a new {type(value).__name__}, which a restart cannot create"
-            self.lost.append(InvalidArgument(cause, _REMEDY))
+            self.lost.append(f"{path!r} of {self._name} is a new {type(value).__name__}")
         return found
 
     def _constant(self, value: Any, path: str) -> Any:
@@ -141,32 +142,35 @@ class Encoder:
             if not isinstance(value, GENERATORS[1:]):
                 self._exists(value, path, lambda one: id(one) not in self._others)
             return {OBJECT: "state", "state": own[0]()}
-        if isinstance(value, Mapping):
+        if isinstance(value, Mapping) and all(map(_is_plain, value)):
             items = {key: self.encode(value[key], extended(path, key), owned=owned) for key in value}
             kind: Any = type(value)
             return kind(items) if kind in (collections.Counter, collections.OrderedDict) else items
         if isinstance(value, _SEQUENCES):
             return self._sequence(value, path, owned)
-        if isinstance(value, set | frozenset) or (isinstance(value, np.ndarray) and value.dtype.kind in "biufc"):
+        if (isinstance(value, set | frozenset) and _is_plain(value)) or (
+            isinstance(value, np.ndarray) and value.dtype.kind in "biufc"
+        ):
             return value
-        if is_home_made(value):
+        if is_home_made(value) and not isinstance(value, Mapping):
             fields = {key: self.encode(one, extended(path, key), owned=True) for key, one in vars(value).items()}
             return {OBJECT: "attributes", "class": _class_name(value), "fields": fields}
         module, is_file = type(value).__module__, isinstance(value, io.IOBase)
         is_log = is_file and (value.closed or value.writable())
-        if owned and module != "multiprocessing.connection":  # A pipe leads to the state of another process.
-            if is_log or (module.startswith(_WITHOUT_STATE) and "pathlib" not in module):
+        # A pipe leads to the state of another process.
+        mutable = module == "multiprocessing.connection" or isinstance(value, Iterator | Mapping | set)
+        if owned or self._partial:
+            if is_log or (module.startswith(_WITHOUT_STATE) and "pathlib" not in module and not mutable):
                 return {OBJECT: "unchanged"}
             replaced = self._known is not None and self._known.get(path) is not value
-            storable = replaced and (hasattr(value, "__array__") or isinstance(value, _SCALARS))
-            if is_file or not (isinstance(value, Iterator) or storable):
+            if is_file or not (mutable or ((replaced or not owned) and _is_plain(value))):
                 return self._constant(value, path)
-        if hasattr(value, "__array__") or isinstance(value, _SCALARS):
+        if _is_plain(value):
             return value
-        raise InvalidArgument(
-            f"{path!r} of {self._name} is a {type(value).__name__}, which cannot be stored",
-            "keep it elsewhere, or give the object state_dict() and load_state_dict()",
-        )
+        self.lost.append(cause := f"{path!r} of {self._name} is a {type(value).__name__}")
+        if self._partial:
+            return {OBJECT: "unchanged", "lost": self._name}
+        raise InvalidArgument(f"{cause}, which cannot be stored", f"use {plain_data.SUPPORTED}")
 
     def _sequence(self, value: Any, path: str, owned: bool) -> Any:
         if hasattr(value, "_fields"):
@@ -183,6 +187,13 @@ class Encoder:
         if packs and (owned or (isinstance(items[0], dict) and OBJECT in items[0])):
             return {OBJECT: "packed", "data": plain_data.dumps(items, self._name, sys.maxsize, devices=True)}
         return tuple(items) if isinstance(value, tuple) else items
+
+
+def _is_plain(value: Any) -> bool:
+    try:
+        return type(value) in (int, str) or bool(plain_data.dumps(value, "", sys.maxsize))
+    except InvalidArgument:
+        return False
 
 
 def _class_name(value: Any) -> str:
@@ -206,7 +217,7 @@ def restore(current: Any, stored: Any, kept: Collection[str], path: str = "") ->
         return _restore_object(current, stored, kept, path)
     in_place = not path or path in kept
     if isinstance(stored, Mapping):
-        return _restore_mapping(current, stored, kept, path) if isinstance(current, dict) else _new(stored, path)
+        return _restore_mapping(current if isinstance(current, dict) else type(stored)(), stored, kept, path)
     if isinstance(stored, _SEQUENCES):
         before = list(current) if isinstance(current, _SEQUENCES) else []
         pairs = enumerate(zip(stored, before + [None] * len(stored), strict=False))
@@ -223,15 +234,12 @@ def restore(current: Any, stored: Any, kept: Collection[str], path: str = "") ->
     return _overwritten(current, stored) if in_place else stored
 
 
-def _new(stored: Mapping[Any, Any], path: str) -> Any:
-    return _restore_mapping(type(stored)(), stored, (), path)
-
-
 def _restore_mapping(current: Any, stored: Mapping[Any, Any], kept: Collection[str], path: str) -> Any:
     target: MutableMapping[Any, Any] = current if not path or path in kept else copy.copy(current)
     # A defaultdict creates the missing containers, which may be defaultdicts too.
     old = target.__getitem__ if getattr(target, "default_factory", None) else target.get
     items = {key: restore(old(key), one, kept, extended(path, key)) for key, one in stored.items()}
+    items = {key: one for key, one in items.items() if key in target or one is not None or stored[key] is None}
     target.clear()
     for key, one in items.items():
         target[key] = one
@@ -262,8 +270,9 @@ def _restore_object(current: Any, stored: Mapping[str, Any], kept: Collection[st
         return restore(current, plain_data.loads(stored["data"], existing), {path} & set(kept), path)
     if kind == "state":
         if (own := accessors(current := _generator(stored["state"]) if current is None else current)) is None:
-            raise FailedPrecondition(f"{path!r} does not exist yet, so it cannot be restored", "create it at the start")
-        own[1](stored["state"])
+            log.warning("%r does not exist yet, so it is not restored; create it before the run", path)
+        else:
+            own[1](stored["state"])
         return current
     found, same = _class(stored["class"]), _class_name(current) == stored["class"]
     if kind == "tuple":

@@ -114,7 +114,7 @@ class LostVariables:
                 lost |= {name} if before[name][1] != mark or _reads_other_loader(used[name], stored) else set()
         for name in self._marks[key].keys() - self._reported if self._tensors else ():
             samples = self._samples.setdefault(key, torch.utils.weak.WeakIdKeyDictionary())
-            if self._is_updated(used[name], samples, passed) and not _is_refilled(name, frame, loops):
+            if self._is_updated(used[name], samples, passed) and not _is_refilled(name, frame, loops, within):
                 lost.add(name)
         if lost := lost - self._reported:
             self._reported |= lost
@@ -150,12 +150,16 @@ def _memory(tensor: Any) -> int:
     return part.untyped_storage().data_ptr() if is_readable(part := local_part(tensor)) else 0
 
 
-def _is_refilled(name: str, frame: FrameType, loops: list[Loop]) -> bool:
+def _is_refilled(name: str, frame: FrameType, loops: list[Loop], in_helpers: list[Access]) -> bool:
     """Return whether an iteration first overwrites a tensor, like a static input, or a rollout in an inner loop."""
     code = [one for one in instructions(frame.f_code) if loops[-1].start <= one.offset < loops[-1].end]
     uses = [at for at, one in enumerate(code) if any(found[0] == name for found in _parsed([one], _ACCESS))]
     if not uses or sum(code[at].positions[0] == code[uses[0]].positions[0] for at in uses) > 1:  # type: ignore[index]
         return False
+    if code[uses[0] + 1].argval == "load_state_dict":  # Most iterations skip the update of a target network.
+        jumps = (one.argval for one in code[: uses[0]] if "JUMP" in one.opname)
+        skipped = any(code[uses[0]].offset < to <= code[uses[-1]].offset for to in jumps)
+        return len(uses) > 1 and not skipped and all(one[0] != name for one in in_helpers)
     in_rows = _use(code[uses[0] + 1 : uses[0] + 4]) == "STORE_SUBSCR"
     nested = len(loops_around(frame.f_code, code[uses[0]].offset)) > len(loops)
     return code[uses[0] + 1].argval in _OVERWRITES or (in_rows and nested)

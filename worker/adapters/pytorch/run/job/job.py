@@ -177,13 +177,13 @@ class Job:
         if last and step == self._reached:  # The job has stopped within a step, which must not be recorded.
             self._witness.stop()
         self._witness.step_ended()
+        for one in self.state.modules.values() if step > self._reached else ():
+            one.attributes.step_ended()
         self._reached = step
         self._local.step_ended()
         if self._checks:  # The first version may be hours away.
             self._checks = False
             self._copier.check()
-            for one in self.state.objects.values():
-                one.strict = False
         if self._probe is not None and not self.ballots.largest(not ready):
             self._probe.record(step, position.get("epoch") or 0, self._targets, {})
             if self._probe.kills_in(step):  # A restart from step 0 would reveal nothing, so store this step first.

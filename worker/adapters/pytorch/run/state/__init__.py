@@ -1,7 +1,7 @@
 """What a version contains, and how a job gets and sets it.
 
 - `state`: Holds the script's objects, and restores them in the right order.
-- `modules`, `frozen`, `optimizers`, `gradients`, `buckets`: Get and set the state of modules and optimizers.
+- `modules`, `attributes`, `frozen`, `optimizers`, `gradients`, `buckets`: Get and set modules and optimizers.
 - `capture`, `restore`: Copy a rank's share of the state, and read it back.
 - `repetition`: Repeats and undoes the beginning of a resumed epoch.
 - `changes`: Finds, rejects or applies changes to the script's set-up.

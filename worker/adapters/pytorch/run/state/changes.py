@@ -6,6 +6,7 @@ Restoring would undo such a change. It is therefore rejected, or applied on top 
 from __future__ import annotations
 
 import copy
+import logging
 import re
 import time
 import warnings
@@ -19,6 +20,8 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from paramserver.worker.adapters.pytorch.resume.nested import leaves, mapped
 from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State, Stateful
+
+log = logging.getLogger("paramserver")
 
 trained: weakref.WeakSet[Any] = weakref.WeakSet()
 """The optimizers whose rates are no longer those of a set-up, for example in a notebook that creates a second run."""
@@ -41,14 +44,19 @@ class Change:
         numbers = all(isinstance(one, int | float) for one in (self.before, self.now))
         return isinstance(self.key, str) and bool(numbers and _LENGTH.search(self.key) and self.now > self.before)
 
+    def report_undone(self, stored: Any, *, acceptable: bool = False) -> None:
+        if self.now != self.before and repr(self.now) != repr(stored):
+            remedy = "pass accept_changes=True" if acceptable else "assign it after Run()"
+            log.warning("%s; the stored value is restored, unless you %s", self, remedy)
+
     def __str__(self) -> str:
-        if isinstance(self.key, tuple):
-            key = self.key[1]
-            return (
-                f"group {self.key[0]} of {self.name} was created with {key}={self.before}, but now has {key}={self.now}"
-            )
-        key = re.sub(r"(^fields|\['fields'\])\['(\w+)'\]", r".\2", self.key).lstrip(".")
-        return f"{self.name} was created with {key}={self.before!r:.200}, but now has {key}={self.now!r:.200}"
+        name, key = (
+            (f"group {self.key[0]} of {self.name}", self.key[1])
+            if isinstance(self.key, tuple)
+            else (self.name, self.key)
+        )
+        key = re.sub(r"(^fields|\['fields'\])\['(\w+)'\]", r".\2", key).lstrip(".")
+        return f"{name} was created with {key}={self.before!r:.200}, but now has {key}={self.now!r:.200}"
 
 
 def is_scheduler(target: Any) -> bool:
@@ -68,11 +76,10 @@ def group_settings(optimizer: Any) -> dict[Any, Any]:
     for at, group in enumerate(optimizer.param_groups):
         for key, value in group.items():
             value = float(value) if torch.is_tensor(value) and value.numel() == 1 else value
-            plain = type(value) in (bool, int, float) or (
-                type(value) is tuple and all(type(one) is float for one in value)
-            )
+            numbers = type(value) in (tuple, list) and value and all(type(one) in (int, float) for one in value)
+            plain = numbers or value is None or type(value) in (bool, int, float, str)
             if plain and not (used and (key in _SCHEDULED or "lr" in key)):
-                found[at, key] = value
+                found[at, key] = tuple(value) if numbers else value
     return found
 
 
@@ -82,6 +89,7 @@ def scheduler_settings(scheduler: ObjectState) -> dict[Any, Any]:
         return {}
     found = {path: one for path, one in leaves(state).items() if type(one) in (bool, int, float, str)}
     found = {path: one for path, one in found.items() if "milestones" not in path and "_last_lr" not in path}
+    found["type"] = type(getattr(scheduler.target, "scheduler", scheduler.target)).__name__
     return found | {path: repr(sorted(one)) for path, one in _milestones(state, "").items()}
 
 
@@ -139,9 +147,8 @@ class Setup(Stateful):
         found = (Change(name, key, stored[name][key], one) for name, key, one in pairs if key in stored.get(name, ()))
         return [one for one in found if one.before != one.now and one.now == one.now and not _is_shuffled(one)]
 
-    def keep(self, changes: Iterable[Change]) -> None:
-        for one in changes:
-            self._settings[one.name][one.key] = one.before
+    def keep(self, change: Change) -> None:
+        self._settings[change.name][change.key] = change.before
 
 
 def _is_shuffled(change: Change) -> bool:
@@ -157,9 +164,13 @@ def with_changes(state: State, changes: Iterable[Change]) -> State:
     return State(changed, state.facts)
 
 
-def fast_forward(schedulers: Iterable[tuple[Any, State]]) -> list[Any]:
+def fast_forward(schedulers: Mapping[str, Any], stored: Mapping[str, State]) -> list[str]:
     """Step the script's new schedulers as often as their stored states show. Return those that support this."""
-    inner = ((one, getattr(one, "scheduler", one), _steps(state.values)) for one, state in schedulers)
+    inner = (
+        (at, getattr(one, "scheduler", one), _steps(stored[at].values))
+        for at, one in schedulers.items()
+        if at in stored
+    )
     usable = [one for one in inner if isinstance(one[1], LRScheduler) and not isinstance(one[1], ReduceLROnPlateau)]
     with warnings.catch_warnings(action="ignore"):  # The optimizer has not stepped yet.
         for step in range(max((count for *_, count in usable), default=0)):
@@ -169,14 +180,14 @@ def fast_forward(schedulers: Iterable[tuple[Any, State]]) -> list[Any]:
     return [one for one, *_ in usable]
 
 
-def set_groups(state: State, changes: Iterable[Change], rates: list[Any] | None) -> None:
-    """Apply changes to the stored groups of an optimizer. `rates` has the new schedule's rates, if there is one."""
-    groups = state.values.get("param_groups", ())
+def set_groups(groups: Any, changes: Iterable[Change], scheduled: Iterable[Any] = ()) -> None:
+    """Apply changes to the stored groups of an optimizer. `scheduled` has the script's groups, if their rates apply."""
     for one in (one for one in changes if one.key[0] < len(groups)):
         group, key = groups[one.key[0]], one.key[1]
         # Keep the decay that the script or a plateau scheduler has applied since the start.
         decayed = key == "lr" and one.before and group.get(key) != one.before
         value = group[key] * one.now / one.before if decayed else one.now
         group[key] = group[key].fill_(value) if torch.is_tensor(group.get(key)) else value
-    for group, rate in zip(groups, rates or (), strict=False):
-        group["lr"] = rate
+    for group, own in zip(groups, scheduled, strict=False):
+        keys = ("lr", "initial_lr", "max_lr", "min_lr", "swa_lr", "max_momentum", "base_momentum")
+        group.update({key: own[key] for key in own.keys() & {*keys, *_SCHEDULED * ("max_momentum" in group | own)}})

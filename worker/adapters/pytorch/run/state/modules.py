@@ -2,32 +2,23 @@
 
 from __future__ import annotations
 
-import functools
-import logging
 from collections import OrderedDict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.process_group import assembled, is_sharded, reshard, wrappers_around
 from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
 from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
-from paramserver.worker.adapters.pytorch.resume.values import existing, restore
-from paramserver.worker.adapters.pytorch.resume.variables import attribute_mark, is_installed
+from paramserver.worker.adapters.pytorch.run.state.attributes import Attributes
 from paramserver.worker.adapters.pytorch.run.state.capture import blob_keys, check_layout
 from paramserver.worker.adapters.pytorch.run.state.frozen import worth_storing
-from paramserver.worker.api import plain_data
 from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.publish.runs.manifest import StoredTensor
 
-log = logging.getLogger("paramserver")
-
-_standard = functools.cache(lambda: frozenset(vars(torch.nn.Module())))
-_ATTRIBUTE_BYTES, _ACTIVATION_BYTES = 16 << 20, 1 << 20
 _UNSUPPORTED = {
     "FullyShardedDataParallel": "use FSDP2's fully_shard",
     "DeepSpeedEngine": "use DDP or FSDP2",
@@ -58,7 +49,7 @@ class ModuleState(Stateful):
         All ranks must call this together, because it gathers sharded frozen parameters one at a time.
         """
         self.module = self.target = module
-        state = self._state_dict()
+        state = self.state_dict()
         for name, tensor in tensors_in(state).items():
             check_layout(name, tensor)
         self.parameters = self._parameters(state)
@@ -71,12 +62,8 @@ class ModuleState(Stateful):
         self._portable = {name: self._portable_key(name, tensor) for name, tensor in large.items()}
         """Fingerprints that depend on neither the device nor the number of ranks."""
         self._ignored: set[int] | None = None
-        self._label, self._others = label, others
-        self._owners = {self._plain(name): one for name, one in module.named_modules() if not _is_wrapper(one)}
-        self._marks = {
-            path: {key: (id(one), attribute_mark(one, others)) for key, one in _attributes(layer).items()}
-            for path, layer in self._owners.items()
-        }
+        layers = {self._plain(name): one for name, one in module.named_modules() if not _is_wrapper(one)}
+        self.attributes = Attributes(label, layers, others)
 
     def _portable_key(self, name: str, tensor: torch.Tensor) -> str:
         if tensor.is_cpu and not is_sharded(tensor) and name in self._initial:
@@ -84,7 +71,7 @@ class ModuleState(Stateful):
         return blob_keys({name: (assembled(tensor) if is_sharded(tensor) else tensor).cpu()})[name]
 
     @torch.no_grad()
-    def _state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """PyTorch's `get_model_state_dict` is not used, because it fails on keys that are not attributes."""
         reshard(self.module)
         items = self.module.state_dict().items()
@@ -113,30 +100,11 @@ class ModuleState(Stateful):
     def _layers(self) -> list[torch.nn.Module]:
         return [one for one in self.module.modules() if not _is_wrapper(one)]
 
-    def _changed_attributes(self) -> Iterator[tuple[str, bytes]]:
-        """Serialize all changed attributes of a layer or none, because one may be the key of a cache in another."""
-        for path, marks in list(self._marks.items()):
-            values, kept, layer = {}, [], self._owners[path]
-            for key, one in _attributes(layer).items():
-                identity, mark = marks.get(key, (0, None))
-                activation = torch.is_tensor(one) and one.grad_fn is not None and one.nbytes > _ACTIVATION_BYTES
-                if not activation and attribute_mark(one, self._others) != mark:
-                    values[key], marks[key] = one, (identity, ...)  # It now counts as changed forever.
-                    kept += [key] * (id(one) == identity)
-            try:
-                record = values, kept, [key for key in values if key not in vars(layer)]
-                yield from [(path, plain_data.dumps(record, "", _ATTRIBUTE_BYTES, devices=True))] if values else ()
-            except InvalidArgument:
-                del self._marks[path]
-                names = ", ".join(".".join(filter(None, (self._label, path, key))) for key in values)
-                message = "a restart would reset %s; Run stores only plain attributes of up to 16 MiB per layer, so "
-                log.warning(message + "register a buffer, or pass the object itself", names)
-
     def agree(self, group: WorkerGroup) -> None:
         """Store a frozen parameter on all ranks once it has changed on any. An empty shard never changes."""
 
         def unchanged() -> tuple[set[str], set[str]]:
-            state = self._state_dict()
+            state = self.state_dict()
             now = blob_keys({name: state[name] for name in self._initial if name in state})
             return {name for name, key in now.items() if key == self._initial[name]}, self._small
 
@@ -146,7 +114,7 @@ class ModuleState(Stateful):
             self._initial = {name: key for name, key in self._initial.items() if name in everywhere}
 
     def get(self) -> State:
-        state = self._state_dict()
+        state = self.state_dict()
         omitted = {name: self._portable[name] for name in self._initial if name not in self._small}
         versions = {self._plain(name): one for name, one in self._metadata().items() if one != {"version": 1}}
         facts = {
@@ -155,7 +123,7 @@ class ModuleState(Stateful):
             "metadata": versions,
             "frozen": [name for name, one in self.parameters.items() if not one.requires_grad],
             "training": [one.training for one in self._layers()],
-            "attributes": dict(self._changed_attributes()),
+            **self.attributes.get(),
         }
         return State({name: value for name, value in state.items() if name not in omitted}, facts)
 
@@ -172,10 +140,10 @@ class ModuleState(Stateful):
         return any(hasattr(one, "_ddp_params_and_buffers_to_ignore") for one in self.module.modules())
 
     def templates(self, stored: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
-        return tensors_in(self._state_dict())
+        return tensors_in(self.state_dict())
 
     def difference(self, stored: Mapping[str, Any]) -> str | None:
-        state, omitted = self._state_dict(), stored["facts"]["omitted"]
+        state, omitted = self.state_dict(), stored["facts"]["omitted"]
         for name in sorted(state.keys() ^ {*stored["state"], *omitted}):
             return f"only the {'script' if name in state else 'stored run'} has the tensor {name!r}"
         for name, parameter in self.parameters.items():
@@ -215,13 +183,7 @@ class ModuleState(Stateful):
             self._load(state)
         if small := self._small.intersection(state.facts.get("unchanged", ()), self._initial):
             self._initial |= blob_keys({name: self.parameters[name].detach() for name in small})
-        for path in state.facts.get("attributes", {}).keys() & self._marks.keys():
-            layer, marks = self._owners[path], self._marks[path]
-            values, kept, buffers = plain_data.loads(state.facts["attributes"][path], existing)
-            for key, one in values.items():
-                value = restore(getattr(layer, key, None), one, kept, key)
-                layer.register_buffer(key, value, False) if key in buffers else vars(layer).update({key: value})
-                marks[key] = id(value) * (key in kept), ...
+        self.attributes.load(state.facts)
         # The script may have changed these flags in an iteration that it does not repeat.
         frozen = set(state.facts["frozen"])
         for name, parameter in self.parameters.items():
@@ -229,14 +191,6 @@ class ModuleState(Stateful):
         if len(layers := self._layers()) == len(state.facts["training"]):
             for layer, training in zip(layers, state.facts["training"], strict=True):
                 layer.training = training
-
-
-def _attributes(layer: torch.nn.Module) -> dict[str, Any]:
-    """Return what the state dict lacks. A private attribute counts only if the script's own classes use it."""
-    functions = (one for kind in type(layer).__mro__ if not is_installed(kind) for one in vars(kind).values())
-    named = {name for one in functions if hasattr(one, "__code__") for name in one.__code__.co_names}
-    found = {key: one for key, one in vars(layer).items() if key not in _standard() and (key[0] != "_" or key in named)}
-    return found | internals.non_persistent_buffers(layer)
 
 
 def _is_wrapper(module: torch.nn.Module) -> bool:

@@ -15,6 +15,7 @@ from paramserver.worker.adapters.pytorch.run.state.gradients import Gradients
 GRADIENTS, CHANGE = "the gradients of", "the change of the weights of"
 TOLERANCE, THREADS_TOLERANCE = 0.03, 1e-4
 """The relative error that counts as rounding on a GPU or another processor, and on several threads of the same CPU."""
+_MAGNIFIED_TOLERANCE = 0.3  # An optimizer such as Muon magnifies the rounding errors of its gradients.
 _TENSORS, _MATRICES, _SUMS = 64, 6, 16
 
 
@@ -65,11 +66,11 @@ class Result:
         return {"digest": digest([one.numpy().data for one in values.values() if one.any()]).hex(), "sums": sums}
 
 
-def agree(before: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
+def agree(before: Mapping[str, Any], now: Mapping[str, Any], *, magnified: bool = False) -> bool:
     """Compare two entries of a summary. Only one thread of the same kind of CPU always rounds in the same way."""
     same_cpu = before["cpu"] is not None and before["cpu"] == now["cpu"]
     if before["digest"] == now["digest"] or (same_cpu and now["cpu"][1] == 1):
         return bool(before["digest"] == now["digest"])
-    tolerance = THREADS_TOLERANCE if same_cpu else TOLERANCE
+    tolerance = _MAGNIFIED_TOLERANCE if magnified else THREADS_TOLERANCE if same_cpu else TOLERANCE
     pairs = ((one, now["sums"][name]) for name, one in before["sums"].items() if name in now["sums"])
     return all(math.dist(one[1:], other[1:]) <= one[0] + tolerance * math.hypot(*one[1:]) for one, other in pairs)

@@ -90,6 +90,7 @@ class RunState:
         """Whether the next batch is known to differ from that of the stored job."""
         self._changes: list[Change] = []
         self._loaded: dict[str, State] = {}
+        self._unscheduled = False  # Whether the stored run had a scheduler that the script lacks.
         self._flags: dict[str, Any] = {}
         self._held: dict[str, State] = {}
 
@@ -145,7 +146,9 @@ class RunState:
         plans: dict[str, dict[str, TensorPlan]] = {}
         ranks, notes = len(stored.manifest.objects), list[str]()
         resized = ranks != group.size
-        self._changes = self._find_changes(stored.objects)
+        self._changes = [one for one in self._find_changes(stored.objects) if one.name in stored.objects]
+        setup = stored.objects.get(SETUP, {}).get("facts", {})
+        self._unscheduled = any("last_epoch" in setup[name] for name in setup.keys() - self.objects.keys())
 
         def changed(cause: object, *, allowed: bool = False) -> None:
             if not (accept or allowed):
@@ -177,21 +180,27 @@ class RunState:
             for change in self._changes:
                 if self._is_setting(change):  # A script may scale its rate by the number of ranks.
                     changed(change, allowed=resized or (change.name in self._plain and change.extends))
-                elif accept and _is_constant(change, stored.objects):
+                    continue
+                last = changes.other_settings(stored.objects[change.name]["state"]).get(change.key, ...)
+                if accept and last == change.before:  # The run has never changed this value, so it is no counter.
                     notes.append(str(change))
                 else:
                     self._changes = [one for one in self._changes if one is not change]
-                    self._setup.keep([change])
-                    if group.leads and _is_constant(change, stored.objects):
-                        log.warning("%s; the stored value is restored, unless you pass accept_changes=True", change)
+                    self._setup.keep(change)
+                    if group.leads:
+                        change.report_undone(last, acceptable=last == change.before)
 
         group.collect(plan)
-        self.changed = bool(notes)
+        self.changed = bool(notes) or self._unscheduled
         if notes and group.leads:
             log.warning("run %r continues with changes: %s", run, "; ".join(notes[:5]) + "; ..." * (len(notes) > 5))
         if resized and group.leads:
             log.warning("run %r had %d ranks, and now has %d", run, ranks, group.size)
         self._loaded = stored.read(plans, group, relay)
+        for name in self._plain.keys() & self._loaded.keys() & setup.keys():  # Keep the script's new entries.
+            if self._plain[name].is_counters and isinstance(own := self._plain[name].get().values, dict):
+                for key in (key for key in changes.other_settings(own) if key in own and key not in setup[name]):
+                    self._loaded[name].values.setdefault(key, own[key])
         for name in self.loaders.keys() & self._loaded.keys():
             if resized or resizing.change(self.loaders[name], self._loaded[name].facts):
                 self._loaded[name] = resizing.resized(self.loaders[name], self._loaded[name], ranks, group.index)
@@ -229,27 +238,24 @@ class RunState:
             if name in self._loaded and name not in self.loaders and name not in (GRADIENTS, RANDOM):
                 one.set(self._loaded.pop(name))
         for change in (own for own in self._changes if own.name in self._plain and isinstance(own.key, tuple)):
-            groups = self._inner(change.name, torch.optim.Optimizer)[0].param_groups
-            changes.set_groups(State({"param_groups": groups}), [change], None)
+            changes.set_groups(self._inner(change.name, torch.optim.Optimizer)[0].param_groups, [change])
         changes.trained.update(self.gradients.optimizers)
 
     def _apply_changes(self) -> None:
         own = {name: [one for one in self._changes if one.name == name] for name in self._loaded}
-        schedulers = [name for name in self._plain if name in own and changes.is_scheduler(self.targets[name])]
+        schedulers = {name: self.targets[name] for name in self._plain if changes.is_scheduler(self.targets[name])}
         for name, optimizer in self.optimizers.items():
-            attached = [one for one in schedulers if _drives(self.targets[one], optimizer.optimizer)]
-            rates = None
-            if name not in own or any("lr" in one.key[1] for one in own[name]) or any(own[one] for one in attached):
-                done = changes.fast_forward((self.targets[one], self._loaded[one]) for one in attached)
-                rates = [group["lr"] for group in optimizer.optimizer.param_groups] if done else None
-                for one in (one for one in attached if any(self.targets[one] is target for target in done)):
-                    del self._loaded[one]
+            attached = {key: one for key, one in schedulers.items() if _drives(one, optimizer.optimizer)}
+            new = bool(attached.keys() - own.keys()) if attached else self._unscheduled
+            new |= any(one.key == "type" and one.name in attached for one in self._changes)
+            if new or name not in own or any("lr" in one.key[1] for one in own[name]) or any(map(own.get, attached)):
+                for key in changes.fast_forward(attached, self._loaded):
+                    new, _ = True, self._loaded.pop(key)
             if name in own:
-                changes.set_groups(self._loaded[name], own[name], rates)
-        for name in self._plain.keys() & self._loaded.keys():
-            self._loaded[name] = (
-                changes.with_changes(self._loaded[name], own[name]) if own[name] else self._loaded[name]
-            )
+                groups = self._loaded[name].values.get("param_groups", ())
+                changes.set_groups(groups, own[name], optimizer.optimizer.param_groups if new else ())
+        for name in filter(own.get, self._plain.keys() & self._loaded.keys()):
+            self._loaded[name] = changes.with_changes(self._loaded[name], own[name])
         for name in self.modules.keys() & own.keys():
             flags = {one.key.removesuffix(".requires_grad"): one.now for one in own[name]}
             facts = self._loaded[name].facts
@@ -315,9 +321,3 @@ def _has_own_state(target: Any) -> bool:
 def _drives(scheduler: Any, optimizer: Any) -> bool:
     own = getattr(getattr(scheduler, "scheduler", scheduler), "optimizer", None)
     return own is optimizer or getattr(own, "optimizer", None) is optimizer
-
-
-def _is_constant(change: Change, stored: Mapping[str, Any]) -> bool:
-    """Return whether the stored run has never changed this value, so that it is a setting and not a counter."""
-    now = changes.other_settings(stored[change.name]["state"]) if change.name in stored else {}
-    return change.key in now and now[change.key] == change.before

@@ -97,4 +97,6 @@ def _differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]
         pairs = zip(before[key], now[key], strict=False)  # The job may have moved between the CPU and a GPU.
         if type(now[key]) is str or any(type(one) is type(other) is str and one != other for one, other in pairs):
             found.append(f"{key} ({now[key]} instead of {before[key]})" if key.startswith(_RATE) else key)
-    return found or [key for key in keys if key.startswith((GRADIENTS, CHANGE)) and not agree(before[key], now[key])]
+    rounded = any(before[key]["digest"] != now[key]["digest"] for key in keys if key.startswith(GRADIENTS))
+    results = ((key, rounded and key.startswith(CHANGE)) for key in keys if key.startswith((GRADIENTS, CHANGE)))
+    return found or [key for key, magnified in results if not agree(before[key], now[key], magnified=magnified)]
