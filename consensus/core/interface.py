@@ -482,6 +482,15 @@ class Core(Protocol):
         the core decides from the elapsed time.
         """
 
+    def steady(self) -> bool:
+        """Return whether one `tick` per heartbeat interval is enough until the next input."""
+
+    def contact(self, peer: ReplicaId, term: int) -> bool:
+        """Report that the leader still leads that term, or that a follower still follows this replica in it.
+
+        Returns whether this replica agrees. Contact only restarts timers, so it confirms no read and no entry.
+        """
+
     def calm(self) -> bool:
         """Return True only if the latest `tick` has added nothing to `ready`."""
 

@@ -26,7 +26,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from paramserver.consensus.core.interface import (
@@ -79,6 +79,7 @@ from paramserver.consensus.runtime.status import GroupStatus
 from paramserver.consensus.storage.interface import GroupAppend, RecoveredGroup
 from paramserver.consensus.transport.interface import (
     Envelope,
+    Leadership,
     NodeHeartbeat,
     NodeHeartbeatAnswer,
     Report,
@@ -114,7 +115,7 @@ class GroupHandle:
         self._locations = ReplicaLocations(nodes, configuration)
         self.problem = problem
         """The reason why this replica cannot run, or an empty string."""
-        part = ReplicaEventScope(services.event_scope(), mark=mark, stopped=lambda: self._stopped)
+        part = ReplicaEventScope(services.event_scope(), mark=self._touch, stopped=lambda: self._stopped)
         self._services = replace(services, event_scope=lambda: part)
         self._members = Members(configuration, self._locations, on_configuration)
         self._listener = listener
@@ -162,6 +163,9 @@ class GroupHandle:
         """
         self._observed_state: tuple[object, ...] = ()
         """The value of `Core.observable_state` when changes were last reported to the owner."""
+        self.steady = False
+        """Whether this replica is ticked only when heartbeats are due, and before it handles an event."""
+        self._ticked_ms = services.clock.now_ms()
         self._heard = False
         """Whether a message has arrived since the node last detected a pause of its process."""
 
@@ -380,6 +384,7 @@ class GroupHandle:
 
     def _run(self, core: Core, snapshot: SnapshotMeta | None) -> SnapshotManager:
         self._core = core
+        self._ticked_ms = self._services.clock.now_ms()
         snapshots = self._snapshots = SnapshotManager(
             self._services,
             group=self.group,
@@ -423,6 +428,7 @@ class GroupHandle:
             self._services.dropped["replica_not_on_node"] += 1
             return
         self._heard = True
+        self._touch()
         if isinstance(message, SnapshotChunk):
             snapshots.handle_chunk(message)
         elif isinstance(message, SnapshotAnswer):
@@ -443,7 +449,21 @@ class GroupHandle:
             core.step(message)
             if envelope.note and isinstance(message, AppendResponse | HeartbeatResponse):
                 self._notes.handle_note(core, message, envelope.note)
-        self._mark()
+
+    def leaderships(self) -> Iterator[tuple[NodeId, Leadership]]:
+        """Yield what this replica claims in the heartbeats to other nodes, if it leads an awake group."""
+        if self._leads_term and self.asleep is None:
+            for replica, node in self.elsewhere.items():
+                yield node, (self.group, self.replica, replica, self._leads_term)
+
+    def contact(self, node: NodeId, peer: ReplicaId, term: int) -> bool:
+        """See `Core.contact`."""
+        if self._core is None or self.node_of(peer) != node or not self._core.contact(peer, term):
+            return False
+        self._heard = True
+        if self.steady and not self._leads_term:
+            self._ticked_ms = self._services.clock.now_ms()  # The time before this contact was no silence.
+        return True
 
     def _has_no_room(self, request: AppendRequest) -> bool:
         writer = self._services.writer
@@ -452,22 +472,39 @@ class GroupHandle:
         return not (writer.space.takes_urgent and are_small(request.entries, self._services.options))
 
     def connection(self, node: NodeId, *, closed: bool) -> None:
+        self._touch()
         for replica in self._locations.replicas_on(node):
             if self._core is not None and replica != self.replica:
                 self._core.connection(replica, closed=closed)
                 if self._snapshots is not None:
                     self._snapshots.sender.connection(replica, closed=closed)
-        self._mark()
 
-    def tick(self, elapsed_ms: int, now_ms: int, *, beat: bool) -> None:
+    def _touch(self) -> None:
+        """Prepare for an event. The time before the event must not count for the timers that the event starts."""
+        self._mark()
+        if (self.steady or not self.needs_ticks) and self._core is not None:
+            options, now_ms = self._services.options, self._services.clock.now_ms()
+            if (elapsed_ms := now_ms - self._ticked_ms) >= options.tick_ms:
+                self._ticked_ms = now_ms
+                self._core.tick(min(elapsed_ms, options.raft.heartbeat_ms), beat=False)
+
+    def _is_steady(self, core: Core, snapshots: SnapshotManager) -> bool:
+        waiting = self._admin_requests.transfers or self.admission.paced or self.admission.delayed
+        return not waiting and not snapshots.active and core.steady()
+
+    def tick(self, now_ms: int, *, paused_ms: int, beat: bool) -> None:
+        """Advance the timers. `paused_ms` is a pause of the process, which counts if no message has arrived since."""
+        elapsed_ms, self._ticked_ms = now_ms - self._ticked_ms + (0 if self._heard else paused_ms), now_ms
         if self._core is None or self._snapshots is None:
             return
+        elapsed_ms = min(elapsed_ms, self._services.options.raft.election_timeout_ms)
         self._core.tick(elapsed_ms, beat=beat)
         self._admin_requests.tick(elapsed_ms)
         self._snapshots.tick(now_ms)
+        self.steady = self._is_steady(self._core, self._snapshots)
         # Most ticks only count time. Looking for work after each would cost more than the tick itself.
-        busy = beat or self.asleep is not None or self._admin_requests.transfers or not self._core.calm()
-        if busy or self._core.observable_state() != self._observed_state:
+        busy = (beat and not self.steady) or self.asleep is not None or self._admin_requests.transfers
+        if busy or not self._core.calm() or self._core.observable_state() != self._observed_state:
             self._mark()
 
     def storage(self, *, stalled: bool) -> None:
@@ -490,16 +527,13 @@ class GroupHandle:
     def wake(self) -> None:
         """Wake the group if it is quiescent."""
         if self._core is not None:
+            self._touch()
             self._core.wake()
-            self._mark()
 
     def note_stall(self) -> None:
         """Record that the process was paused, and start tracking whether a message arrives after the pause."""
-        self._heard = False
-
-    @property
-    def heard_since_stall(self) -> bool:
-        return self._heard
+        self._heard = self.steady = False
+        self._ticked_ms = self._services.clock.now_ms()
 
     # --- performing the core's work ---------------------------------------------------------------------------------
 
@@ -512,6 +546,7 @@ class GroupHandle:
         while (ready := core.ready()) is not None:
             self._execute(core, snapshots, ready)
             self._observe(core)
+        self.steady = self.steady and self._is_steady(core, snapshots)
 
     def _observe(self, core: Core) -> None:
         """Notify the owner of changes in leadership, membership and readiness, and complete finished admin requests."""
@@ -615,9 +650,9 @@ class GroupHandle:
     def _tell_fit(self) -> None:
         """Tell the core whether this replica is unfit to lead because of a stalled disk or an incorrect state."""
         if self._core is not None:
+            self._touch()
             self._core.storage(stalled=self._disk_stalled)
             self._core.distrust(distrusted=bool(self.distrusted))
-            self._mark()
 
     def _apply(self, entries: tuple[Entry, ...] = ()) -> None:
         """Apply the entries in one job on the apply thread.

@@ -4,8 +4,9 @@ An idle group becomes *quiescent*, or *asleep*. It then gets no ticks and sends 
 monitors the other nodes on its behalf.
 
 The combined message is called a node heartbeat. It covers all groups that the sender leads and that have a replica on
-the receiver. It contains the ordinary heartbeat of each awake group, and a single hash for all sleeping groups. The
-hash is computed from one `AsleepRow` per group, which holds the group's leader, term and commit index.
+the receiver. It lists the leader and term of each awake group, and the response confirms those that the receiver
+follows. A confirmed group adds an ordinary heartbeat only if it has news. The sleeping groups share a single hash,
+which is computed from one `AsleepRow` per group with the group's leader, term and commit index.
 
 For example, node 1 leads 1,000 sleeping groups that have followers on node 2:
 
@@ -18,7 +19,8 @@ Invariants:
 * A group is *shared* if both nodes have a replica of it. Each node heartbeat accounts for every shared group that the
   sender leads and that is asleep on the sender. The receiver can therefore wake any group that the heartbeat omits.
 * A sleeping group wakes if the two nodes disagree about it, or if the other node is silent for too long.
-* A node heartbeat alone never counts as contact between the replicas of a group.
+* A node heartbeat counts as contact only in the groups that it lists, and only if leader and term match (bug:
+  live_node_hides_lost_leader).
 * Silence is measured in ticks. Suppose that this process was paused. The length of the pause is added to another node's
   silence only if nothing has arrived from that node since the pause.
 """
@@ -36,6 +38,7 @@ from paramserver.consensus.transport.interface import (
     ROWS_MAX,
     AsleepRow,
     Envelope,
+    Leadership,
     NodeHeartbeat,
     NodeHeartbeatAnswer,
 )
@@ -101,6 +104,7 @@ class _Answer:
     """The pending response to a heartbeat that has just arrived."""
 
     differs: bool = False
+    confirmed: Sequence[Leadership] = ()
     differing: list[GroupId] = field(default_factory=list)
 
 
@@ -157,6 +161,7 @@ class Heartbeats:
         self._elapsed_ms = 0
         self._beating = False
         self._owing: set[NodeId] = set()
+        self._claimed: dict[NodeId, list[Leadership]] = {}
         self.woken = 0
         """The number of times a group was woken because another node was silent, disagreed about it, or restarted."""
 
@@ -205,6 +210,10 @@ class Heartbeats:
             self._elapsed_ms %= self._beat_ms
         return self._beating
 
+    @property
+    def due_in_ms(self) -> int:
+        return self._beat_ms - self._elapsed_ms
+
     def _check_silence(self, pair: _Pair, elapsed_ms: int, owed_ms: int) -> None:
         """Wake the sleeping groups shared with a node that has been silent for too long."""
         for asleep, watch in ((pair.followed, pair.leader), (pair.led, pair.replicas)):
@@ -221,11 +230,18 @@ class Heartbeats:
 
     # --- sending ----------------------------------------------------------------------------------------------------
 
+    def claim(self, leaderships: Iterable[tuple[NodeId, Leadership]]) -> None:
+        """List these leaderships in the heartbeats that are due now."""
+        for node, leadership in leaderships:
+            if node:
+                self._claimed.setdefault(node, []).append(leadership)
+
     def due(self) -> Iterator[NodeId]:
         """Yield the nodes that need a heartbeat or a response now, even if no group has a message for them."""
         if self._beating:
+            yield from self._claimed
             for node, pair in self._pairs.items():
-                if pair.led.rows and pair.since_ms + self._beat_ms > self._asleep_beat_ms:
+                if pair.led.rows and pair.since_ms + self._beat_ms // 2 >= self._asleep_beat_ms:
                     yield node
         yield from self._owing
 
@@ -246,11 +262,12 @@ class Heartbeats:
         """Record that all messages caused by the current event have been sent."""
         self._beating = False
         self._owing.clear()
+        self._claimed.clear()
 
     def _beat(self, node: NodeId, envelopes: list[Envelope]) -> list[Envelope]:
         pair = self._pair(node)
         rows, rest = _split(envelopes, Heartbeat)
-        if not rows and not pair.led.rows:
+        if not rows and not pair.led.rows and node not in self._claimed:
             return envelopes
         groups = frozenset(row.group for row in rows)
         asleep, asleep_hash = pair.led.without(groups)
@@ -267,6 +284,7 @@ class Heartbeats:
             asleep_hash=asleep_hash,
             listed=bool(listed),
             asleep_rows=listed,
+            leaderships=tuple(self._claimed.get(node, ())[:ROWS_MAX]),
         )
         pair.list_next = False
         pair.since_ms = 0
@@ -279,6 +297,7 @@ class Heartbeats:
         answer = NodeHeartbeatAnswer(
             incarnation=self._incarnation,
             rows=tuple(rows),
+            confirmed=tuple(owed.confirmed),
             differs=owed.differs,
             differing=tuple(owed.differing[:ROWS_MAX]),
         )
@@ -286,11 +305,12 @@ class Heartbeats:
 
     # --- receiving --------------------------------------------------------------------------------------------------
 
-    def handle_heartbeat(self, node: NodeId, beat: NodeHeartbeat) -> None:
+    def handle_heartbeat(self, node: NodeId, beat: NodeHeartbeat, confirmed: Sequence[Leadership] = ()) -> None:
         """Handle a node heartbeat. The caller must first deliver the group heartbeats in `beat.rows`."""
         pair = self._pair_of_incarnation(node, beat.incarnation)
         pair.leader.hear()
         answer = pair.answer = pair.answer or _Answer()
+        answer.confirmed = confirmed
         self._owing.add(node)
         awake = frozenset(row.group for row in beat.rows)
         if pair.followed.without(awake) == (beat.asleep, beat.asleep_hash):

@@ -126,6 +126,10 @@ class NodeRuntime:
         self._stopped = False
         self._ticked_ms = clock.now_ms()
         self._owed_ms = 0
+        self.tick_soon: Callable[[], None] = lambda: None
+        """The host's callback that moves the next tick to within `tick_ms`, because an event has started a timer."""
+        self._steady = False
+        """Whether the last tick allowed the host to wait until heartbeats are due."""
         writing = Slots(1)
         self._services = Services(
             node=node,
@@ -482,16 +486,22 @@ class NodeRuntime:
     def _node_heartbeat_received(self, node: NodeId, message: NodeHeartbeat | NodeHeartbeatAnswer) -> None:
         """Handle a combined heartbeat, or its response, for all groups that two nodes share.
 
-        The message has one row for each awake group, and one hash for all sleeping (idle) groups. A row can put its
-        group to sleep, so the rows must be handled before the hash is compared.
+        A row can put its group to sleep, so the rows must be handled before the hash of the sleeping groups.
         """
         for row in message.rows:
             self._group_received(node, row)
         self._process_ready_groups()
         if isinstance(message, NodeHeartbeat):
-            self.heartbeats.handle_heartbeat(node, message)
+            confirmed = [one for one in message.leaderships if self._contact(node, *one)]
+            self.heartbeats.handle_heartbeat(node, message, confirmed)
         else:
+            for group, leader, replica, term in message.confirmed:
+                self._contact(node, group, replica, leader, term)
             self.heartbeats.handle_answer(node, message)
+
+    def _contact(self, node: NodeId, group: GroupId, peer: ReplicaId, replica: ReplicaId, term: int) -> bool:
+        handle = self._groups.get(group)
+        return handle is not None and handle.replica == replica and handle.contact(node, peer, term)
 
     def connection(self, node: NodeId, *, closed: bool) -> None:
         with self.event_scope() as running:
@@ -500,13 +510,19 @@ class NodeRuntime:
             for handle in self._groups.values():
                 handle.connection(node, closed=closed)
 
-    def tick(self) -> None:
-        """Advance the timers. Call this about every `tick_ms`."""
+    def tick(self) -> int:
+        """Advance the timers, and return the milliseconds until the next call is due, unless `tick_soon` is called."""
+        self._steady = False
         now_ms = self._clock.now_ms()
         elapsed_ms, self._ticked_ms = now_ms - self._ticked_ms, now_ms
         with self.event_scope() as running:
             if running:
                 self._pass(elapsed_ms, now_ms)
+        options = self._options
+        self._steady = not self._owed_ms and all(handle.steady for handle in self._awake.values())
+        if not self._steady:
+            return options.tick_ms
+        return max(options.tick_ms, min(self.heartbeats.due_in_ms, options.stall_ms // 3))
 
     def _pass(self, elapsed_ms: int, now_ms: int) -> None:
         timeout_ms = self._options.raft.election_timeout_ms
@@ -525,8 +541,11 @@ class NodeRuntime:
             return
         beat = self.heartbeats.tick(min(elapsed_ms, timeout_ms), owed_ms=owed_ms)
         for handle in list(self._awake.values()):
-            owed = 0 if handle.heard_since_stall else owed_ms
-            handle.tick(min(elapsed_ms + owed, timeout_ms), now_ms, beat=beat)
+            if beat or owed_ms or not handle.steady:
+                handle.tick(now_ms, paused_ms=owed_ms, beat=beat)
+        if beat:
+            self._process_ready_groups()  # A leader that has just stepped down must not claim its term.
+            self.heartbeats.claim(one for handle in self._awake.values() for one in handle.leaderships())
         self._preference.tick(now_ms)
         self.pacing.tick(min(elapsed_ms, timeout_ms), now_ms)
         self.budget.tick(now_ms)
@@ -582,6 +601,9 @@ class NodeRuntime:
             return
         if handle.needs_ticks:
             self._awake[group] = handle
+            if self._steady and not handle.steady:
+                self._steady = False
+                self.tick_soon()
         else:
             self._awake.pop(group, None)
         known, asleep = self._sleeping.get(group), handle.asleep

@@ -39,7 +39,7 @@ class RuntimeOptions:
     that it shares with other nodes.
     """
     tick_ms: int = 10
-    """The interval between calls to `NodeRuntime.tick`."""
+    """The interval between calls to `NodeRuntime.tick` while a timer is about to expire."""
     stall_ms: int = 150
     """A longer gap between two ticks counts as a pause of the process.
 

@@ -108,6 +108,7 @@ class SimulatedNode:
         self._random = stream(context.seed, f"node {node}")
         self._runtime: NodeRuntime | None = None
         self._life = 1
+        self._ticks = 0
         self._paused = False
         self._stalled = False
         self._backlog: list[tuple[str, Callable[[], None]]] = []
@@ -387,13 +388,17 @@ class SimulatedNode:
     def _profile(self) -> Profile:
         return self._context.network.profile_of(self.node)
 
-    def _tick_later(self, life: int) -> None:
-        def tick() -> None:
-            if self._runtime is not None and self._life == life:
-                self._tick_later(life)
-                self._runtime.tick()
+    def _tick_later(self, life: int, delay_ms: int = 0) -> None:
+        """Schedule a tick. The earliest of the scheduled ticks cancels the others."""
+        ticks = self._ticks
 
-        self.later(self._context.runtime_options.tick_ms * MS, "", tick)
+        def tick() -> None:
+            if self._runtime is not None and self._life == life and self._ticks == ticks:
+                self._ticks += 1
+                self._runtime.tick_soon = lambda: self._tick_later(life)
+                self._tick_later(life, self._runtime.tick())
+
+        self.later((delay_ms or self._context.runtime_options.tick_ms) * MS, "", tick)
 
     def kill(self, reason: str) -> None:
         """Kill the process. Peers may see their connections close. Unsynced writes survive in the page cache."""

@@ -42,9 +42,10 @@ def carried_bytes(message: TransportMessage) -> int:
     if isinstance(message, AppendRequest):
         return sum(ENTRY_HEADER_BYTES + size_of(entry.payload) for entry in message.entries)
     if isinstance(message, NodeHeartbeat):
-        return ROW_BYTES * (len(message.rows) + len(message.asleep_rows))
+        return ROW_BYTES * (len(message.rows) + len(message.asleep_rows) + len(message.leaderships))
     if isinstance(message, NodeHeartbeatAnswer):
-        return sum(ROW_BYTES + len(row.note) for row in message.rows) + ROW_BYTES * len(message.differing)
+        rows = len(message.rows) + len(message.differing) + len(message.confirmed)
+        return ROW_BYTES * rows + sum(len(row.note) for row in message.rows)
     return size_of(message.data) if isinstance(message, SnapshotChunk) else 0
 
 

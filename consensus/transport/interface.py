@@ -91,13 +91,18 @@ class AsleepRow:
     commit: int
 
 
+Leadership: TypeAlias = tuple[GroupId, ReplicaId, ReplicaId, int]
+"""A group, its leader, one of its other replicas, and the term."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeHeartbeat(Message):
     """A single heartbeat for all groups that two nodes share. Its sender, receiver, term and group are 0.
 
-    `rows` holds the heartbeats of the active groups. Sleeping groups are normally only summarized: `asleep` is their
-    count, and `asleep_hash` is the hash of their `AsleepRow`s. If the other node reports a different hash, the sender
-    lists the sleeping groups in `asleep_rows` and sets `listed`.
+    `leaderships` lists the awake groups that the sender leads, and `rows` holds the heartbeats of those with news.
+
+    Sleeping groups are normally only summarized: `asleep` is their count, and `asleep_hash` is the hash of their
+    `AsleepRow`s. If the other node reports a different hash, the sender lists them in `asleep_rows` and sets `listed`.
     """
 
     sender: ReplicaId = 0
@@ -108,6 +113,7 @@ class NodeHeartbeat(Message):
     asleep_hash: int = 0
     listed: bool = False
     asleep_rows: tuple[AsleepRow, ...] = ()
+    leaderships: tuple[Leadership, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,6 +131,8 @@ class NodeHeartbeatAnswer(Message):
     rows: tuple[Envelope, ...] = ()
     differs: bool = False
     differing: tuple[GroupId, ...] = ()
+    confirmed: tuple[Leadership, ...] = ()
+    """The heartbeat's leaderships that the replicas on the responding node follow."""
 
 
 TransportMessage: TypeAlias = (

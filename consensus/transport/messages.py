@@ -7,6 +7,8 @@ Payloads are returned as views into the received bytes.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
+from itertools import chain
 
 from paramserver.consensus.core.configuration import decode_configuration, encode_configuration
 from paramserver.consensus.core.errors import InvariantViolated
@@ -39,6 +41,7 @@ from paramserver.consensus.transport.interface import (
     ROWS_MAX,
     AsleepRow,
     Envelope,
+    Leadership,
     NodeHeartbeat,
     NodeHeartbeatAnswer,
     Report,
@@ -194,6 +197,7 @@ def _encode_heartbeat_response(message: HeartbeatResponse) -> pb.HeartbeatRespon
 
 def _encode_node_heartbeat(message: NodeHeartbeat) -> pb.NodeHeartbeat:
     out = pb.NodeHeartbeat(asleep=message.asleep, asleep_hash=message.asleep_hash, listed=message.listed)
+    out.leaderships.extend(chain.from_iterable(message.leaderships))
     for envelope in message.rows:
         beat = envelope.message
         if not isinstance(beat, Heartbeat):
@@ -212,6 +216,7 @@ def _encode_node_heartbeat(message: NodeHeartbeat) -> pb.NodeHeartbeat:
 
 def _encode_node_heartbeat_answer(message: NodeHeartbeatAnswer) -> pb.NodeHeartbeatAnswer:
     out = pb.NodeHeartbeatAnswer(differs=message.differs, differing=message.differing)
+    out.confirmed.extend(chain.from_iterable(message.confirmed))
     for envelope in message.rows:
         answer = envelope.message
         if not isinstance(answer, HeartbeatResponse):
@@ -458,6 +463,7 @@ def _decode_node_heartbeat(message: pb.NodeHeartbeat, incarnation: int) -> NodeH
         asleep=message.asleep,
         asleep_hash=message.asleep_hash,
         listed=message.listed,
+        leaderships=_decode_leaderships("leaderships", message.leaderships),
         asleep_rows=tuple(
             AsleepRow(row.group, row.leader, row.replica, row.term, row.commit) for row in message.asleep_rows
         ),
@@ -477,7 +483,16 @@ def _decode_node_heartbeat_answer(message: pb.NodeHeartbeatAnswer, incarnation: 
         ),
         differs=message.differs,
         differing=tuple(message.differing),
+        confirmed=_decode_leaderships("confirmed", message.confirmed),
     )
+
+
+def _decode_leaderships(name: str, numbers: Sequence[int]) -> tuple[Leadership, ...]:
+    if len(numbers) % 4:
+        raise BadFrame(f"{name}: {len(numbers)} numbers, expected a multiple of 4")
+    _check_rows(name, len(numbers) // 4)
+    each = iter(numbers[:])
+    return tuple(zip(each, each, each, each, strict=True))
 
 
 def _decode_entry(entry: pb.EntryHeader, cursor: Cursor) -> Entry:

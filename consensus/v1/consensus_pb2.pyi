@@ -641,6 +641,7 @@ class NodeHeartbeat(google.protobuf.message.Message):
     ASLEEP_HASH_FIELD_NUMBER: builtins.int
     LISTED_FIELD_NUMBER: builtins.int
     ASLEEP_ROWS_FIELD_NUMBER: builtins.int
+    LEADERSHIPS_FIELD_NUMBER: builtins.int
     asleep: builtins.int
     """The number of sleeping groups."""
     asleep_hash: builtins.int
@@ -651,6 +652,10 @@ class NodeHeartbeat(google.protobuf.message.Message):
     def rows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HeartbeatRow]: ...
     @property
     def asleep_rows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AsleepRow]: ...
+    @property
+    def leaderships(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """Group, leader, replica and term for each awake group that the sender leads."""
+
     def __init__(
         self,
         *,
@@ -659,8 +664,9 @@ class NodeHeartbeat(google.protobuf.message.Message):
         asleep_hash: builtins.int = ...,
         listed: builtins.bool = ...,
         asleep_rows: collections.abc.Iterable[global___AsleepRow] | None = ...,
+        leaderships: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["asleep", b"asleep", "asleep_hash", b"asleep_hash", "asleep_rows", b"asleep_rows", "listed", b"listed", "rows", b"rows"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["asleep", b"asleep", "asleep_hash", b"asleep_hash", "asleep_rows", b"asleep_rows", "leaderships", b"leaderships", "listed", b"listed", "rows", b"rows"]) -> None: ...
 
 global___NodeHeartbeat = NodeHeartbeat
 
@@ -729,6 +735,7 @@ class NodeHeartbeatAnswer(google.protobuf.message.Message):
     ROWS_FIELD_NUMBER: builtins.int
     DIFFERS_FIELD_NUMBER: builtins.int
     DIFFERING_FIELD_NUMBER: builtins.int
+    CONFIRMED_FIELD_NUMBER: builtins.int
     differs: builtins.bool
     """The hash differs, so the other node must list its sleeping groups."""
     @property
@@ -737,14 +744,19 @@ class NodeHeartbeatAnswer(google.protobuf.message.Message):
     def differing(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The groups whose rows differ here. The other node must wake them."""
 
+    @property
+    def confirmed(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The leaderships that the sender's replicas follow. Releases before 0.8.0 send none."""
+
     def __init__(
         self,
         *,
         rows: collections.abc.Iterable[global___HeartbeatAnswerRow] | None = ...,
         differs: builtins.bool = ...,
         differing: collections.abc.Iterable[builtins.int] | None = ...,
+        confirmed: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["differing", b"differing", "differs", b"differs", "rows", b"rows"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["confirmed", b"confirmed", "differing", b"differing", "differs", b"differs", "rows", b"rows"]) -> None: ...
 
 global___NodeHeartbeatAnswer = NodeHeartbeatAnswer
 

@@ -317,6 +317,21 @@ class ReplicaCore(ABC, Generic[E]):
             self._election.tick(elapsed)
         self._unload()
 
+    def steady(self) -> bool:
+        if len(self._reads) or self._state.storage_stalled:
+            return False
+        if self._state.role is Role.LEADER:
+            return not self._transfer.transferee and not self._replication.announcing()
+        return self._election.steady()
+
+    def contact(self, peer: ReplicaId, term: int) -> bool:
+        state = self._state
+        if term != state.term or state.forgetful or self._quiescence.asleep:
+            return False
+        if state.role is Role.LEADER:
+            return self._replication.contact(peer)
+        return self._election.contact(peer) and self._durability.synced()
+
     def calm(self) -> bool:
         output = self._durability.outgoing or self._reads.results or self._replication.due
         return self._state.leader != 0 and not output and not self._transfer.transferee

@@ -134,6 +134,12 @@ class Election(ABC):
             self._timeouts += self._state.role is Role.CANDIDATE
             self.campaign()
 
+    def steady(self) -> bool:
+        """Return whether this replica trusts a leader, and no timer expires within two heartbeat intervals."""
+        config = self._state.config
+        left_ms = min(self._deadline_ms - self._elapsed_ms, config.election_timeout_ms - self._silence_ms)
+        return self._state.leader != 0 and not self._lost and left_ms > 2 * config.heartbeat_ms
+
     def _awaits_disk(self) -> bool:
         """Return whether this replica's vote is still being written. A new election would only discard that vote."""
         return self._state.vote != 0 and not self._state.leader and not self._durability.synced()
@@ -163,6 +169,13 @@ class Election(ABC):
             # This message may have been sent before the leader's connection closed, and the connection is still closed.
             # Campaign soon, unless more messages arrive.
             self._deadline_ms = min(self._deadline_ms, max(self._state.config.hint_retry_ms_min, self._hint_ms(leader)))
+
+    def contact(self, leader: ReplicaId) -> bool:
+        """Restart the timers if this replica follows that leader and does not suspect it. Return whether it does."""
+        if not leader or self._state.leader != leader or self._lost:
+            return False
+        self._silence_ms = self._elapsed_ms = 0
+        return True
 
     def connection(self, replica: ReplicaId, *, closed: bool) -> None:
         """Track a control connection. If the leader's connection closed, campaign early (C2 closed-connection).

@@ -17,6 +17,9 @@ from enum import IntEnum
 
 from paramserver.consensus.core.interface import ReplicaId
 
+REPORT_BEATS = 4
+"""A live peer that has entries to apply gets every fourth heartbeat, to learn of commits and to report its progress."""
+
 
 class ProgressState(IntEnum):
     PROBE = 1
@@ -27,10 +30,12 @@ class ProgressState(IntEnum):
 class Progress:
     __slots__ = (
         "answered",
+        "applied_index",
         "beat_index",
         "commit_sent",
         "contact",
         "doubted_round",
+        "follows",
         "forgetful",
         "match_index",
         "next_index",
@@ -42,6 +47,7 @@ class Progress:
         "round",
         "sent_index",
         "silence_ms",
+        "skipped_beats",
         "state",
         "streak",
         "unapplied",
@@ -81,6 +87,10 @@ class Progress:
         """The end of the log when this learner's promotion was postponed, or 0."""
         self.unapplied = 0
         """The number of entries that the peer had not applied at its last heartbeat response."""
+        self.applied_index = 0
+        self.follows = False
+        """Whether the peer's node has confirmed this leadership since the last heartbeat was due."""
+        self.skipped_beats = 0
         self.answered = False
         """The peer has responded since it last started."""
         self.forgetful = False
@@ -102,16 +112,21 @@ class Progress:
         self.contact |= not self.forgetful
         return recovers
 
-    def beat(self) -> bool:
+    def beat(self, commit_index: int) -> bool:
         """Record that a heartbeat is due, and return whether this peer needs the heartbeat.
 
         The heartbeat is unnecessary if the peer has acknowledged entries that were sent since the last heartbeat was
-        due. A forgetful peer always needs it. So does a peer that suspects the leader has failed, because only a
-        heartbeat clears that suspicion (C2 closed-connection).
+        due, or if its node has confirmed this leadership. A forgetful peer always needs it. So does a peer that
+        suspects the leader has failed, because only a heartbeat clears that suspicion (C2 closed-connection).
         """
-        heard = self.match_index > self.beat_index and self.state is ProgressState.REPLICATE
-        self.beat_index = self.sent_index
-        return not heard or self.forgetful or self.round <= self.doubted_round
+        if self.applied_index < commit_index:
+            self.skipped_beats += 1
+        heard = self.match_index > self.beat_index or (self.follows and self.skipped_beats < REPORT_BEATS)
+        self.beat_index, self.follows = self.sent_index, False
+        if heard and self.state is ProgressState.REPLICATE and not self.forgetful and self.round > self.doubted_round:
+            return False
+        self.skipped_beats = 0
+        return True
 
     def probe(self, next_index: int) -> None:
         self.state = ProgressState.PROBE

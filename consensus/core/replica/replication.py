@@ -6,7 +6,7 @@ Invariants:
 * Entries in flight are not sent again. If a peer is silent, the leader sends it an empty request whose previous index
   refers to the last entry sent. The response shows which entries arrived (bug: resend_in_flight).
 * Heartbeats carry no entries. The leader skips a peer's heartbeat only if the peer has heard from it since the previous
-  heartbeat (C1 timing).
+  heartbeat, through entries or through the heartbeat between their nodes (C1 timing).
 
 Requests are built in `send_due`, when the host collects output, so proposals that arrive together are sent together.
 """
@@ -226,6 +226,10 @@ class Replication:
             progress.streak = 0 if patient else progress.streak + 1
             self._request(progress, progress.next_index - 1, ())
 
+    def announcing(self) -> bool:
+        """Return whether a commit is waiting to be announced."""
+        return any(one.state is ProgressState.REPLICATE and self._untold(one) for one in self.progress.values())
+
     def _untold(self, progress: Progress) -> bool:
         """Return whether the peer lacks the latest commit index and has no request in flight.
 
@@ -234,12 +238,12 @@ class Replication:
         return not progress.window and progress.commit_sent < self._commit.index
 
     def heartbeat(self, *, to_all: bool = True) -> None:
-        """Send a new round of heartbeats. Without `to_all`, skip peers that recently acknowledged entries."""
+        """Send a new round of heartbeats. Without `to_all`, skip the peers that do not need one."""
         state = self._state
         self.round += 1
         self._on_round(self.round)
         for peer, progress in self.progress.items():
-            if not progress.beat() and not to_all:
+            if not progress.beat(self._commit.index) and not to_all:
                 continue
             self._durability.send(
                 Heartbeat(
@@ -274,6 +278,15 @@ class Replication:
         """
         return message.term == self._state.term
 
+    def contact(self, replica: ReplicaId) -> bool:
+        """Record that the peer still follows this leader. Return False if its state is unknown."""
+        progress = self.progress.get(replica)
+        if progress is None or not progress.answered or progress.forgetful:
+            return False
+        progress.silence_ms = 0
+        progress.contact = progress.follows = True
+        return True
+
     def handle_append_response(self, answer: AppendResponse) -> None:
         progress = self._progress_of_sender(answer)
         if progress is None:
@@ -289,6 +302,7 @@ class Replication:
             return
         progress.round = max(progress.round, min(answer.round, self.round))
         progress.unapplied = answer.unapplied
+        progress.applied_index = answer.match_index - answer.unapplied
         if progress.state is ProgressState.PROBE and progress.probing:
             # The probe or its response may have been lost.
             progress.probing = False
