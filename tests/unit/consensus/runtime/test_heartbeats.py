@@ -364,3 +364,65 @@ def test_differing_groups_not_led_here_are_ignored() -> None:
     harness.parts.watch(2, row(1), led=True)
     harness.parts.handle_answer(2, NodeHeartbeatAnswer(incarnation=1, differing=tuple(range(2, 4000))))
     assert harness.woken == []
+
+
+# --- awake groups without news --------------------------------------------------------------------------------------
+
+
+def awake_cluster(groups: int) -> Cluster:
+    options = RuntimeOptions(raft=replace(default_raft(), quiesce_after_ms=0), prefer_after_ms=0)
+    cluster = Cluster(groups=groups, options=options)
+    cluster.until(lambda: all(handle.leader()[0] for handle in cluster.handles()))
+    cluster.commit(b"step")
+    cluster.run(500)
+    return cluster
+
+
+def test_groups_between_two_steps_send_nothing_and_tick_once_per_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = awake_cluster(12)
+    before = [handle.leader() for handle in cluster.handles()]
+    with counting(cluster, monkeypatch) as counts:
+        cluster.run(2000)
+    assert (counts["ready"], counts["tick"]) == (0, 3 * 12 * 40)
+    assert [handle.leader() for handle in cluster.handles()] == before
+
+
+def test_peers_of_an_older_release_get_every_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = awake_cluster(1)
+    before, send, rows = cluster.leader().handle.leader(), cluster.network.send, []
+
+    def without_leaderships(sender, node, channel, envelopes):
+        for one in envelopes:
+            if isinstance(one.message, NodeHeartbeat):
+                rows.extend(one.message.rows)
+                one = replace(one, message=replace(one.message, leaderships=()))
+            send(sender, node, channel, [one])
+
+    monkeypatch.setattr(cluster.network, "send", without_leaderships)
+    cluster.run(100)
+    rows.clear()
+    cluster.run(2000)
+    assert len(rows) == 2 * 40
+    assert cluster.leader().handle.leader() == before
+
+
+def test_a_live_node_does_not_hide_a_leader_that_has_stopped() -> None:
+    """The node keeps sending heartbeats for its other groups."""
+    cluster = awake_cluster(6)
+    leader, others = cluster.leader(), cluster.followers()
+    assert any(leads(leader, group) for group in range(2, 7))
+    with leader.runtime.event_scope():
+        leader.handle.stop()
+        leader.handle._core = None
+    cluster.until(lambda: any(node.handle.ready_to_serve for node in others), ms=800)
+
+
+def test_a_timer_that_an_event_starts_requests_an_earlier_tick() -> None:
+    cluster = awake_cluster(1)
+    runtime, requests = cluster.followers()[-1].runtime, []
+    runtime.tick_soon = lambda: requests.append(True)
+    cluster.until(lambda: runtime.heartbeats.due_in_ms > 40)
+    assert runtime.tick() > 40
+    runtime.connection(cluster.leader().runtime.node, closed=True)
+    assert requests == [True]
+    assert runtime.tick() == 10
