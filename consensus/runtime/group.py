@@ -486,18 +486,27 @@ class GroupHandle:
             options, now_ms = self._services.options, self._services.clock.now_ms()
             if (elapsed_ms := now_ms - self._ticked_ms) >= options.tick_ms:
                 self._ticked_ms = now_ms
-                self._core.tick(min(elapsed_ms, options.raft.heartbeat_ms), beat=False)
+                self._core.tick(min(elapsed_ms, 2 * options.raft.heartbeat_ms), beat=False)
 
     def _is_steady(self, core: Core, snapshots: SnapshotManager) -> bool:
         waiting = self._admin_requests.transfers or self.admission.paced or self.admission.delayed
         return not waiting and not snapshots.active and core.steady()
 
     def tick(self, now_ms: int, *, paused_ms: int, beat: bool) -> None:
-        """Advance the timers. `paused_ms` is a pause of the process, which counts if no message has arrived since."""
-        elapsed_ms, self._ticked_ms = now_ms - self._ticked_ms + (0 if self._heard else paused_ms), now_ms
+        """Advance the timers.
+
+        `paused_ms` is a pause of the process. It counts if no message has arrived since, except on a leader, whose
+        followers had nothing to respond to.
+        """
+        elapsed_ms, config = now_ms - self._ticked_ms, self._services.options.raft
         if self._core is None or self._snapshots is None:
             return
-        elapsed_ms = min(elapsed_ms, self._services.options.raft.election_timeout_ms)
+        if not self._leads_term:
+            if self.steady and elapsed_ms <= config.heartbeat_ms:
+                self._snapshots.receiver.tick(now_ms)
+                return  # While its leader's node responds, a follower's core has no timer that could expire.
+            elapsed_ms += 0 if self._heard else paused_ms
+        elapsed_ms, self._ticked_ms = min(elapsed_ms, config.election_timeout_ms), now_ms
         self._core.tick(elapsed_ms, beat=beat)
         self._admin_requests.tick(elapsed_ms)
         self._snapshots.tick(now_ms)

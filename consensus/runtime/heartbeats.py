@@ -232,6 +232,8 @@ class Heartbeats:
 
     def claim(self, leaderships: Iterable[tuple[NodeId, Leadership]]) -> None:
         """List these leaderships in the heartbeats that are due now."""
+        self._claimed = {}
+        self._owing.update(node for node, pair in self._pairs.items() if pair.answer is not None)
         for node, leadership in leaderships:
             if node:
                 self._claimed.setdefault(node, []).append(leadership)
@@ -262,7 +264,6 @@ class Heartbeats:
         """Record that all messages caused by the current event have been sent."""
         self._beating = False
         self._owing.clear()
-        self._claimed.clear()
 
     def _beat(self, node: NodeId, envelopes: list[Envelope]) -> list[Envelope]:
         pair = self._pair(node)
@@ -311,9 +312,12 @@ class Heartbeats:
         pair.leader.hear()
         answer = pair.answer = pair.answer or _Answer()
         answer.confirmed = confirmed
-        self._owing.add(node)
         awake = frozenset(row.group for row in beat.rows)
-        if pair.followed.without(awake) == (beat.asleep, beat.asleep_hash):
+        agreed = pair.followed.without(awake) == (beat.asleep, beat.asleep_hash)
+        # A response that only confirms leaderships shares a frame with this node's next heartbeat.
+        if awake or not (agreed and confirmed and node in self._claimed):
+            self._owing.add(node)
+        if agreed:
             return
         if not beat.listed and beat.asleep:
             answer.differs = True

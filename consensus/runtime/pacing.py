@@ -28,6 +28,8 @@ from paramserver.consensus.runtime.snapshots.manager import SnapshotManager
 
 SAMPLE_MS = 100
 """The interval between samples while no group is paced. Otherwise, every tick takes one."""
+IDLE_SAMPLE_MS = 500
+"""A sample without any lag stays valid for this long, unless a command arrives."""
 STUCK_MS = 3000
 JUDGE_MS = 10_000
 STRIKES = 6
@@ -91,6 +93,10 @@ class _Sample:
     committing: bool = False
 
 
+def _has_admitted(led: _Led) -> bool:
+    return led.handle.admission.admitted_bytes != led.admitted_bytes
+
+
 def _strikes(before: int, excess: float) -> int:
     """Return a node's strikes after a period in which its slowdown was `excess` times the limit."""
     if excess <= 1:
@@ -108,6 +114,7 @@ class Pacing:
         self._led: dict[GroupId, _Led] = {}
         self._peers: dict[NodeId, _Peer] = {}
         self._active = False
+        self._idle_until_ms = 0
         self._elapsed_ms = self._own_strikes = self._own_period_ms = self._own_wasted_ms = 0
 
     def peers(self) -> Mapping[NodeId, PeerPace]:
@@ -124,6 +131,11 @@ class Pacing:
             return
         elapsed_ms, self._elapsed_ms = self._elapsed_ms, 0
         self._follow_leadership()
+        if now_ms < self._idle_until_ms and not any(map(_has_admitted, self._led.values())):
+            self._own_period_ms += elapsed_ms
+            for peer in self._peers.values():
+                peer.period_ms += elapsed_ms
+            return
         sample = _Sample()
         for led in self._led.values():
             self._charge(led)
@@ -140,6 +152,8 @@ class Pacing:
             self._judge(peer, sample.stored_bytes[node], elapsed_ms)
         self._admit()
         self._judge_own_disk(sample, elapsed_ms)
+        idle = not (working or delaying or sample.lag_bytes.total())
+        self._idle_until_ms = now_ms + IDLE_SAMPLE_MS * idle
 
     def _follow_leadership(self) -> None:
         for group, led in list(self._led.items()):

@@ -17,6 +17,8 @@ from enum import IntEnum
 
 from paramserver.consensus.core.interface import ReplicaId
 
+CONTACT_BEATS = 3
+"""The number of heartbeats that one confirmation can replace. Confirmations of a busy node arrive irregularly."""
 REPORT_BEATS = 4
 """A live peer that has entries to apply gets every fourth heartbeat, to learn of commits and to report its progress."""
 
@@ -35,7 +37,7 @@ class Progress:
         "commit_sent",
         "contact",
         "doubted_round",
-        "follows",
+        "contact_beats",
         "forgetful",
         "match_index",
         "next_index",
@@ -88,8 +90,8 @@ class Progress:
         self.unapplied = 0
         """The number of entries that the peer had not applied at its last heartbeat response."""
         self.applied_index = 0
-        self.follows = False
-        """Whether the peer's node has confirmed this leadership since the last heartbeat was due."""
+        self.contact_beats = 0
+        """The number of heartbeats that the latest confirmation by the peer's node can still replace."""
         self.skipped_beats = 0
         self.answered = False
         """The peer has responded since it last started."""
@@ -121,8 +123,8 @@ class Progress:
         """
         if self.applied_index < commit_index:
             self.skipped_beats += 1
-        heard = self.match_index > self.beat_index or (self.follows and self.skipped_beats < REPORT_BEATS)
-        self.beat_index, self.follows = self.sent_index, False
+        heard = self.match_index > self.beat_index or (self.contact_beats > 0 and self.skipped_beats < REPORT_BEATS)
+        self.beat_index, self.contact_beats = self.sent_index, max(0, self.contact_beats - 1)
         if heard and self.state is ProgressState.REPLICATE and not self.forgetful and self.round > self.doubted_round:
             return False
         self.skipped_beats = 0

@@ -32,7 +32,7 @@ from paramserver.consensus.core.quorum import committed_index, has_quorum
 from paramserver.consensus.core.replica.commit import Commit
 from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.core.replica.log import payload_bytes
-from paramserver.consensus.core.replica.progress import Progress, ProgressState
+from paramserver.consensus.core.replica.progress import CONTACT_BEATS, Progress, ProgressState
 from paramserver.consensus.core.replica.state import ReplicaState
 
 STREAK = 16
@@ -284,7 +284,7 @@ class Replication:
         if progress is None or not progress.answered or progress.forgetful:
             return False
         progress.silence_ms = 0
-        progress.contact = progress.follows = True
+        progress.contact, progress.contact_beats = True, CONTACT_BEATS
         return True
 
     def handle_append_response(self, answer: AppendResponse) -> None:

@@ -94,7 +94,7 @@ def test_active_groups_share_node_heartbeats(monkeypatch: pytest.MonkeyPatch) ->
         with counting(cluster, monkeypatch) as counts:
             cluster.run(1000)
         counted.append({name: counts[name] for name in ("sends", "Heartbeat", "NodeHeartbeat", "NodeHeartbeatAnswer")})
-    assert counted[0] == counted[1] == {"sends": 240, "Heartbeat": 0, "NodeHeartbeat": 120, "NodeHeartbeatAnswer": 120}
+    assert counted[0] == counted[1] == {"sends": 120, "Heartbeat": 0, "NodeHeartbeat": 120, "NodeHeartbeatAnswer": 120}
 
 
 def test_quiescent_groups_stay_stable() -> None:
@@ -378,12 +378,12 @@ def awake_cluster(groups: int) -> Cluster:
     return cluster
 
 
-def test_groups_between_two_steps_send_nothing_and_tick_once_per_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_groups_between_two_steps_send_nothing_and_tick_only_on_their_leaders(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = awake_cluster(12)
     before = [handle.leader() for handle in cluster.handles()]
     with counting(cluster, monkeypatch) as counts:
         cluster.run(2000)
-    assert (counts["ready"], counts["tick"]) == (0, 3 * 12 * 40)
+    assert (counts["ready"], counts["tick"]) == (0, 12 * 40)
     assert [handle.leader() for handle in cluster.handles()] == before
 
 
