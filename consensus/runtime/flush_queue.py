@@ -6,7 +6,8 @@ Invariants:
 * A flush has at most `flush_bytes_max` bytes of payload, unless it consists of a single larger append.
 * A group's hard state (term, vote and commit index) never waits behind other groups' payloads (W5 disk-reserve).
 * An append that fails on a full disk keeps its position in the queue. It can be overtaken only by appends of other
-  groups that contain no commands, because those may use the log's reserved space.
+  groups that contain no commands, because those may use the log's reserved space. The record of a local snapshot
+  also overtakes its own group, because it frees the space that the group waits for.
 * With `--durability replicated`, entries may be reported before they are synced (W8 durability). The size and age of
   unsynced data are limited. Terms, votes, configurations and snapshot records are always synced before they are
   reported. So are the records that create or delete a replica, and those that set or clear its forgetful flag (the flag
@@ -75,7 +76,7 @@ class FlushQueue:
         self._ahead.clear()
         for waiting in self._queue:
             append = waiting[0]
-            if append.group in behind or not append.fits_reserve:
+            if (append.group in behind and not append.overtakes) or not append.fits_reserve:
                 behind.add(append.group)
                 kept.append(waiting)
             else:

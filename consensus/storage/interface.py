@@ -54,6 +54,7 @@ class GroupAppend:
         clear_forgetful: Removes the forgetful mark.
         install: Records a snapshot whose file is already durable.
         urgent: Allows the commands to use the space that is reserved for a full disk.
+        overtakes: The append only records a snapshot of durable entries, so it depends on no pending append.
     """
 
     group: GroupId
@@ -65,6 +66,7 @@ class GroupAppend:
     hard_state: HardState | None = None
     entries: tuple[Entry, ...] = ()
     urgent: bool = False
+    overtakes: bool = False
 
     @property
     def fits_reserve(self) -> bool:

@@ -15,8 +15,8 @@ CAUGHT_BY = [
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     real = SnapshotWriter.record
 
-    def record(self: SnapshotWriter, meta: SnapshotMeta, done):  # type: ignore[no-untyped-def]
+    def record(self: SnapshotWriter, meta: SnapshotMeta, done, **options):  # type: ignore[no-untyped-def]
         self._services.writer.release(self._group, meta.index + 1)
-        real(self, meta, done)
+        real(self, meta, done, **options)
 
     monkeypatch.setattr(SnapshotWriter, "record", record)

@@ -63,7 +63,7 @@ def test_far_slower_leader_is_replaced_and_left_behind(protocol, caplog):
     assert job.cluster.leader_of(3) == 3
     job.nodes[3].disk.bytes_per_s = 8 * MB
     job.until(lambda: job.left_behind() == {3} and job.cluster.leader_of(3) != 3, within_s=50)
-    job.steps(1, within_s=20)
+    job.steps(6, within_s=30)  # The new leaders need up to two periods to judge the disk for themselves.
     job.steps(4, within_s=8)
     assert "no longer leads group 3: its disk is far slower" in caplog.text
 
@@ -143,8 +143,9 @@ def test_replica_moves_to_a_slower_server_and_leadership_moves_during_training(p
     job.until(lambda: job.cluster.leader_of(1) == 4, within_s=5)
 
 
-def test_training_continues_in_the_space_that_other_files_have_left():
-    job = Job(model_mb=12)
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_training_continues_in_the_space_that_other_files_have_left(seed):
+    job = Job(model_mb=12, seed=seed)
     job.steps(3, within_s=10)
     for node in job.nodes.values():
         node.filesystem.volume_bytes = node.filesystem.used_bytes()

@@ -301,12 +301,12 @@ class SnapshotWriter:
             # A newer snapshot from the leader was installed in the meantime, and its record must remain the latest.
             self._end()
             return
-        self.record(meta, lambda: self._was_recorded(work.number))
+        self.record(meta, lambda: self._was_recorded(work.number), local=True)
 
-    def record(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
+    def record(self, meta: SnapshotMeta, done: Callable[[], None], *, local: bool = False) -> None:
         """Record a snapshot in the log, and then release the entries that it covers.
 
-        The snapshot's file must already be durable.
+        The snapshot's file must already be durable. A `local` snapshot is one that this replica has written.
         """
 
         def recorded() -> None:
@@ -314,7 +314,8 @@ class SnapshotWriter:
                 if running:
                     self._recorded(meta, done)
 
-        self._services.share.submit(GroupAppend(group=self._group, install=meta), recorded)
+        overtakes = local and meta.index <= self._core.status().flushed_index
+        self._services.share.submit(GroupAppend(group=self._group, install=meta, overtakes=overtakes), recorded)
 
     def _recorded(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
         """Release the log after the snapshot's record has become durable.

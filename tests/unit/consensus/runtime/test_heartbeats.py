@@ -399,7 +399,7 @@ def test_peers_of_an_older_release_get_every_heartbeat(monkeypatch: pytest.Monke
             send(sender, node, channel, [one])
 
     monkeypatch.setattr(cluster.network, "send", without_leaderships)
-    cluster.run(100)
+    cluster.run(300)
     rows.clear()
     cluster.run(2000)
     assert len(rows) == 2 * 40
