@@ -16,11 +16,9 @@ ENTRY_MEMORY_BYTES = 300
 def default_raft() -> RaftConfig:
     """Return the runtime's default settings for the consensus core.
 
-    An append request is limited to about the size of a snapshot chunk, because copying the request blocks the event
-    loop, which also handles votes and heartbeats. A new commit index is sent to followers with the next entries, or at
-    the next tick.
+    A new commit index is sent to followers with the next entries, or at the next tick.
     """
-    return RaftConfig(append_bytes_max=MIB, quiesce_after_ms=2000, announce_ms=1)
+    return RaftConfig(quiesce_after_ms=2000, announce_ms=1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -25,18 +25,14 @@ class SendQueue:
         self._waiting: deque[tuple[Envelope, int]] = deque()
         self._bytes = 0
         self._wake = asyncio.Event()
-        self.bypass: Callable[[Envelope], bool] | None = None
-        """A callback that sends an envelope directly, without queueing it. It returns False if the envelope must be
-        queued instead. The sender sets this callback only while it is idle.
-        """
+        self.bypass: Callable[[], None] | None = None
+        """A callback that sends queued envelopes at once, without waking the sender. It is set while the sender is idle."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def put(self, envelopes: Sequence[Envelope]) -> int:
         """Queue the envelopes, and return how many were dropped because the queue is full."""
-        if self.bypass is not None and len(envelopes) == 1 and not self._waiting and self.bypass(envelopes[0]):
-            return 0
         lost = 0
         for envelope in envelopes:
             size = ENVELOPE_BYTES + len(envelope.note) + carried_bytes(envelope.message)
@@ -46,7 +42,10 @@ class SendQueue:
                 continue
             self._waiting.append((envelope, size))
             self._bytes += size
-        self._wake.set()
+        if self.bypass is not None and not self._wake.is_set():
+            self.bypass()
+        if self._waiting:
+            self._wake.set()
         return lost
 
     def take(self, *, envelopes_max: int, bytes_max: int) -> list[Envelope]:

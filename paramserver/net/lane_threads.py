@@ -10,6 +10,7 @@ import contextlib
 import queue
 import socket
 import threading
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -17,6 +18,7 @@ from paramserver.net.lanes import Lane, advance, framed
 
 DIRECT_BYTES_MAX = 256 << 10
 """Sending up to this many bytes costs the event loop less than waking the sending thread."""
+BATCH_FRAMES_MAX = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,6 +48,7 @@ class LaneThreads:
     Args:
         ahead: How many frames may be delivered before the owner calls `taken`, or None for no limit. With 2, the
             thread delivers frames 1 and 2, reads frame 3, and holds it until the owner has taken frame 1.
+        batch_bytes: Further frames are delivered while those that the owner has not taken are smaller than this.
         closed: Called by the first call of `close`, on the caller's thread.
     """
 
@@ -55,11 +58,16 @@ class LaneThreads:
         callbacks: LaneCallbacks,
         *,
         ahead: int | None = None,
+        batch_bytes: int = 0,
         closed: Callable[[], None] = lambda: None,
     ) -> None:
         self._lane = lane
         self._callbacks = callbacks
-        self._room = None if ahead is None else threading.Semaphore(ahead)
+        self._ahead = ahead
+        self._batch_bytes = batch_bytes
+        self._delivered: deque[int] = deque()
+        """The sizes of the frames that the owner has not taken, as far as the receiving thread knows."""
+        self._taken: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._on_close = closed
         self._frames: queue.SimpleQueue[list[memoryview] | None] = queue.SimpleQueue()
         self._queued = self._done = 0
@@ -87,8 +95,8 @@ class LaneThreads:
 
     def taken(self) -> None:
         """Allow the delivery of one more frame."""
-        if self._room is not None:
-            self._room.release()
+        if self._ahead is not None:
+            self._taken.put(None)
 
     def close(self) -> None:
         """Shut the lane down and let both threads exit. Queued frames may be lost."""
@@ -103,22 +111,24 @@ class LaneThreads:
         problem: Exception | None = None
         try:
             while (frame := self._lane.receive()) is not None:
-                if self._room is None or self._wait_for_room(self._room):
+                if self._ahead is None or self._wait_for_room(len(frame[1])):
                     self._callbacks.received(*frame)
                 del frame
         except Exception as error:
             problem = error
         self._end(problem)
 
-    def _wait_for_room(self, room: threading.Semaphore) -> bool:
+    def _full(self) -> bool:
+        count = len(self._delivered)
+        return count >= (self._ahead or 0) and (count >= BATCH_FRAMES_MAX or sum(self._delivered) >= self._batch_bytes)
+
+    def _wait_for_room(self, size: int) -> bool:
         """Wait until another frame may be delivered. Return False if the lane was closed."""
-        room.acquire()
-        if not self._closed:
-            return True
-        # The lane is closed, but the kernel may hold further frames, and the owner will not call `taken` for them.
-        # Release the semaphore so that the reader does not block on those frames.
-        room.release()
-        return False
+        while not self._closed and self._delivered and (not self._taken.empty() or self._full()):
+            self._taken.get()
+            self._delivered.popleft()
+        self._delivered.append(size)
+        return not self._closed
 
     def _send(self) -> None:
         try:

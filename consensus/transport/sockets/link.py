@@ -185,14 +185,14 @@ class FrameLink:
                 sender.close()
 
     async def _pump(self, write: Callable[[list[memoryview]], Awaitable[None]], write_now: WriteNow) -> None:
-        options, queue = self._options, self._queue
+        queue = self._queue
         bypass = partial(self._bypass, write_now)
         while not self._lost:
             if self._unsent:
                 await write(self._unsent)
                 self._unsent = []
                 continue
-            batch = queue.take(envelopes_max=options.frame_envelopes_max, bytes_max=options.frame_bytes_max)
+            batch = self._take()
             if batch:
                 await write(wire.frame_parts(*encode(batch)))
                 self._sent_s = time.monotonic()
@@ -206,25 +206,27 @@ class FrameLink:
                 finally:
                     queue.bypass = None
 
-    def _bypass(self, write_now: WriteNow, envelope: Envelope) -> bool:
-        """Try to send directly on an idle connection. Return False if the envelope must be queued.
+    def _take(self) -> list[Envelope]:
+        options = self._options
+        return self._queue.take(envelopes_max=options.frame_envelopes_max, bytes_max=options.frame_bytes_max)
+
+    def _bypass(self, write_now: WriteNow) -> None:
+        """Send as much of the queue as an idle connection takes without waiting.
 
         Sending directly avoids waking `_pump`. That wake-up costs as much as the send itself.
         """
         now_s = time.monotonic()
-        if self._unsent or self._lost or now_s - self._sent_s < BURST_S:
-            return False
+        if self._lost or now_s - self._sent_s < BURST_S:
+            return
+        self._sent_s = now_s
         try:
-            parts = wire.frame_parts(*encode((envelope,)))
+            while self._queue and not self._unsent:
+                self._unsent = write_now(wire.frame_parts(*encode(self._take())))
         except Exception as error:
             self._failed(error)
             self._end()
-            return True
-        self._sent_s = now_s
-        self._unsent = write_now(parts)
         if self._unsent:
             self._queue.wake()
-        return True
 
     async def _hand(self, sender: FrameSender, parts: list[memoryview]) -> None:
         """Pass a frame to the bulk channel's sender thread, and wait until that thread has room for another."""

@@ -120,7 +120,10 @@ class FrameReader:
         self._heard = heard
         self._received = received
         self._ended = ended
-        self._ahead = threading.Semaphore(AHEAD)
+        self._ahead: queue.SimpleQueue[None] = queue.SimpleQueue()
+        """One item per frame that may be delivered. Unlike a semaphore, a queue runs no Python code."""
+        for _ in range(AHEAD):
+            self._ahead.put(None)
         self._closed = False
         self.name = name
         threading.Thread(target=self._run, name=name, daemon=True).start()
@@ -128,7 +131,7 @@ class FrameReader:
     def close(self) -> None:
         self._closed = True
         _shut(self._connection)
-        self._ahead.release()
+        self._ahead.put(None)
 
     def _run(self) -> None:
         try:
@@ -151,11 +154,11 @@ class FrameReader:
         dropped: Counter[str] = Counter()
         sound = next(step for step in verified(envelopes, dropped) if step is not None)
         del body, envelopes
-        self._ahead.acquire()
+        self._ahead.get()
         _tell(self._post, lambda: self._deliver(sound, dropped))
 
     def _deliver(self, envelopes: Sequence[Envelope], dropped: Counter[str]) -> None:
-        self._ahead.release()
+        self._ahead.put(None)
         if not self._closed:
             self._received(envelopes, dropped)
 

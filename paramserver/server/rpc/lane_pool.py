@@ -27,6 +27,8 @@ AHEAD = 2
 """How many received frames may wait for the server on a lane with dedicated threads. Reading ahead lets receiving
 overlap with processing. On a shared lane only one frame may wait, because there may be thousands of shared lanes.
 """
+BATCH_BYTES = 4 << 20
+"""Smaller frames may wait up to this total, so that a busy event loop admits them together."""
 
 
 class LaneTransport(Protocol):
@@ -56,7 +58,7 @@ class LaneThreadPool:
     def carrier(self, lane: lanes.Lane, callbacks: LaneCallbacks) -> LaneTransport:
         if self._dedicated < self._dedicated_max:
             self._dedicated += 1
-            return LaneThreads(lane, callbacks, ahead=AHEAD, closed=self._freed)
+            return LaneThreads(lane, callbacks, ahead=AHEAD, batch_bytes=BATCH_BYTES, closed=self._freed)
         if (turn := next(self._turns)) == len(self._pollers):
             self._pollers.append(_Poller())
         return _Shared(lane, callbacks, self._pollers[turn].loop, self._pollers[turn].post)
