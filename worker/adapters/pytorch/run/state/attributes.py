@@ -77,7 +77,8 @@ class Attributes:
 
     def get(self) -> dict[str, Any]:
         self._look()
-        stored, running = {}, self._every_step if self._steps > 1 else set()
+        stored: dict[str, Any] = {}
+        running = self._every_step if self._steps > 1 else set()
         reset = dict.fromkeys(self._replaced.difference(self._changed, running), b"")
         for path, (at, layer) in reversed(self._layers.items()):  # A layer may set up the layers within it.
             values = {key: one for key, one in _attributes(layer).items() if at + key in self._changed}
@@ -126,5 +127,5 @@ def _attributes(layer: torch.nn.Module) -> dict[str, Any]:
 def _objects(value: Any) -> dict[int, Any]:
     """Return the functions, modules and other objects by their IDs, which stay unique while the result exists."""
     items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
-    data = type(None) | int | float | str | dict | list | tuple | set
+    data = (type(None), int, float, str, dict, list, tuple, set)
     return {id(one): one for one in items if not isinstance(one, data) and not hasattr(type(one), "__array__")}

@@ -74,8 +74,8 @@ def has_trained(optimizer: Any) -> bool:
 def group_settings(optimizer: Any) -> dict[Any, Any]:
     found, used = {}, has_trained(optimizer)
     for at, group in enumerate(optimizer.param_groups):
-        for key, value in group.items():
-            value = float(value) if torch.is_tensor(value) and value.numel() == 1 else value
+        for key, given in group.items():
+            value: Any = float(given) if torch.is_tensor(given) and given.numel() == 1 else given
             numbers = type(value) in (tuple, list) and value and all(type(one) in (int, float) for one in value)
             plain = numbers or value is None or type(value) in (bool, int, float, str)
             if plain and not (used and (key in _SCHEDULED or "lr" in key)):
