@@ -491,6 +491,9 @@ class Core(Protocol):
         Returns whether this replica agrees. Contact only restarts timers, so it confirms no read and no entry.
         """
 
+    def leads(self, peer: ReplicaId, term: int) -> bool:
+        """Return whether this replica is the leader of that term, and replicates to that peer."""
+
     def calm(self) -> bool:
         """Return True only if the latest `tick` has added nothing to `ready`."""
 

@@ -83,7 +83,7 @@ class WatchedWriter:
     def __init__(self, writer: LogWriter, options: RuntimeOptions) -> None:
         self._writer = writer
         self._options = options
-        self._waiting = self._waiting_bytes = 0
+        self._waiting = self._waiting_bytes = self._entries = self._entries_max = 0
         self._load_bytes = 0.0
         self._quiet_ms = self._outrun_ms = 0
         self.stalled = False
@@ -96,10 +96,13 @@ class WatchedWriter:
         size = sum(map(size_of, append.entries))
         self._waiting += 1
         self._waiting_bytes += size
+        self._entries += (entries := len(append.entries))
+        self._entries_max = max(self._entries_max, self._entries)
         self.note_load(size)
 
         def durable() -> None:
             self._waiting -= 1
+            self._entries -= entries
             self._waiting_bytes -= size
             self._quiet_ms = 0
             done()
@@ -127,6 +130,11 @@ class WatchedWriter:
         """Whether any submitted append is not yet durable."""
         return self._waiting > 0
 
+    def queued_entries_max(self) -> int:
+        """Return the most entries that have waited for the disk at once since the previous call."""
+        most, self._entries_max = self._entries_max, self._entries
+        return most
+
     def note_load(self, size: int) -> None:
         """Record a write of that size to the log or a snapshot, for which other writes may have to wait."""
         self._load_bytes = min(self._load_bytes + size, self._options.burst_bytes)
@@ -140,6 +148,7 @@ class WatchedWriter:
         self.busy_share += (waits - self.busy_share) * min(1, elapsed_ms / BUSY_SHARE_MS)
         if not self._quiet_ms:
             self._load_bytes -= self._load_bytes * min(1, elapsed_ms / LOAD_MS)
+            elapsed_ms = min(elapsed_ms, self._options.tick_ms)  # The wait may have begun just now.
         self._quiet_ms = self._quiet_ms + elapsed_ms if waits else 0
         limit_ms = self._limit_ms()
         self._outrun_ms = self._outrun_ms + elapsed_ms if self._quiet_ms > limit_ms // 2 and outrun() else 0

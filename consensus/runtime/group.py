@@ -482,7 +482,7 @@ class GroupHandle:
     def _touch(self) -> None:
         """Prepare for an event. The time before the event must not count for the timers that the event starts."""
         self._mark()
-        if (self.steady or not self.needs_ticks) and self._core is not None:
+        if (self.steady or self.asleep is not None) and self._core is not None:
             options, now_ms = self._services.options, self._services.clock.now_ms()
             if (elapsed_ms := now_ms - self._ticked_ms) >= options.tick_ms:
                 self._ticked_ms = now_ms

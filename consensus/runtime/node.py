@@ -163,6 +163,9 @@ class NodeRuntime:
     def disk_stalled(self) -> bool:
         return self._writer.stalled
 
+    def queued_entries_max(self) -> int:
+        return self._writer.queued_entries_max()
+
     def avoid(self, nodes: Iterable[NodeId]) -> None:
         """Set the nodes that should not lead any group. Their votes still count.
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from paramserver.consensus.core.interface import AppendResponse, Core, HeartbeatResponse, ReplicaId, Role
+from paramserver.consensus.core.interface import AppendResponse, Core, HeartbeatResponse, ReplicaId
 from paramserver.consensus.runtime.interface import GroupListener
 from paramserver.consensus.runtime.services import Services
 from paramserver.consensus.transport.interface import Report, TransportMessage
@@ -44,14 +44,13 @@ class PiggybackedNotes:
 
     def handle_note(self, core: Core, message: AppendResponse | HeartbeatResponse, note: bytes) -> None:
         """Deliver a follower's note to the listener, if this replica is the leader of that term."""
-        status = core.status()
-        if status.role is Role.LEADER and message.term == status.term and message.sender in status.match:
+        if core.leads(message.sender, message.term):
             self._listener.noted(message.sender, note)
 
     def handle_report(self, core: Core, report: Report) -> None:
         """Deliver a report to the listener, if its sender is this replica's current leader or follower."""
         status = core.status()
-        known = status.role is Role.LEADER and report.sender in status.match
+        known = core.leads(report.sender, report.term)
         if report.to == self._replica and report.term == status.term and (known or report.sender == status.leader):
             self._listener.noted(report.sender, report.content)
         else:

@@ -26,7 +26,7 @@ class SendQueue:
         self._bytes = 0
         self._wake = asyncio.Event()
         self.bypass: Callable[[], None] | None = None
-        """A callback that sends queued envelopes at once, without waking the sender. It is set while the sender is idle."""
+        """Sends queued envelopes at once, without waking the sender. It is set while the sender is idle."""
 
     def __len__(self) -> int:
         return len(self._waiting)

@@ -59,6 +59,7 @@ from paramserver.server.observe.pace import Pace
 from paramserver.server.observe.process import resident_bytes, version
 from paramserver.server.observe.steps import StepFigures
 from paramserver.server.observe.watchers import Watchers
+from paramserver.server.preemption import follow_load
 from paramserver.server.recovery import RecoveryMeter
 from paramserver.server.rpc.admin import ServerInfo, StatusSources
 from paramserver.server.rpc.admission import Admission
@@ -296,6 +297,7 @@ class Node:
         self._tasks.append(asyncio.create_task(self._files.run(), name="open files"))
         self._tasks.append(asyncio.create_task(self._idle_connections.run(), name="idle connections"))
         self._tasks.append(asyncio.create_task(memory.return_after(self._deleted), name="returning memory"))
+        self._tasks.append(asyncio.create_task(follow_load(self._runtime.queued_entries_max), name="preemption"))
         introduced = asyncio.create_task(self._introduced())
         stopped = asyncio.create_task(stop.wait())
         await asyncio.wait({introduced, stopped}, return_when=asyncio.FIRST_COMPLETED)

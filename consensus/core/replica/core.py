@@ -561,6 +561,9 @@ class ReplicaCore(ABC, Generic[E]):
         """The number of responses that wait for a disk write."""
         return self._durability.held_count
 
+    def leads(self, peer: ReplicaId, term: int) -> bool:
+        return term == self._state.term and peer in self._replication.progress
+
     def positions(self) -> dict[ReplicaId, int]:
         return {
             peer: progress.match_index or progress.next_index - 1
