@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
+from functools import cache
 from typing import Any
 
 import torch
@@ -22,8 +23,6 @@ from paramserver.worker.errors import InvalidArgument
 
 log = logging.getLogger("paramserver")
 
-_STANDARD = frozenset(vars(torch.nn.Module()))
-_PARTS = [key for key in _STANDARD if key.endswith(("_modules", "ward_hooks", "ward_pre_hooks"))]
 _LAYER_BYTES, _ACTIVATION_BYTES, _OBSERVED_STEPS = 16 << 20, 1 << 20, 8
 
 
@@ -42,7 +41,8 @@ class Attributes:
 
     def _read(self) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any]]:
         values = {at + key: one for at, layer in self._layers.values() for key, one in _attributes(layer).items()}
-        parts = {at + key: vars(layer).get(key) for at, layer in self._layers.values() for key in _PARTS}
+        keys = [key for key in _standard() if key.endswith(("_modules", "ward_hooks", "ward_pre_hooks"))]
+        parts = {at + key: vars(layer).get(key) for at, layer in self._layers.values() for key in keys}
         marks = {name: attribute_mark(one, self._others) for name, one in values.items()}
         return values, marks, {name: own for name, one in (values | parts).items() if (own := _objects(one))}
 
@@ -109,13 +109,18 @@ class Attributes:
                 self._changed.setdefault(name, set())
 
 
+@cache
+def _standard() -> frozenset[str]:
+    return frozenset(vars(torch.nn.Module()))
+
+
 def _attributes(layer: torch.nn.Module) -> dict[str, Any]:
     """Return what the state dict lacks. A private attribute counts only if the script's own classes use it."""
     functions = (one for kind in type(layer).__mro__ if not is_installed(kind) for one in vars(kind).values())
     named = {name for one in functions if hasattr(one, "__code__") for name in one.__code__.co_names}
     # Weight normalization, spectral normalization and pruning compute `weight` from `weight_v` or `weight_orig`.
     derived = {name.removesuffix("_v").removesuffix("_orig") for name, _ in layer.named_parameters(recurse=False)}
-    found = {key: one for key, one in vars(layer).items() if key not in _STANDARD and (key[0] != "_" or key in named)}
+    found = {key: one for key, one in vars(layer).items() if key not in _standard() and (key[0] != "_" or key in named)}
     found |= internals.non_persistent_buffers(layer)
     tensors = ((key, one) for key, one in found.items() if torch.is_tensor(one))
     skipped = {key for key, one in tensors if key in derived or (one.grad_fn and one.nbytes > _ACTIVATION_BYTES)}
