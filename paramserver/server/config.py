@@ -266,6 +266,7 @@ class NodeConfig:
             usual,
             heartbeat_ms=self.heartbeat_ms,
             election_timeout_ms=self.election_timeout_ms,
+            first_election_delay_ms=1500,
             election_spread_ms=max(1, round(usual.election_spread_ms * scale)),
             place_delay_ms=max(1, round(usual.place_delay_ms * scale)),
             recover_after_ms=max(1, round(usual.recover_after_ms * scale)),

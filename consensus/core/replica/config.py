@@ -28,6 +28,8 @@ class RaftConfig:
     """The timeout is drawn from [election_timeout_ms, election_timeout_ms + election_spread_ms)."""
     place_delay_ms: int = 150
     """The extra timeout per position in the list of voters, so that the preferred leader campaigns first."""
+    first_election_delay_ms: int = 0
+    """How much longer the other voters of a new group wait for its preferred leader, which may start later."""
     hint_delay_ms: int = 25
     """When the leader's connection closes, a voter waits this long per position in the list of voters, and then
     campaigns.
@@ -48,7 +50,7 @@ class RaftConfig:
     """
     nudge_ms: int = 150
     """When a peer has not answered for this long, the leader sends an empty request after the last entry it sent, to
-    learn whether the entries arrived."""
+    learn whether the entries arrived. It waits up to four times as long for several MiB, which take time to store."""
     inflight_messages_max: int = 64
     """The maximum number of unacknowledged append requests to one peer."""
     inflight_bytes_max: int = 16 * MIB
@@ -91,7 +93,7 @@ class RaftConfig:
 
     def validate(self) -> list[str]:
         """Return one message per invalid option, or an empty list if all options are valid."""
-        zero_is_fine = {"announce_ms", "quiesce_after_ms", "place_delay_ms", "hint_delay_ms"}
+        zero_is_fine = {"announce_ms", "quiesce_after_ms", "place_delay_ms", "hint_delay_ms", "first_election_delay_ms"}
         zero_is_fine |= {"hint_retry_ms_min", "probe_bytes_max", "unloaded_after_bytes", "recover_after_ms"}
         problems = []
         for field in fields(self):

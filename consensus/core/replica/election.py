@@ -120,6 +120,8 @@ class Election(ABC):
         spread = self._random.randrange(0, config.election_spread_ms)
         self._elapsed_ms = 0
         self._deadline_ms = config.election_timeout_ms + spread + self._state.membership.place() * config.place_delay_ms
+        if not self._state.term and self._state.membership.place():
+            self._deadline_ms += config.first_election_delay_ms
         if self._state.role is Role.CANDIDATE:
             # A voter's busy disk can take longer than an election timeout to store each vote (C10 busy-is-not-failed).
             self._deadline_ms <<= min(self._timeouts, BACK_OFF_MAX)

@@ -30,6 +30,7 @@ from paramserver.consensus.core.interface import (
 )
 from paramserver.consensus.core.quorum import committed_index, has_quorum
 from paramserver.consensus.core.replica.commit import Commit
+from paramserver.consensus.core.replica.config import MIB
 from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.core.replica.log import payload_bytes
 from paramserver.consensus.core.replica.progress import CONTACT_BEATS, Progress, ProgressState
@@ -202,7 +203,7 @@ class Replication:
             progress.silence_ms += elapsed_ms
             if progress.window:
                 progress.quiet_ms += elapsed_ms
-                if progress.quiet_ms >= config.nudge_ms:
+                if progress.quiet_ms >= config.nudge_ms * min(4, 1 + progress.window_bytes // MIB):
                     self._nudge(progress)
             self._announce(progress, elapsed_ms)
         self._heartbeat_elapsed_ms += elapsed_ms

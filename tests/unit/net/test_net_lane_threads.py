@@ -1,5 +1,6 @@
 """A lane sends small frames without its sending thread, and keeps all frames in order."""
 
+import queue
 import socket
 import threading
 from contextlib import closing
@@ -37,3 +38,20 @@ def test_frames_stay_in_order_when_the_socket_is_full(ends):
     for frame in frames:
         lane.send(*frame)
     assert [far.receive() for _ in frames] == frames
+
+
+@pytest.mark.parametrize(("size", "waiting"), [(1000, 2), (100, 10), (1, 16)])
+def test_frames_wait_for_their_owner_up_to_a_size_and_a_number(size, waiting):
+    arrived, taken = queue.SimpleQueue(), []
+    callbacks = LaneCallbacks(received=lambda header, _: arrived.put(header[0] - len(taken)), ended=repr)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        lane = LaneThreads(Lane(socket.create_connection(listener.getsockname())), callbacks, ahead=2, batch_bytes=1000)
+        with closing(lane), closing(Lane(listener.accept()[0])) as far:
+            for number in range(1, 21):
+                far.send(bytes([number]), bytes(size))
+            lane.start()
+            assert [arrived.get(timeout=60) for _ in range(waiting)] == list(range(1, waiting + 1))
+            for _ in range(20 - waiting):
+                taken.append(True)
+                lane.taken()
+                assert arrived.get(timeout=60) == waiting

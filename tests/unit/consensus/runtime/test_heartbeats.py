@@ -426,3 +426,14 @@ def test_a_timer_that_an_event_starts_requests_an_earlier_tick() -> None:
     runtime.connection(cluster.leader().runtime.node, closed=True)
     assert requests == [True]
     assert runtime.tick() == 10
+
+
+@pytest.mark.parametrize(("late_ms", "preferred_leads"), [(900, True), (3000, False)])
+def test_a_new_group_waits_briefly_for_its_preferred_leader(late_ms: int, preferred_leads: bool) -> None:
+    cluster = Cluster(options=RuntimeOptions(raft=replace(default_raft(), first_election_delay_ms=1500)))
+    preferred, *others = cluster.nodes[1].handle.voters
+    for other in others:
+        cluster.network.cut(preferred, other)
+    cluster.run(late_ms)
+    cluster.network.heal()
+    assert (cluster.leader().runtime.node == preferred) == preferred_leads
