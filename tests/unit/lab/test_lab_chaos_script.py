@@ -26,7 +26,7 @@ from paramserver.lab.script import Recording, Script
 from tests.unit.lab.chaos_results import result
 
 TRAIN = Script(("python", "train.py"), 1)
-FAULTS = {20: "kill_leader", 40: "kill_worker", 60: "pause_leader", 80: "kill_all"}
+INJECTED = {20: "kill_leader", 40: "kill_worker", 60: "pause_leader", 80: "kill_all"}
 
 
 def trace(wrong_from=100):
@@ -37,7 +37,7 @@ def trace(wrong_from=100):
 
 @pytest.fixture
 def judged(monkeypatch, tmp_path):
-    """Judge the steps of a stage with FAULTS. Each further argument is the outcome of a run without faults."""
+    """Judge the steps of a stage with INJECTED. Each further argument is the outcome of a run without faults."""
 
     def judge(found, *undisturbed, interrupted=False):
         left = list(undisturbed)
@@ -46,7 +46,7 @@ def judged(monkeypatch, tmp_path):
             run = StageRun(planned, 0.0, tmp_path, trace=found, interrupted=interrupted)
             run.seen = Observed(compared_until_s=float("-inf"))
             run.seen.worker(SCRIPT, 0).times = [one.time_s for one in found.values()]
-            for at, kind in FAULTS.items():
+            for at, kind in INJECTED.items():
                 times = {"before_s": at - 9, "start_s": at, "end_s": at + 1, "healed_s": at + 2, "until_s": at + 9}
                 run.struck.append(Struck(kind=kind, repetition=0, during=During.WAITS, follower=False, **times))
             return run

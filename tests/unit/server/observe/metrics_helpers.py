@@ -26,7 +26,7 @@ class Clock:
 
 def shard(model: int, name: str, version: int = 0, mode: Mode = Mode.FIXED) -> Any:
     create = SimpleNamespace(model=model, spec=SimpleNamespace(name=name, mode=mode))
-    return SimpleNamespace(info=SimpleNamespace(create=create), published=[SimpleNamespace(version=version)])
+    return SimpleNamespace(info=SimpleNamespace(create=create), block_versions=[SimpleNamespace(version=version)])
 
 
 def metrics(shards: list[Any], load: Load, steps: StepFigures) -> Metrics:

@@ -47,7 +47,7 @@ class Node:
     def set(self, model: int, steps: int) -> None:
         spec = SimpleNamespace(name=f"model-{model}", mode=Mode.FIXED, ranks=2, parameters=10)
         info = SimpleNamespace(create=SimpleNamespace(model=model, spec=spec), is_open=True)
-        self.shards[model] = SimpleNamespace(info=info, published=[SimpleNamespace(version=steps)])
+        self.shards[model] = SimpleNamespace(info=info, block_versions=[SimpleNamespace(version=steps)])
 
     def run(self, seconds: int, steps_at: Callable[[float], float]) -> Node:
         for _ in range(seconds):
