@@ -486,7 +486,8 @@ class GroupHandle:
             options, now_ms = self._services.options, self._services.clock.now_ms()
             if (elapsed_ms := now_ms - self._ticked_ms) >= options.tick_ms:
                 self._ticked_ms = now_ms
-                self._core.tick(min(elapsed_ms, 2 * options.raft.heartbeat_ms), beat=False)
+                if elapsed_ms <= options.stall_ms:  # After a pause, messages come before timers (C1 timing).
+                    self._core.tick(min(elapsed_ms, 2 * options.raft.heartbeat_ms), beat=False)
 
     def _is_steady(self, core: Core, snapshots: SnapshotManager) -> bool:
         waiting = self._admin_requests.transfers or self.admission.paced or self.admission.delayed

@@ -193,6 +193,8 @@ class Heartbeats:
     # --- time -------------------------------------------------------------------------------------------------------
 
     def note_stall(self) -> None:
+        """Record a pause of this process. Its heartbeats are overdue, so the next tick sends them."""
+        self._elapsed_ms = self._beat_ms
         for pair in self._pairs.values():
             pair.leader.heard = pair.replicas.heard = False
 

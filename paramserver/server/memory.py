@@ -16,6 +16,7 @@ from pathlib import Path
 
 from paramserver.common.allocator import give_back_free_memory
 from paramserver.consensus.transport.options import TransportOptions
+from paramserver.consensus.transport.sockets.threads import AHEAD
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES
 from paramserver.server.config import FOLLOWER_BEHIND_BYTES, NodeConfig
 
@@ -99,7 +100,7 @@ def bound(
         "replies": config.replies_bytes_max,
         "pulls": 3 * config.pulls_bytes_max,
         "calls": calls * CALL_BYTES + connections * CONNECTION_BYTES,
-        "peers": peers * (transport.control_queue_bytes + 2 * (transport.frame_bytes_max + chunk)),
+        "peers": peers * (transport.control_queue_bytes + (AHEAD + 1) * max(runtime.raft.append_bytes_max, chunk)),
         "snapshots": runtime.snapshot_budget_bytes
         + runtime.transfers_max * runtime.transfer_window_chunks * MIB
         + groups * runtime.receive_window_chunks * chunk,
@@ -117,6 +118,6 @@ def log_bytes(config: NodeConfig, *, peers: int) -> int:
     """
     runtime = config.runtime_options()
     raft = runtime.raft
-    read_back = raft.inflight_stored_bytes_max + raft.append_bytes_max
+    read_back = raft.inflight_stored_bytes_max + raft.catch_up_bytes_max
     kept = raft.unloaded_after_bytes + config.wal_options().recovered_bytes_max + runtime.snapshot_entries_bytes
     return kept + peers * read_back

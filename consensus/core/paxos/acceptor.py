@@ -75,7 +75,7 @@ class Acceptor:
         if term is None or term > fetch.previous_term:
             self._offer_snapshot(fetch.sender)
             return
-        entries = log.slice(index + 1, bytes_max=state.config.append_bytes_max) if term == fetch.previous_term else ()
+        entries = log.slice(index + 1, bytes_max=state.config.catch_up_bytes_max) if term == fetch.previous_term else ()
         self._durability.send_durable(
             Suffix(
                 sender=state.me,

@@ -91,6 +91,11 @@ class RaftConfig:
     held_messages_max: int = 1024
     """The maximum number of responses that wait for a disk write. Further responses are dropped."""
 
+    @property
+    def catch_up_bytes_max(self) -> int:
+        """The payload limit of a request to a lagging peer, which must show progress even on a low-bandwidth link."""
+        return min(self.append_bytes_max, MIB)
+
     def validate(self) -> list[str]:
         """Return one message per invalid option, or an empty list if all options are valid."""
         zero_is_fine = {"announce_ms", "quiesce_after_ms", "place_delay_ms", "hint_delay_ms", "first_election_delay_ms"}

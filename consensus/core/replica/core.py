@@ -330,6 +330,7 @@ class ReplicaCore(ABC, Generic[E]):
             return False
         if state.role is Role.LEADER:
             return self._replication.contact(peer)
+        self._reconfiguration.tick(state.config.heartbeat_ms)  # The host may skip this follower's tick.
         return self._election.contact(peer) and self._durability.synced()
 
     def calm(self) -> bool:

@@ -439,7 +439,8 @@ class Replication:
             if progress.window_full(messages_max=config.inflight_messages_max, bytes_max=bytes_max):
                 break
             previous = progress.next_index - 1
-            entries = log.slice(progress.next_index, bytes_max=config.append_bytes_max)
+            request_bytes_max = config.catch_up_bytes_max if previous < self._commit.index else config.append_bytes_max
+            entries = log.slice(progress.next_index, bytes_max=request_bytes_max)
             last_sent = previous + len(entries)
             progress.sent(last_sent, log.bytes_above(previous) - log.bytes_above(last_sent))
             self._request(progress, previous, entries)

@@ -437,3 +437,10 @@ def test_a_new_group_waits_briefly_for_its_preferred_leader(late_ms: int, prefer
     cluster.run(late_ms)
     cluster.network.heal()
     assert (cluster.leader().runtime.node == preferred) == preferred_leads
+
+
+def test_heartbeats_follow_a_pause_of_the_process_at_once() -> None:
+    beats = Heartbeats(incarnation=1, beat_ms=50, asleep_beat_ms=100, silence_ms=300, wake=print)
+    assert not beats.tick(10, owed_ms=0)
+    beats.note_stall()
+    assert beats.tick(10, owed_ms=200)
