@@ -94,7 +94,7 @@ def _save(values: flags.Values) -> int:
 TABLE = Flag("TABLE", "the table's name", flags.name_value, metavar="TABLE", required=True)
 KEYS = Flag("--keys", "the keys, separated by commas", _keys, metavar="KEYS", repeats=True)
 ROWS = Flag("--rows", "one row per key, such as '0.1,0.2;0.3,0.4'", _rows, metavar="ROWS")
-FILE = Flag("--file", "a Parquet or CSV file to read them from instead", flags.path, metavar="PATH")
+FILE = Flag("--file", "read them from a CSV file, or a Parquet file or directory", flags.path, metavar="PATH")
 COLUMN = Flag("--key-column", "the file's column of keys, if several could hold them", str, metavar="NAME")
 PATH = Flag("PATH", "the Parquet file to write", flags.path, metavar="PATH", required=True)
 

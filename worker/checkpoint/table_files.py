@@ -91,8 +91,6 @@ def read(
             first, (key, others) = names, _layout(spec, names, columns, key_column, keys_only=keys_only)
             level = logging.INFO if names[key] in (key_column, "key") else logging.WARNING
             logging.getLogger("paramserver").log(level, "%s: the keys are in column %s", path, _shown([names[key]]))
-        if names != first:
-            raise CheckpointError(f"one part has the columns {_shown(first)}, but another has {_shown(names)}")
         keys = _keys(names[key], columns[key])
         values = [_values(names[at], columns[at], keys) for at in others or ()]
         rows = np.concatenate([np.empty((len(keys), 0), FLOAT), *values], axis=1)
@@ -103,7 +101,7 @@ def read(
 
 
 def _directory(path: Path, size: int) -> Iterator[Batch]:
-    """Read the parts of a Parquet data set. A subdirectory `NAME=VALUE` adds a column."""
+    """Read the parts of a Parquet data set in one column order. A subdirectory `NAME=VALUE` adds a column."""
     for mark in ("_temporary", "_delta_log", ".hoodie"):
         if (path / mark).exists():
             raise CheckpointError(
@@ -111,12 +109,18 @@ def _directory(path: Path, size: int) -> Iterator[Batch]:
             )
     if not (parts := sorted(path.glob("[!._]*"))):
         raise CheckpointError(f"the directory {path.name!r} has no Parquet files")
+    first: Sequence[str] = ()
     for part in parts:
         name, partitioned, value = part.name.partition("=") if part.is_dir() else ("", "", "")
         for names, columns in (_directory if part.is_dir() else _parquet)(part, size):
             if partitioned and name not in names:
                 names, columns = [*names, name], [*columns, np.full(len(columns[0]), value, object)]
-            yield names, columns
+            if names != (first := first or names):
+                if sorted(names) != sorted(first) or len(set(names)) < len(names):
+                    cause = f"{str(part)!r} has the columns {_shown(names)}, but earlier parts have {_shown(first)}"
+                    raise CheckpointError(cause, "write all parts with the same columns, or move this part away")
+                columns = [columns[names.index(one)] for one in first]
+            yield first, columns
 
 
 def _parquet(path: Path, size: int) -> Iterator[Batch]:

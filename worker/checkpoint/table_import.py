@@ -164,6 +164,7 @@ def _opened(where: str, given: str | os.PathLike[str]) -> Iterator[Path]:
     has_parts = given and path.is_dir() and (path.suffix == ".parquet" or any(path.rglob("*.parquet")))
     if not (path.is_file() or has_parts) or path.suffix.lower() in table_files.UNREADABLE:
         problem = "is not a file of rows" if path.exists() else "does not exist"
+        problem = "is a directory without .parquet files" if given and path.is_dir() and not has_parts else problem
         raise InvalidArgument(f"{where}: {str(path)!r} {problem}", f"pass a Parquet, CSV or {SAFETENSORS} file")
     try:
         yield path

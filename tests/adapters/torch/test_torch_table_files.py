@@ -130,12 +130,21 @@ def test_a_partitioned_directory_of_spark_vectors_is_read(tmp_path, caplog):
     (tmp_path / "_SUCCESS").touch()
     assert contents(tmp_path) == {4: ROWS[0].tolist(), 6: [0, 0.5] + [0] * (DIM - 2), 8: [0] * DIM}
     assert "the keys are in column 'id'" in caplog.text
-    pq.write_table(table, tmp_path / "other.parquet")
-    with pytest.raises(CheckpointError, match="but another has"):
+    pq.write_table(table.rename_columns(["id", "row"]), tmp_path / "other.parquet")
+    with pytest.raises(CheckpointError, match=r"other\.parquet' has the columns .* same columns"):
         contents(tmp_path)
     (tmp_path / "_delta_log").mkdir()
     with pytest.raises(CheckpointError, match="outdated"):
         contents(tmp_path)
+
+
+def test_the_columns_of_parts_are_matched_by_name(tmp_path):
+    with pytest.raises(InvalidArgument, match="is a directory without"):
+        contents(tmp_path)
+    for key, order in enumerate((1, -1)):
+        columns = [("key", [key]), *(("v" * (at + 1), [one]) for at, one in enumerate(ROWS[key]))]
+        pq.write_table(pa.table(dict(columns[::order])), tmp_path / f"{key}.parquet")
+    assert contents(tmp_path) == dict(enumerate(ROWS[:2].tolist()))
 
 
 def test_a_large_row_group_is_read_in_slices(tmp_path):
