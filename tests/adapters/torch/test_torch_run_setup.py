@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from datetime import UTC, date, datetime
+from pathlib import Path
+
 import pytest
 import torch
 from torch import nn
@@ -10,6 +13,7 @@ from torch.optim import lr_scheduler
 
 from paramserver import errors
 from paramserver.torch import Run
+from tests.compat.archives import unpack
 
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning")
 
@@ -75,6 +79,73 @@ def test_a_setup_that_does_not_run_again_is_named(tmp_path, caplog):
     for steps in (4, 6):
         train(tmp_path, steps, lambda net, step: step == 2 and SETUPS["object"](net))
     assert [one.partition(";")[0] for one in warnings(caplog)] == ["a restart has reset net.prior"]
+
+
+class Centered(Net):
+    def forward(self, x):
+        if not self.done:
+            self.mean, self.act, self.done = x.mean(0), lambda one: one.tanh(), True
+        return self.body(self.act(x - self.mean))
+
+
+@pytest.mark.parametrize("use", ["train", "evaluate", "load", "same input"])
+def test_data_that_is_lost_with_a_function_is_named_with_that_function(tmp_path, caplog, use):
+    train(tmp_path, 3, lambda net, _: net(torch.ones(1, 4)), Centered)
+    optimizer = torch.optim.SGD((net := Centered()).parameters(), lr=0.1)
+    with Run("job", storage=tmp_path, net=net, optimizer=optimizer) as run:
+        for _ in run.steps(4) if use == "train" else range(use != "load"):
+            net(torch.ones(1, 4) if use == "same input" else torch.zeros(1, 4))
+    expected = [] if use == "same input" else ["a restart has reset net.mean; Run stores neither net.act"]
+    assert [one.partition(" nor")[0] for one in warnings(caplog)] == expected
+
+
+def test_only_a_datetime_that_differs_is_named(tmp_path, caplog):
+    for day in (1, 2):
+        state = {"began": datetime(2020, 1, day, tzinfo=UTC), "cutoff": date(2020, 1, 1), "last": None}
+        with Run("job", storage=tmp_path, state=state) as run:
+            for step in run.steps(day):
+                state["last"] = datetime.now(UTC) if step else None
+    began, last = warnings(caplog)
+    assert began.startswith("'began' of state was 2020-01-01 00:00:00+00:00 before the restart")
+    assert last.startswith("'last' of state is a new datetime (keep a time as a float")
+
+
+def scheduled(storage, name, steps, **fork):
+    """The arithmetic is exact, so a stored run has the same values on every CPU."""
+    net = Net()
+    weight, _ = map(nn.init.ones_, net.parameters())
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.5, momentum=0.5)
+    scheduler, seen = lr_scheduler.StepLR(optimizer, 2, 0.5), []
+    with Run(name, storage=storage, every=100, net=net, optimizer=optimizer, scheduler=scheduler, **fork) as run:
+        for step in run.steps(steps):
+            net.scale += 1
+            optimizer.zero_grad()
+            (weight * net.scale * torch.randint(4, (4,))).sum().backward()
+            optimizer.step()
+            scheduler.step()
+            seen.append(weight.tolist())
+            if step == 2:
+                run.keep("warm")
+    return seen
+
+
+def test_a_run_and_a_milestone_of_0_7_0_continue_exactly(tmp_path, caplog):
+    unpack(Path(__file__).parents[2] / "compat/run-498e8cbd.tar.xz", tmp_path)
+    torch.manual_seed(0)  # The fixture has this seed too.
+    expected = scheduled(tmp_path, "whole", 9)
+    assert scheduled(tmp_path, "old", 9) == expected[5:]
+    assert scheduled(tmp_path, "fork", 9, start_from="old@warm") == expected[3:]
+    assert warnings(caplog) == []
+
+
+def test_a_script_without_an_optimizer_is_shown_how_to_evaluate(tmp_path):
+    seen, net = scheduled(tmp_path, "job", 5), Net()
+    files = set(tmp_path.rglob("*"))
+    with pytest.raises(errors.SpecMismatch, match="another name and start_from='job'"):
+        Run("job", storage=tmp_path, net=net)
+    for source, step in (("job@warm", 2), ("job", 4)):
+        Run("eval", start_from=source, storage=tmp_path, net=net).close()
+        assert (net.body[0].weight.tolist(), set(tmp_path.rglob("*"))) == (seen[step], files)
 
 
 def test_the_first_job_names_a_generator_in_a_module(tmp_path, caplog):

@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import collections
 import copy
+import datetime
 import enum
 import functools
 import io
@@ -34,6 +35,8 @@ log = logging.getLogger("paramserver")
 
 OBJECT = "paramserver.object"
 """The key that marks the stored form of a value that is not plain data."""
+_TIME = "paramserver.time"  # The key for the owner and the text of a datetime, which a restart only compares.
+_USE_FLOAT = "keep a time as a float, such as time.time()"
 NAMESPACES = (SimpleNamespace, argparse.Namespace)
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _SCALARS = (type(None), bool, int, float, str, bytes, np.generic)
@@ -126,11 +129,14 @@ class Encoder:
         """Return whether the script had this value at the start, or one for which `same` is true."""
         self.fixed[path], before = value, value if self._known is None else self._known.get(path)
         if not (found := before is value or (type(before) is type(value) and same(before))):
-            self.lost.append(f"{path!r} of {self._name} is a new {type(value).__name__}")
+            hint = f" ({_USE_FLOAT})" if isinstance(value, datetime.date) else ""
+            self.lost.append(f"{path!r} of {self._name} is a new {type(value).__name__}{hint}")
         return found
 
     def _constant(self, value: Any, path: str) -> Any:
         exists = self._exists(value, path, lambda one: not hasattr(one, "__array__") and (one == value) is True)
+        if exists and self._partial and isinstance(value, datetime.date):
+            return {OBJECT: "unchanged", _TIME: (self._name, str(value))}
         return {OBJECT: "unchanged"} if exists else {OBJECT: "unchanged", "lost": self._name}
 
     def _encode(self, value: Any, path: str, owned: bool) -> Any:
@@ -265,6 +271,8 @@ def _restore_object(current: Any, stored: Mapping[str, Any], kept: Collection[st
     if kind == "unchanged":
         if "lost" in stored:
             log.warning("%r of %s was replaced before this restart, and is not restored", path, stored["lost"])
+        elif _TIME in stored and stored[_TIME][1] != str(current):
+            log.warning("%r of %s was %s before the restart, and is not restored; %s", path, *stored[_TIME], _USE_FLOAT)
         return current
     if kind == "packed":
         return restore(current, plain_data.loads(stored["data"], existing), {path} & set(kept), path)

@@ -53,6 +53,8 @@ class RunState:
         trained = {one for net in nets.values() for one in net.parameters() if one.requires_grad}
         others = set(map(id, targets.values()))
         self.modules = {name: ModuleState(name, one, trained, others) for name, one in nets.items()}
+        for module in self.modules.values():
+            closing.callback(module.attributes.close)
         known: dict[str, torch.Tensor]
         known = {f"{name}.{key}": one for name, own in self.modules.items() for key, one in own.parameters.items()}
         known |= {name: one for name, one in targets.items() if isinstance(one, torch.Tensor)}
@@ -152,7 +154,8 @@ class RunState:
 
         def changed(cause: object, *, allowed: bool = False) -> None:
             if not (accept or allowed):
-                raise SpecMismatch(f"run {run!r} cannot resume: {cause}", ACCEPT)
+                evaluate = f"; to evaluate it, pass another name and start_from={run!r}"
+                raise SpecMismatch(f"run {run!r} cannot resume: {cause}", ACCEPT + evaluate * (not self.optimizers))
             notes.append(str(cause))
 
         def plan() -> None:
