@@ -14,10 +14,10 @@ from paramserver.server.shard.leader.streams import StreamState
 from paramserver.worker.push.engine import Engine
 
 RUNS = [
-    (SYSTEM, 6, ("kept", "sums carried over")),
+    (SYSTEM, 1, ("kept", "sums carried over")),
     (RECIPE, 22, ("kept", "rewound", "sums carried over")),
     (ELASTIC, 1, ("kept", "rewound")),
-    (COUNTING, 2, ("kept", "rewound")),
+    (COUNTING, 4, ("kept", "rewound")),
     (TABLES, 1, ("kept", "rewound")),
 ]
 

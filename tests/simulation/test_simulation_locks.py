@@ -26,7 +26,7 @@ REQUIRED_EVENTS = (
 def test_locks_exclude_and_barriers_wait_under_faults() -> None:
     """Two seeds pass. Together they include lost locks, killed clients, killed leaders and repeated barriers."""
     counts: Counter[str] = Counter()
-    for seed in (6, 7):
+    for seed in (0, 1):
         report = run_one(seed, kind=LOCKS)
         report.raise_if_failed()
         counts.update(report.counts)

@@ -32,7 +32,7 @@ def run(seeds: int | range, *cases: str) -> None:
 
 
 def test_ranks_that_disagree_on_the_plan_apply_nothing() -> None:
-    run(7, "plans rejected", "buffers replaced")
+    run(15, "plans rejected", "buffers replaced")
 
 
 def test_a_held_step_is_applied_only_after_it_is_submitted() -> None:
@@ -43,7 +43,7 @@ def test_a_leader_killed_between_sum_and_apply_loses_nothing() -> None:
     run(4, LEADER_KILLED)
 
 
-@pytest.mark.parametrize(("seed", "case"), [(9, OTHER_GRADIENTS), (136, OTHER_RANKS)], ids=["restart", "elastic"])
+@pytest.mark.parametrize(("seed", "case"), [(9, OTHER_GRADIENTS), (51, OTHER_RANKS)], ids=["restart", "elastic"])
 def test_a_step_has_one_norm_when_its_contributions_change(seed: int, case: str) -> None:
     run(seed, case, "blocks clipped")
 
@@ -53,7 +53,7 @@ def test_a_leader_killed_between_staging_and_release_loses_nothing() -> None:
 
 
 def test_staged_sums_survive_snapshots() -> None:
-    run(18, "snapshots restored with staged sums")
+    run(0, "snapshots restored with staged sums")
 
 
 def test_a_rank_with_local_updates_follows_a_sum_that_was_computed_again() -> None:

@@ -33,7 +33,7 @@ def test_simulation_terminates_with_constantly_busy_publishers() -> None:
 @pytest.mark.timeout(200)
 def test_all_parts_of_a_version_come_from_one_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """A trainer restarts and leaves a part behind. The seed passes, but mixes parts if `discard_parts` is disabled."""
-    run_trainer_runs_seed(9).raise_if_failed()
+    run_trainer_runs_seed(11).raise_if_failed()
     monkeypatch.setattr("paramserver.server.catalogue.publishing.versions.discard_parts", lambda *_: ())
     with pytest.raises(Violated, match="is mixed"):  # this seed leaves a part behind
-        run_trainer_runs_seed(9).raise_if_failed()
+        run_trainer_runs_seed(11).raise_if_failed()

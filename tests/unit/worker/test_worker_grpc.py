@@ -15,6 +15,7 @@ from grpc._cython import cygrpc
 
 import paramserver
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
+from paramserver.net.channels import open_async_channel
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import decode_push, encode_block
 from paramserver.worker import errors
@@ -224,7 +225,7 @@ def test_a_failed_write_keeps_the_servers_status(wrapped: bool) -> None:
         _abort(context, Refusal(Reason.NOT_FOUND, "no such model"))
 
     async def status(port: int) -> grpc.StatusCode:
-        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        async with open_async_channel(f"127.0.0.1:{port}") as channel:
             call = channel.stream_stream("/test/Push")()
             call._cython_call = FailingWrites(call._cython_call)
             with pytest.raises(StreamEnded if wrapped else grpc.aio.AioRpcError):
