@@ -98,7 +98,7 @@ def test_fault_06_node_discards_torn_tail_and_starts() -> None:
 def test_fault_07_replica_with_corrupt_log_does_not_lead_or_serve() -> None:
     """A bit flips on the leader's disk. The replica stays a non-serving follower until it is resynchronized."""
     noticed = 0
-    for seed in range(1, 5):
+    for seed in range(4, 8):
         run = prepare([of_leader(FaultKind.FLIP, 1200, 400, amount=7)], seed=seed)
         forgetful: list[NodeId] = []
 
