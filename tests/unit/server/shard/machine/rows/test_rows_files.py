@@ -84,7 +84,7 @@ def test_path_that_is_not_a_safetensors_file_is_rejected(tmp_path):
     """Importing a missing file, a directory or a file in another format raises InvalidArgument with the cause."""
     for path, message in (
         (tmp_path / "none.safetensors", "does not exist"),
-        (tmp_path, "is not a"),
+        (tmp_path, "is a directory without .parquet files"),
         (COMPAT, "is not a"),
     ):
         with pytest.raises(InvalidArgument, match=message):
