@@ -47,6 +47,8 @@ Initial: TypeAlias = "Mapping[str, Any] | Callable[[], Mapping[str, Any]]"
 
 OTHERS_BACKOFF = BackoffOptions(first_ms=20, most_ms=200)
 """How often to check whether another client has finished sending initial values."""
+REPLACEMENT_S = 5.0
+"""How long an empty model may be missing. A client that replaces it deletes it first, and then creates its own."""
 RENEWALS_A_LEASE = 4
 SMALLEST_LEASE_MS = 100
 
@@ -141,7 +143,17 @@ class Initializer:
 
     async def _described(self, model: Description) -> Description:
         """Look the model up by name instead of by ID, because a checkpoint may have been loaded under that name."""
-        found = await self._catalogue.describe(model.spec.name)
+        backoff, waited_s = Backoff(OTHERS_BACKOFF), 0.0
+        while True:
+            try:
+                found = await self._catalogue.describe(model.spec.name)
+                break
+            except NotFound:
+                if waited_s >= REPLACEMENT_S:
+                    raise
+            self.state = f"model {model.spec.name!r} was deleted before it had its values"
+            await asyncio.sleep(pause_s := backoff.next_s())
+            waited_s += pause_s
         if found.spec != with_limits_of(found.spec, model.spec):
             raise Replaced(model.spec.name, found.spec)
         return found

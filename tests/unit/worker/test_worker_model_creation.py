@@ -14,6 +14,7 @@ from paramserver.numerics.optimizers import sgd
 from paramserver.worker import errors
 from paramserver.worker.api.client import Client
 from paramserver.worker.api.model import Model
+from paramserver.worker.push import initial_values
 from paramserver.worker.transport.network import Method
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of, gradients, model_of, until
@@ -146,6 +147,24 @@ def test_waiting_client_gets_spec_mismatch_when_the_model_is_replaced() -> None:
             waiting.result(20)
         assert raised.value.found is not None
         assert raised.value.found.parameters == 4
+
+
+@pytest.mark.parametrize("replaced", [True, False])
+def test_waiting_client_tells_a_replacement_from_a_deletion(replaced: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The waiting client looks for the model after its deletion, and before any replacement exists."""
+    monkeypatch.setattr(initial_values, "REPLACEMENT_S", 60 if replaced else 0.05)
+    cluster = FakeCluster()
+    with client_of(cluster) as client, client_of(cluster, timeout=60) as other, ThreadPoolExecutor(1) as threads:
+        waiting = threads.submit(open_model, other, 3)
+        until(lambda: any(method is Method.DESCRIBE_MODEL for _, method in cluster.calls))
+        with cluster.lock:
+            cluster.models.clear()
+            cluster.calls.clear()
+        until(lambda: waiting.done() or sum(method is Method.DESCRIBE_MODEL for _, method in cluster.calls) > 1)
+        if replaced:
+            open_model(client, 4, ones(4))
+        with pytest.raises(errors.SpecMismatch if replaced else errors.NotFound):
+            waiting.result(60)
 
 
 def test_late_initial_values_do_not_overwrite_a_replacement_model() -> None:
