@@ -27,6 +27,7 @@ from paramserver.consensus.transport.interface import TransportMessage
 LOAD_MS = 100
 """The time over which earlier writes stop counting as a reason for a slow write."""
 BUSY_SHARE_MS = 5000
+LARGE_ENTRY_BYTES = 64 << 10
 HUNG_MS = 5000
 """After a stall of this length, leadership moves in any case. The followers may be waiting for reads from this disk."""
 
@@ -96,7 +97,7 @@ class WatchedWriter:
         size = sum(map(size_of, append.entries))
         self._waiting += 1
         self._waiting_bytes += size
-        self._entries += (entries := len(append.entries))
+        self._entries += (entries := min(len(append.entries), size // LARGE_ENTRY_BYTES))
         self._entries_max = max(self._entries_max, self._entries)
         self.note_load(size)
 
@@ -131,7 +132,7 @@ class WatchedWriter:
         return self._waiting > 0
 
     def queued_entries_max(self) -> int:
-        """Return the most entries that have waited for the disk at once since the previous call."""
+        """Return the most large entries that have waited for the disk at once since the previous call."""
         most, self._entries_max = self._entries_max, self._entries
         return most
 

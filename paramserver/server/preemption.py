@@ -4,7 +4,8 @@ Linux prefers a thread that has just been woken. If no core is free, that thread
 then waits for the GIL which that one holds. With `SCHED_BATCH`, the waker first finishes its batch. The threads keep
 their share of the CPU, and the event loop keeps its policy.
 
-A step of one block would wait for other processes at every hand-off, so the policy applies only while entries queue up.
+A small step or an election would wait for other processes at every hand-off, so the policy applies only while large
+entries queue up.
 """
 
 from __future__ import annotations

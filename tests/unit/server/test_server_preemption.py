@@ -3,9 +3,14 @@
 import asyncio
 import os
 import threading
+from unittest.mock import Mock
 
 import pytest
 
+from paramserver.consensus.core.interface import Entry, EntryKind
+from paramserver.consensus.runtime.disk import WatchedWriter
+from paramserver.consensus.runtime.options import RuntimeOptions
+from paramserver.consensus.storage.interface import GroupAppend
 from paramserver.server import preemption
 
 
@@ -30,6 +35,14 @@ def test_only_other_threads_are_batched_and_only_while_entries_queue_up(monkeypa
         other.join()
     assert seen == [None, None, *[os.SCHED_BATCH] * 5, os.SCHED_OTHER]
     assert threading.get_native_id() not in policies
+
+
+@pytest.mark.parametrize(("size", "counted"), [(1024, 0), (512 << 10, 8)])
+def test_only_large_entries_count_as_a_queue(size, counted):
+    writer = WatchedWriter(Mock(), RuntimeOptions())
+    entries = tuple(Entry(term=1, index=at, kind=EntryKind.NORMAL, payload=bytes(size), crc=0) for at in range(1, 9))
+    writer.submit(GroupAppend(group=1, entries=entries), lambda: None)
+    assert writer.queued_entries_max() == counted
 
 
 def test_a_policy_that_the_operator_chose_stays(monkeypatch):
