@@ -10,7 +10,7 @@ The modules, in reading order:
 * `node` manages all groups of a node. It uses `event_scope`, `heartbeats`, `preference`, `disk` and `services`.
 * `pacing` limits the lag of followers. `disk_budget` and `disk_share` divide the disk's space and time.
 * `group` drives one replica. It uses `startup`, `machine`, `proposals`, `requests`, `admin_requests`, `members`,
-  `outbox`, `entry_loader`, `piggyback` and `status`.
+  `replica_timer`, `outbox`, `entry_loader`, `piggyback` and `status`.
 * `snapshots` writes, sends and receives snapshots.
 * `threads` provides the log writer and the worker threads. It uses `flush_queue`. `mailbox` and `doorbell` return the
   results to the event loop.

@@ -65,6 +65,7 @@ from paramserver.consensus.runtime.members import Members, ReplicaLocations
 from paramserver.consensus.runtime.outbox import Outbox
 from paramserver.consensus.runtime.piggyback import PiggybackedNotes
 from paramserver.consensus.runtime.proposals import Admission
+from paramserver.consensus.runtime.replica_timer import ReplicaTimer
 from paramserver.consensus.runtime.requests import (
     Done,
     MembershipDone,
@@ -163,11 +164,7 @@ class GroupHandle:
         """
         self._observed_state: tuple[object, ...] = ()
         """The value of `Core.observable_state` when changes were last reported to the owner."""
-        self.steady = False
-        """Whether this replica is ticked only when heartbeats are due, and before it handles an event."""
-        self._ticked_ms = services.clock.now_ms()
-        self._heard = False
-        """Whether a message has arrived since the node last detected a pause of its process."""
+        self.timer = ReplicaTimer(services.clock.now_ms, services.options)
 
     # --- methods for the owner --------------------------------------------------------------------------------------
 
@@ -384,7 +381,7 @@ class GroupHandle:
 
     def _run(self, core: Core, snapshot: SnapshotMeta | None) -> SnapshotManager:
         self._core = core
-        self._ticked_ms = self._services.clock.now_ms()
+        self.timer.restart()
         snapshots = self._snapshots = SnapshotManager(
             self._services,
             group=self.group,
@@ -427,7 +424,7 @@ class GroupHandle:
         if not self._locations.check_sender(message.sender, node):
             self._services.dropped["replica_not_on_node"] += 1
             return
-        self._heard = True
+        self.timer.heard = True
         self._touch()
         if isinstance(message, SnapshotChunk):
             snapshots.handle_chunk(message)
@@ -460,9 +457,7 @@ class GroupHandle:
         """See `Core.contact`."""
         if self._core is None or self.node_of(peer) != node or not self._core.contact(peer, term):
             return False
-        self._heard = True
-        if self.steady and not self._leads_term:
-            self._ticked_ms = self._services.clock.now_ms()  # The time before this contact was no silence.
+        self.timer.note_contact(leads=self._leads_term != 0)
         return True
 
     def _has_no_room(self, request: AppendRequest) -> bool:
@@ -480,40 +475,30 @@ class GroupHandle:
                     self._snapshots.sender.connection(replica, closed=closed)
 
     def _touch(self) -> None:
-        """Prepare for an event. The time before the event must not count for the timers that the event starts."""
+        """Prepare for an event."""
         self._mark()
-        if (self.steady or self.asleep is not None) and self._core is not None:
-            options, now_ms = self._services.options, self._services.clock.now_ms()
-            if (elapsed_ms := now_ms - self._ticked_ms) >= options.tick_ms:
-                self._ticked_ms = now_ms
-                if elapsed_ms <= options.stall_ms:  # After a pause, messages come before timers (C1 timing).
-                    self._core.tick(min(elapsed_ms, 2 * options.raft.heartbeat_ms), beat=False)
+        skips_ticks = self.timer.steady or self.asleep is not None
+        if skips_ticks and self._core is not None and (elapsed_ms := self.timer.take_before_event()):
+            self._core.tick(elapsed_ms, beat=False)
 
     def _is_steady(self, core: Core, snapshots: SnapshotManager) -> bool:
         waiting = self._admin_requests.transfers or self.admission.paced or self.admission.delayed
         return not waiting and not snapshots.active and core.steady()
 
     def tick(self, now_ms: int, *, paused_ms: int, beat: bool) -> None:
-        """Advance the timers.
-
-        `paused_ms` is a pause of the process. It counts if no message has arrived since, except on a leader, whose
-        followers had nothing to respond to.
-        """
-        elapsed_ms, config = now_ms - self._ticked_ms, self._services.options.raft
+        """Advance the timers. `paused_ms` is a pause of the process."""
         if self._core is None or self._snapshots is None:
             return
-        if not self._leads_term:
-            if self.steady and elapsed_ms <= config.heartbeat_ms:
-                self._snapshots.receiver.tick(now_ms)
-                return  # While its leader's node responds, a follower's core has no timer that could expire.
-            elapsed_ms += 0 if self._heard else paused_ms
-        elapsed_ms, self._ticked_ms = min(elapsed_ms, config.election_timeout_ms), now_ms
+        elapsed_ms = self.timer.take_for_tick(now_ms, paused_ms, leads=self._leads_term != 0)
+        if elapsed_ms is None:
+            self._snapshots.receiver.tick(now_ms)
+            return
         self._core.tick(elapsed_ms, beat=beat)
         self._admin_requests.tick(elapsed_ms)
         self._snapshots.tick(now_ms)
-        self.steady = self._is_steady(self._core, self._snapshots)
+        self.timer.steady = self._is_steady(self._core, self._snapshots)
         # Most ticks only count time. Looking for work after each would cost more than the tick itself.
-        busy = (beat and not self.steady) or self.asleep is not None or self._admin_requests.transfers
+        busy = (beat and not self.timer.steady) or self.asleep is not None or self._admin_requests.transfers
         if busy or not self._core.calm() or self._core.observable_state() != self._observed_state:
             self._mark()
 
@@ -540,11 +525,6 @@ class GroupHandle:
             self._touch()
             self._core.wake()
 
-    def note_stall(self) -> None:
-        """Record that the process was paused, and start tracking whether a message arrives after the pause."""
-        self._heard = self.steady = False
-        self._ticked_ms = self._services.clock.now_ms()
-
     # --- performing the core's work ---------------------------------------------------------------------------------
 
     def process_ready(self) -> None:
@@ -556,7 +536,7 @@ class GroupHandle:
         while (ready := core.ready()) is not None:
             self._execute(core, snapshots, ready)
             self._observe(core)
-        self.steady = self.steady and self._is_steady(core, snapshots)
+        self.timer.steady = self.timer.steady and self._is_steady(core, snapshots)
 
     def _observe(self, core: Core) -> None:
         """Notify the owner of changes in leadership, membership and readiness, and complete finished admin requests."""

@@ -522,7 +522,7 @@ class NodeRuntime:
             if running:
                 self._pass(elapsed_ms, now_ms)
         options = self._options
-        self._steady = not self._owed_ms and all(handle.steady for handle in self._awake.values())
+        self._steady = not self._owed_ms and all(handle.timer.steady for handle in self._awake.values())
         if not self._steady:
             return options.tick_ms
         return max(options.tick_ms, min(self.heartbeats.due_in_ms, options.stall_ms // 3))
@@ -539,12 +539,12 @@ class NodeRuntime:
             self.stalls += 1
             self._owed_ms = min(elapsed_ms, timeout_ms)
             for handle in self._groups.values():
-                handle.note_stall()
+                handle.timer.note_stall()
             self.heartbeats.note_stall()
             return
         beat = self.heartbeats.tick(min(elapsed_ms, timeout_ms), owed_ms=owed_ms)
         for handle in list(self._awake.values()):
-            if beat or owed_ms or not handle.steady:
+            if beat or owed_ms or not handle.timer.steady:
                 handle.tick(now_ms, paused_ms=owed_ms, beat=beat)
         if beat:
             self._process_ready_groups()  # A leader that has just stepped down must not claim its term.
@@ -604,7 +604,7 @@ class NodeRuntime:
             return
         if handle.needs_ticks:
             self._awake[group] = handle
-            if self._steady and not handle.steady:
+            if self._steady and not handle.timer.steady:
                 self._steady = False
                 self.tick_soon()
         else:
