@@ -25,6 +25,7 @@ from benchmarks.network import report as network
 from benchmarks.push_pull import report as push_pull
 from benchmarks.run import report as run
 from benchmarks.tables import dlrm
+from paramserver.cli.entry import COMMANDS
 from tests.mutations import catalogue
 from tools import options_table
 
@@ -47,6 +48,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "export": lambda: export.table(stored("export")),
     "gallery": lambda: gallery.page(stored("gallery")),
     "mutations": catalogue.table,
+    "command-list": lambda: "\n".join(f"- `{one.name}`: {one.help}" for one in COMMANDS),
     "options": options_table.table,
 }
 

@@ -337,7 +337,7 @@ def usage(commands: Sequence[Command] = COMMANDS) -> str:
     lines = [
         "usage: paramserver COMMAND [FLAGS]",
         "",
-        "A fault-tolerant parameter server, replicated with Raft.",
+        "A fault-tolerant parameter server, replicated with Raft or Paxos.",
         "",
         "commands:",
     ]
