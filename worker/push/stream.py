@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from dataclasses import replace
 from typing import Protocol
 
 from paramserver.common.errors import Reason, Refusal
@@ -199,7 +200,7 @@ class GroupPusher:
         ):
             return
         self._routes.suspect(route)
-        if refusal.retry_after_ms:
+        if refusal.retry_after_ms and self._routes.get(self.group) == replace(route, suspect=True):
             await self._routes.wait_for_news(self.group, self._backoff.next_s(refusal.retry_after_ms))
 
     async def _stream(self, route: Route, hello: Hello) -> None:

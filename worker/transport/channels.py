@@ -31,6 +31,11 @@ MESSAGE_BYTES_MAX = 8 << 20
 KEEPALIVE_MS = 10_000
 KEEPALIVE_TIMEOUT_MS = 5_000
 
+DISCONNECTED_MS = 100
+"""How long a push waits before it retries a disconnected server, unless a leader announces itself first.
+
+Earlier attempts at a dead server would only take CPU time from the election, if workers and servers share cores.
+"""
 OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
@@ -119,7 +124,8 @@ class GrpcNetwork:
 
     def push(self, address: str, method: PushMethod) -> PushStream:
         # `wire.frames` encodes and decodes the frames, so gRPC handles only bytes.
-        call = GrpcPushStream(self._channel(address).stream_stream(PREFIX + method)(metadata=self.metadata()))
+        stream = self._channel(address).stream_stream(PREFIX + method)(metadata=self.metadata())
+        call = GrpcPushStream(stream, connected=lambda: self.reachable(address))
         return (
             LanePushStream(call, address, self._unreachable, self._certificates)
             if self._lanes and address not in self._unreachable
@@ -198,8 +204,9 @@ class GrpcNetwork:
 class GrpcPushStream:
     """Implements `paramserver.worker.transport.network.PushStream` with one grpc.aio call."""
 
-    def __init__(self, call: Any) -> None:
+    def __init__(self, call: Any, connected: Callable[[], bool] = lambda: True) -> None:
         self._call = call
+        self._connected = connected
         if hasattr(call, "_cython_call"):
             call._cython_call = _TrueStatus(call._cython_call)
 
@@ -225,7 +232,10 @@ class GrpcPushStream:
         try:
             data = await self._call.read()
         except grpc.aio.AioRpcError as error:
-            raise refusal_of(error) from None
+            refusal = refusal_of(error)
+            if not self._connected():
+                refusal.retry_after_ms = max(refusal.retry_after_ms, DISCONNECTED_MS)
+            raise refusal from None
         return None if data is grpc.aio.EOF else data
 
     def on_end(self, told: Callable[[], None]) -> None:

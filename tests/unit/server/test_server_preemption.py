@@ -37,7 +37,7 @@ def test_only_other_threads_are_batched_and_only_while_entries_queue_up(monkeypa
     assert threading.get_native_id() not in policies
 
 
-@pytest.mark.parametrize(("size", "counted"), [(1024, 0), (512 << 10, 8)])
+@pytest.mark.parametrize(("size", "counted"), [(32 << 10, 0), (512 << 10, 8)])
 def test_only_large_entries_count_as_a_queue(size, counted):
     writer = WatchedWriter(Mock(), RuntimeOptions())
     entries = tuple(Entry(term=1, index=at, kind=EntryKind.NORMAL, payload=bytes(size), crc=0) for at in range(1, 9))

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import queue
+import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import numpy as np
@@ -17,9 +20,12 @@ import paramserver
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.net.channels import open_async_channel
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.frames import decode_push, encode_block
+from paramserver.wire.frames import Hello, decode_push, encode_block
 from paramserver.worker import errors
+from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.event_loop import LoopThread, outcome
+from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.transport import channels
 from paramserver.worker.transport.channels import GrpcPushStream
 from paramserver.worker.transport.network import Method, PushMethod, StreamEnded
 from tests.unit.worker.fake import FakeCluster
@@ -202,6 +208,52 @@ def test_unreachable_server_gives_a_one_line_error() -> None:
     with pytest.raises(errors.Unavailable, match=r"no server responded within 3 s \(127.0.0.1:1: ") as caught:
         paramserver.connect("127.0.0.1:1", timeout=3)
     assert "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize("announced", ["during the wait", "with the failure"])
+def test_a_push_to_a_dead_server_waits_for_the_next_leader(announced: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The push does not retry the dead server early, and never waits once it knows another leader."""
+    monkeypatch.setattr(channels, "DISCONNECTED_MS", 3_600_000)
+
+    async def waits_s(dead: str, successor: str) -> list[float]:
+        network, routes, moved, waits = channels.GrpcNetwork(), Routes(), asyncio.Event(), []
+        push, suspect, wait = network.push, routes.suspect, routes.wait_for_news
+
+        def announce() -> None:
+            routes.learn(group=1, term=2, address=successor)
+
+        def pushed(address: str, method: PushMethod) -> Any:
+            if address == successor:
+                moved.set()
+            return push(address, method)
+
+        def waited(group: int, timeout_s: float | None = None) -> Any:
+            if timeout_s is not None and not moved.is_set():
+                waits.append(timeout_s)
+                asyncio.get_running_loop().call_soon(announce)
+            return wait(group, timeout_s)
+
+        network.push, routes.wait_for_news = pushed, waited
+        if announced == "with the failure":
+            routes.suspect = lambda route: (announce(), suspect(route))
+        routes.learn(group=1, term=1, address=dead)
+        hello = Hello(cluster=bytes(16), group=1, model=1, generation=1, placement_epoch=1)
+        pusher = GroupPusher(1, network=network, routes=routes, owner=Mock(hello=lambda _: hello))
+        pusher.start()
+        await moved.wait()
+        await pusher.close()
+        await network.close()
+        return waits
+
+    with socket.socket() as first, socket.socket() as second:
+        for one in (first, second):
+            one.bind(("127.0.0.1", 0))
+        thread = LoopThread("test")
+        try:
+            waits = outcome(thread.submit(waits_s(*(f"127.0.0.1:{one.getsockname()[1]}" for one in (first, second)))))
+        finally:
+            thread.stop()
+    assert [one >= 3600 for one in waits] == [True] * (announced == "during the wait")
 
 
 @pytest.mark.parametrize("wrapped", [True, False])
