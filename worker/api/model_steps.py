@@ -37,7 +37,7 @@ from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model_creation import start_over
 from paramserver.worker.api.model_handle import Handle
 from paramserver.worker.api.model_pull import Pulls
-from paramserver.worker.api.probe import StepProbe, adapted
+from paramserver.worker.api.probe import StepProbe, adapted, cannot_rehearse
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.concurrency.futures import Future
@@ -541,7 +541,7 @@ class ModelSteps:
             return work
         if probe.plan.steps and not handle.exact:
             work.close()
-            raise FailedPrecondition(f"cannot rehearse: {rehearsal.WHY_INEXACT}", "use `paramserver chaos run`")
+            raise cannot_rehearse()
 
         async def recorded() -> T:
             probe.reach(engine.step + 1, before_update=True)

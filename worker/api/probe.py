@@ -33,6 +33,10 @@ def connecting(addresses: Iterable[str]) -> None:
     mark(rehearsal.CONNECTED)
 
 
+def cannot_rehearse() -> FailedPrecondition:
+    return FailedPrecondition(f"cannot rehearse: {rehearsal.WHY_INEXACT}", "use `paramserver chaos run`")
+
+
 class StepProbe:
     def __init__(self, plan: rehearsal.Plan, model: str) -> None:
         self.plan = plan

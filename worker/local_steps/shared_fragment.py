@@ -13,6 +13,7 @@ from typing import Any
 from paramserver.model.spec import ModelSpec
 from paramserver.worker import errors
 from paramserver.worker.api.model import Model
+from paramserver.worker.api.probe import StepProbe, cannot_rehearse
 from paramserver.worker.local_steps.fragment import EXCHANGE_S_MAX, Fragment
 from paramserver.worker.local_steps.replica import Divisible
 from paramserver.worker.local_steps.settings import DiLoCoSettings
@@ -44,6 +45,7 @@ class SharedFragment(Fragment):
         """Extra members of the round that send copies of the contribution in flight (see `count_processes`)."""
         self._copies: list[Model] = []
         """The model handles of those extra members. Only the first process has them."""
+        self._probe = StepProbe.if_rehearsing(self._spec.name)
 
     @property
     def _spec(self) -> ModelSpec:
@@ -93,6 +95,10 @@ class SharedFragment(Fragment):
         if "why" not in found:
             self._received = self._share.split(self._rounds.weights)
             self._close_copies()
+            if self._probe is not None:
+                if self._probe.plan.steps:
+                    raise cannot_rehearse()
+                self._probe.write(found["round"], 0, {})
         return found
 
     def is_deserted(self) -> bool:
