@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 DESCRIPTION = (
     "Render the result of `paramserver chaos run` as one HTML file, with tables and charts of throughput and stalls. "
-    "Several results are compared side by side. The charts need matplotlib: pip install 'paramserver[lab]'."
+    "Several results are compared in tables. The charts need matplotlib: pip install 'paramserver[lab]'."
 )
 EPILOG = (
     "examples:\n  paramserver chaos report results/chaos.json --html report.html\n"

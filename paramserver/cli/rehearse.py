@@ -65,7 +65,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
         unsteady |= items
     if ignored := {one for one in unsteady if one[0] not in _HINTS}:
         print(f"Not compared, because they differ even without faults: {_named(ignored)}")
-    title = f"run 3 of 3, with kills at steps {', '.join(str(one[0]) for one in kills)}"
+    steps, ranks = (", ".join(str(one[at]) for one in kills) for at in (0, 1))
+    title = f"run 3 of 3, with kills at steps {steps}" + f" (ranks {ranks})" * (values["workers"] > 1)
     return _report(first, _launch(values, title, kills), unsteady)
 
 

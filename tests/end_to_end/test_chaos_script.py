@@ -66,6 +66,14 @@ def test_rehearse_names_the_mistake(tmp_path, case):
 
 
 @pytest.mark.long
+def test_a_mistake_that_shows_long_after_the_restart_is_found(tmp_path):
+    line = command(tmp_path, "right", "chaos", "run")
+    (tmp_path / "train.py").write_text(SCRIPT.replace("[rank, step]", "[rank, count if count > 30 else step]"))
+    done = subprocess.run(line, capture_output=True, text=True, check=False)
+    assert (done.returncode, "resumes wrongly" in done.stdout) == (1, True), done.stderr
+
+
+@pytest.mark.long
 def test_ctrl_c_keeps_the_stalls(tmp_path):
     line = command(tmp_path, "right", "chaos", "run", "--repetitions", "1000", "--protocol", "paxos")
     with subprocess.Popen(line, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:

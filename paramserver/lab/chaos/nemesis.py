@@ -271,6 +271,9 @@ class _Nemesis:
 
     def _end(self) -> None:
         """Stop the workloads, and check that all replicas converge and contain every acknowledged update."""
+        if isinstance(self._load, ScriptLoad):
+            self.phase = "after the last fault"
+            self._load.continue_after_restarts()
         self._end_undisturbed()
         self._load.stop()
         scene = self._scene()

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from paramserver.lab.chaos.figures import distribution
-from paramserver.lab.chaos.result import ChaosResult, Distribution, FaultResult
+from paramserver.lab.chaos.result import ChaosResult, Distribution, FaultResult, Stage
 
 EXPENSIVE_SHOWN = 3
 INCOMPLETE = "The run was interrupted, so its results are incomplete."
@@ -27,7 +27,7 @@ def total(counts: Iterable[int | None]) -> int | None:
     return None if set(some) == {None} else sum(filter(None, some))
 
 
-def identical(faults: Iterable[FaultResult]) -> bool | None:
+def identical(faults: Iterable[FaultResult | Stage]) -> bool | None:
     found = {one.bit_identical for one in faults}
     return False if False in found else None if None in found else True
 

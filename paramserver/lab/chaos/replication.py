@@ -31,7 +31,7 @@ class Replication:
     """The history of one cluster. It is thread-safe.
 
     A replica's lag is the age of the oldest committed entry that it has never applied. Entries that are older than the
-    replica do not count. Sampling underestimates the lag by up to one interval.
+    replica do not count. The lag is accurate to about one sampling interval.
     """
 
     def __init__(self) -> None:
@@ -40,6 +40,7 @@ class Replication:
         self._commits: dict[int, list[tuple[int, float]]] = {}
         """The commit indexes of each group, with the time at which each was first seen."""
         self._applied: dict[tuple[int, int], int] = {}
+        self._incarnations: dict[tuple[int, int], int] = {}
         self._lag_s = 0.0
 
     def add(self, answers: Sequence[status.Answer], time_s: float) -> Position:
@@ -52,8 +53,12 @@ class Replication:
                 if one.commit_index > commits[-1][0]:
                     commits.append((one.commit_index, time_s))
                 key = one.group, one.replica
-                self._applied[key] = max(self._applied.get(key, commits[-1][0]), one.applied_index)
-                if (missing := bisect_right(commits, (self._applied[key], float("inf")))) < len(commits):
+                before = self._applied.get(key, commits[-1][0])
+                self._applied[key] = max(before, one.applied_index)
+                restarted = self._incarnations.get(key, node.incarnation) != node.incarnation
+                self._incarnations[key] = node.incarnation
+                applied = before if restarted else self._applied[key]  # It may have caught up between two samples.
+                if (missing := bisect_right(commits, (applied, float("inf")))) < len(commits):
                     self._lag_s = max(self._lag_s, time_s - commits[missing][1])
             settled = frozenset(one.group for _, one in replicas if one.leads and one.members[0].replica == one.replica)
             return Position(sum(own[-1][0] for own in self._commits.values()), dict(self._terms), settled)

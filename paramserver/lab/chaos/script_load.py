@@ -19,6 +19,8 @@ from paramserver.processes.child import Child
 
 START_HANGS = 20
 """The first step may take this many times `hang_s`, because a script first loads its data and compiles."""
+RESUMED_STEPS, RESUMED_S = 100, 10.0
+"""After the last fault, a restarted script continues until either limit, because a mistake may show only later."""
 
 
 class ScriptError(Exception):
@@ -64,6 +66,15 @@ class ScriptLoad(Load):
         """The launcher restarts a killed worker, so only a paused one needs help."""
         self._workers[rank].resume()
 
+    def continue_after_restarts(self) -> None:
+        """Let a restarted script take more steps. It may end meanwhile, but must not fail."""
+        if any(one.kills for one in self._workers):
+            try:
+                super().await_steps(RESUMED_STEPS, time.monotonic(), RESUMED_S)
+            except ScriptError:
+                if self.launcher.code != 0:
+                    raise
+
     def stop(self) -> None:
         self.launcher.terminate()
 
@@ -91,7 +102,8 @@ class ScriptLoad(Load):
             rank, how = failures[0]
             log = self._workers[int(rank)]
             last = (re.findall(r"Traceback .*\n(?: .*\n)+(.+)", log.output()) or log.last_words().splitlines())[-1]
-            raise ScriptError(f"the script failed{' after a restart' * bool(kills)}: rank {rank} {how}: {last}")
+            when = " after a restart" * bool(kills)
+            raise ScriptError(f"the script failed{when}: rank {rank} {how}: {last} (see {log.log})")
         if code is not None:
             self.look()
             cause = f"the script could not run: {self.launcher.last_words()}" if code else self.recording.too_short()

@@ -12,6 +12,8 @@ from paramserver.lab.chaos.script_load import ScriptError, ScriptLoad
 from paramserver.lab.script import Trace
 from paramserver.processes.errors import ProcessError
 
+RESUME_HINT = "look for a counter, iterator or random generator that starts again, and try paramserver rehearse"
+
 
 def undisturbed(load: ScriptLoad, wanted: Trace) -> Trace:
     """Run the script until it has taken the `wanted` steps, has ended, or has evidently taken other steps."""
@@ -35,7 +37,10 @@ def unchecked(runs: Sequence[StageRun], repeat: Callable[[int, Trace], Trace]) -
     `repeat(number, wanted)` runs the script without faults.
     """
     found = {"lost updates, duplicated updates and stale reads": "only the built-in workloads count them"}
-    if not any(one.kind == "kill_worker" for run in runs for one in run.struck):
+    resumed = [_steps_after(run, one.start_s) for run in runs for one in run.struck if one.kind == "kill_worker"]
+    if resumed:
+        found["later effects of a restart"] = f"the script was stopped {max(resumed):,} steps after a restart"
+    elif not runs[-1].script_ended:
         found["resuming"] = "no kill_worker fault was completed"
     try:
         why = "the run was interrupted" if runs[-1].interrupted else _compare([r for r in runs if r.struck], repeat)
@@ -45,6 +50,10 @@ def unchecked(runs: Sequence[StageRun], repeat: Callable[[int, Trace], Trace]) -
         runs[-1].failed.append(f"in a run without faults, {error}")
         why = "a run without faults failed"
     return {"weights": why, **found} if why else found
+
+
+def _steps_after(run: StageRun, time_s: float) -> int:
+    return len({one.step for one in run.trace.values() if one.time_s > time_s})
 
 
 def _compare(runs: Sequence[StageRun], repeat: Callable[[int, Trace], Trace]) -> str:
@@ -65,8 +74,11 @@ def _compare(runs: Sequence[StageRun], repeat: Callable[[int, Trace], Trace]) ->
         run.seen.compared_until_s = float("inf")
     for run, one in different:
         starts = {(at.rank, at.process_group) for at in run.trace.values() if at.step <= one.step}
-        cause = "the script resumes wrongly" if len(starts) > len(dict(starts)) else "a fault changed the training"
-        run.failed.append(f"{cause}: two runs without faults agree, but this run differs {one.where}")
+        finding = f"two runs without faults agree, but this run differs {one.where}"
+        if len(starts) > len(dict(starts)):
+            run.failed.append(f"the script resumes wrongly: {finding}; {RESUME_HINT}")
+        else:
+            run.failed.append(f"a fault changed the training: {finding}")
         run.seen.differences.append((one.time_s, f"the weights differ {one.where}"))
         run.seen.compared_until_s = one.time_s
     return ""

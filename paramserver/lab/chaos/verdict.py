@@ -365,7 +365,7 @@ def problems(
                 found.append(f"{name}: {said}")
     found += [f"end of stage {stage.name}: {what}" for stage in stages for what in stage.final]
     if len(faults) < planned:
-        found.append(f"{planned - len(faults)} of {planned} faults were not injected")
+        found.append(f"{planned - len(faults)} of {planned} faults were not completed")
     for one_growth in growth:
         found += grows(one_growth)
     return tuple(found)

@@ -108,6 +108,14 @@ def test_lag_is_the_age_of_the_oldest_entry_that_a_replica_never_applied() -> No
     assert lags == [0, 0, 0, 1000, 2000, 1000, 0]
 
 
+def test_lag_covers_a_restart_even_if_the_replica_catches_up_between_two_samples() -> None:
+    history = Replication()
+    history.add(at(10, 10), 0)
+    history.add(at(20, 10)[::2], 1)
+    history.add([replace(one, incarnation=99) if one.node == 2 else one for one in at(50, 50)], 4)
+    assert history.take_lag_ms() == 3000
+
+
 def test_return_to_the_preferred_leader_is_not_counted_as_an_election() -> None:
     history = Replication()
     away, back, again = (history.add(at(9, 9, term=term, leader=node), 0) for term, node in ((4, 3), (5, 1), (7, 1)))

@@ -72,7 +72,8 @@ def test_equal_weights_pass_after_one_run_without_faults(judged):
     found = judged(trace(), trace())
     assert found.passed
     assert (found.summary.not_identical, found.summary.lost) == (0, None)
-    assert len(found.unchecked) == 1
+    assert len(found.unchecked) == 2
+    assert "stopped 59 steps after" in found.unchecked["later effects of a restart"]
 
 
 @pytest.mark.parametrize(
@@ -134,7 +135,9 @@ def test_a_crash_or_an_exit_is_told_from_an_injected_kill(tmp_path):
         load.check()
     log.append("rank 0 exited with code 1 after 0.1 s: restart 2 of 9")
     (tmp_path / "rank0.log").write_text("Traceback (most recent call last):\n  File\nKeyError: 3\nloading\n")
-    with pytest.raises(ScriptError, match=r"failed after a restart: rank 0 exited with code 1: KeyError: 3$"):
+    with pytest.raises(
+        ScriptError, match=r"failed after a restart: rank 0 exited with code 1: KeyError: 3 \(see .*rank0.log"
+    ):
         load.check()
 
 

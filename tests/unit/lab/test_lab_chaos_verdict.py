@@ -223,7 +223,7 @@ def test_blocking_fault_is_valid_without_steps_during_it() -> None:
 
 
 def test_missing_injection_and_resource_growth_are_failures() -> None:
-    assert verdict.problems(judged(history()), (), planned=3) == ("1 of 3 faults were not injected",)
+    assert verdict.problems(judged(history()), (), planned=3) == ("1 of 3 faults were not completed",)
     growing: Growth = replace(GROWTH, rss_mb_per_minute=11.0, descriptors_per_minute=3.0)
     assert len(verdict.grows(growing)) == 2
     assert verdict.grows(GROWTH) == []

@@ -28,6 +28,8 @@ def _facts(result: ChaosResult) -> dict[str, object]:
     return {
         "verdict": page.Raw(page.badge(result) + page.problems(result)),
         "most expensive faults": page.Raw(page.expensive(result)),
+        "bit-identical": page.identical([*result.faults, *result.stages]) if result.faults else page.DASH,
+        "step time without faults, ms": page.step_times(result.stages[0]) if result.stages else page.DASH,
         **replication(result),
         "command": page.code(result.command),
         "versions": page.said(result.versions),
@@ -43,4 +45,6 @@ def _cell(result: ChaosResult, kind: str) -> object:
         return "not run"
     stall, recovery = stalls(one.stall_ms for one in some), stalls(one.recovery_stall_ms for one in some)
     sample = f"median of {stall.n}: {page.ms(stall.p50)}" if stall.n > 1 else "1 sample"
-    return page.Raw(f"<b>{page.ms(stall.max)} ms</b> ({sample}); in recovery {page.ms(recovery.max)} ms")
+    # Equal values are one stall that lasted into the recovery.
+    later = "" if recovery.max == stall.max else f"; in recovery {page.ms(recovery.max)} ms"
+    return page.Raw(f"<b>{page.ms(stall.max)} ms</b> ({sample}){later}")

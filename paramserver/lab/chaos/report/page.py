@@ -15,7 +15,7 @@ from typing import Any
 
 from paramserver.lab.chaos import overview
 from paramserver.lab.chaos.report.look import FINE, INVALID, colour_of, outcome
-from paramserver.lab.chaos.result import NO_ERROR, ChaosResult, FaultResult
+from paramserver.lab.chaos.result import NO_ERROR, ChaosResult, FaultResult, Stage
 from paramserver.lab.chaos.targets import by_target
 from paramserver.lab.markup import html
 
@@ -158,8 +158,11 @@ def by_kind(result: ChaosResult) -> str:
     for target, kinds in by_target(one.kind for one in result.faults).items():
         rows += [[target], *(kind_row(kind, [one for one in result.faults if one.kind == kind]) for kind in kinds)]
     notes = ["Times are medians over the runs, unless a column states otherwise."]
+    notes += ["A stall that lasts into the recovery appears in both columns."]
     notes += [f"{kind} was not run: {why}." for kind, why in result.skipped.items()]
-    return table(KIND_HEAD, rows, "numbers") + f"<p class=note>{html(' '.join(notes))}</p>"
+    shown = [at for at in range(len(KIND_HEAD)) if any(row[at] != DASH for row in rows if len(row) > 1)]
+    rows = [[row[at] for at in shown] if len(row) > 1 else row for row in rows]
+    return table([KIND_HEAD[at] for at in shown], rows, "numbers") + f"<p class=note>{html(' '.join(notes))}</p>"
 
 
 def kind_row(kind: str, all_of: Sequence[FaultResult]) -> list[object]:
@@ -242,18 +245,21 @@ def stages(result: ChaosResult) -> str:
     rows: list[list[object]] = []
     fine = "all replicas agree" if result.unchecked else "all replicas are correct"
     for one in result.stages:
-        usual = "; ".join(
-            f"{load}: median {ms(overview.meaningful(some).p50)}, max {ms(some.max)}, n {some.n}"
-            for load, some in one.undisturbed.items()
-        )
         rows.append(
             [
                 one.name, one.nodes, "no, namespaces" if one.namespaces else yes(one.proxied), yes(one.seams),
-                f"{(one.end_ms - one.start_ms) / 1000:.1f}", usual,
+                f"{(one.end_ms - one.start_ms) / 1000:.1f}", step_times(one),
                 bad("; ".join(one.final)) if one.final else fine if one.checked else "not made",
             ]
         )  # fmt: skip
     return table(head, rows, "numbers")
+
+
+def step_times(stage: Stage) -> str:
+    return "; ".join(
+        f"{load}: median {ms(overview.meaningful(some).p50)}, max {ms(some.max)}, n {some.n}"
+        for load, some in stage.undisturbed.items()
+    )
 
 
 def growth(result: ChaosResult) -> list[str]:
@@ -327,7 +333,7 @@ def wrong(count: int | None) -> object:
     return bad(str(count)) if count else DASH if count is None else 0
 
 
-def identical(some: Sequence[FaultResult]) -> object:
+def identical(some: Sequence[FaultResult | Stage]) -> object:
     return {True: "yes", False: bad("no"), None: DASH}[overview.identical(some)]
 
 

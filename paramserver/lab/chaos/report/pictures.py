@@ -77,7 +77,8 @@ def timeline(result: ChaosResult) -> Picture:
                 label=escape(load),
             )
         reads = [at / 1000 for at in result.timeline.reads_ms if low <= at / 1000 < high]
-        axes.plot(reads, [0.0] * len(reads), "|", color=READS_COLOUR, ms=5, label="linearizable reads", clip_on=False)
+        label = "linearizable reads" if result.timeline.reads_ms else None
+        axes.plot(reads, [0.0] * len(reads), "|", color=READS_COLOUR, ms=5, label=label, clip_on=False)
         errors = [at / 1000 for one in result.timeline.workers for at in one.errors_ms if low <= at / 1000 < high]
         axes.plot(errors, [top * 0.04] * len(errors), "x", color=COLOURS["failed"], ms=4, label="a client's exception")
         axes.set(xlim=(low, high), ylim=(0, top), ylabel="steps/s")
@@ -87,7 +88,7 @@ def timeline(result: ChaosResult) -> Picture:
     figure.legend(handles, labels, loc="outside upper right", ncols=len(labels), frameon=False, fontsize=8)
     says = (
         "Steps per second of each workload. Dark shading marks an active fault, and light shading the recovery "
-        "after it. The numbers refer to the table below. "
+        "after it. A line drops to zero where the benchmark stops its workload. The numbers refer to the table below. "
         f"Blue: fine, yellow: invalid, red: a check failed. One value every {bin_ms:g} ms."
     )
     return Picture("Throughput and faults over time", says, svg(figure))
