@@ -94,10 +94,10 @@ class WatchedWriter:
         """The share of the last seconds in which writes were pending."""
 
     def submit(self, append: GroupAppend, done: Callable[[], None]) -> None:
-        size = sum(map(size_of, append.entries))
+        size = sum(sizes := list(map(size_of, append.entries)))
         self._waiting += 1
         self._waiting_bytes += size
-        self._entries += (entries := min(len(append.entries), size // LARGE_ENTRY_BYTES))
+        self._entries += (entries := sum(one >= LARGE_ENTRY_BYTES for one in sizes))
         self._entries_max = max(self._entries_max, self._entries)
         self.note_load(size)
 
