@@ -124,7 +124,7 @@ class GrpcNetwork:
 
     def push(self, address: str, method: PushMethod) -> PushStream:
         # `wire.frames` encodes and decodes the frames, so gRPC handles only bytes.
-        stream = self._channel(address).stream_stream(PREFIX + method)(metadata=self.metadata())
+        stream: Any = self._channel(address).stream_stream(PREFIX + method)(metadata=self.metadata())
         call = GrpcPushStream(stream, connected=lambda: self.reachable(address))
         return (
             LanePushStream(call, address, self._unreachable, self._certificates)
