@@ -24,9 +24,9 @@ REQUIRED_EVENTS = (
 
 @pytest.mark.timeout(200)
 def test_locks_exclude_and_barriers_wait_under_faults() -> None:
-    """Two seeds pass. Together they include lost locks, killed clients, killed leaders and repeated barriers."""
+    """Four seeds pass. Together they include lost locks, killed clients, killed leaders and repeated barriers."""
     counts: Counter[str] = Counter()
-    for seed in (0, 1):
+    for seed in (0, 1, 5, 7):
         report = run_one(seed, kind=LOCKS)
         report.raise_if_failed()
         counts.update(report.counts)
