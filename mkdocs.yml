@@ -82,6 +82,7 @@ nav:
           - benchmarks/push-pull.md
           - benchmarks/real-size.md
           - benchmarks/deployed.md
+          - benchmarks/commit.md
           - benchmarks/network.md
   - Keep your DDP job:
       - Tutorial: tutorial-run.md

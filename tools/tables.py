@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks import export, gallery, real_size, report
+from benchmarks.commit import report as commit
 from benchmarks.common.results import stored
 from benchmarks.deployed import long_job
 from benchmarks.deployed import report as deployed
@@ -38,6 +39,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "failover": faults.failover,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
     "real-size": lambda: real_size.table(stored("real_size")),
+    "commit": lambda: commit.table(stored("commit")),
     "deployed": lambda: deployed.table(stored("deployed")),
     "long-job": lambda: long_job.table(stored("long_job")),
     "dlrm-prefetch": lambda: dlrm.steps_table(stored("dlrm-prefetch")),

@@ -26,7 +26,7 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=3, help="runs per case [3]")
     parser.add_argument("--warm-up", type=int, default=job.WARM_UP, help=f"steps that do not count [{job.WARM_UP}]")
     parser.add_argument("--steps", type=int, default=job.STEPS, help=f"steps that count in each run [{job.STEPS}]")
-    parser.add_argument("--baseline", default=report.RELEASED, metavar="COMMIT", help="for `cpu` [release 0.6.0]")
+    parser.add_argument("--baseline", default=report.RELEASED, metavar="COMMIT", help="for `cpu` [release 0.7.0]")
     parser.add_argument("--out", metavar="FILE", help="write the JSON here after each turn")
     options = parser.parse_args()
     if min(options.turns, options.warm_up, options.steps) < 1:

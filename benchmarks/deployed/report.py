@@ -10,7 +10,7 @@ from benchmarks.deployed.job import Case
 
 ROWS, DENSE = Case(megabytes=0.5, rows=50_000), Case(megabytes=16, rows=0)
 BASELINE, SUBNORMAL = "rows-3-baseline", "subnormal"
-RELEASED = "bf8fb775"
+RELEASED = "498e8cbd"
 CASES = {
     BASELINE: ROWS._replace(groups=3, tls=False),
     "rows-3": ROWS._replace(groups=3, tls=False),
@@ -60,7 +60,7 @@ def table(result: dict[str, Any]) -> str:
         worst = max(run.get(f"{keys[0]}_worst", 0) for run in result["runs"][cases[0]])
         rows.append(
             (
-                what.format(baseline=result["baseline"].replace(RELEASED, "release 0.6.0")),
+                what.format(baseline=result["baseline"].replace(RELEASED, "release 0.7.0")),
                 f"{median(found):.2f} ({max(found):.2f})",
                 len(found),
                 " / ".join(map(_ms, times)),

@@ -12,7 +12,7 @@ NODE = "benchmarks.faults.peers.etcd_node"
 class Etcd(Peer):
     name = "etcd"
     label = (
-        "three members, defaults; one conditional transaction per push, which stores the step; calls time out after 5 s"
+        "three members, defaults; one conditional transaction per push, which stores the step; calls time out after 1 s"
     )
     durability = "fsync of a majority"
 

@@ -1,7 +1,7 @@
 """One rank on etcd. Each push is a transaction that increments the rank's counter in every block.
 
 Each value includes the last step, and the transaction checks the revision that was read. A retry can therefore detect
-whether the push was already applied. Calls time out after 5 s, as in etcdctl. After an error, the rank tries the next
+whether the push was already applied. Calls time out after `TIMEOUT_S`. After an error, the rank tries the next
 member.
 """
 
@@ -18,7 +18,8 @@ from benchmarks.peers.etcd import fields_of, put_request, varint
 from paramserver.net.channels import open_channel
 
 RANGE, TXN = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"
-TIMEOUT_S = 5.0
+TIMEOUT_S = 1.0
+"""A write that is forwarded to a dead leader waits for this long, so etcdctl's 5 s would hide etcd's own failover."""
 VALUE = struct.Struct("<Qq")
 """The counter, and the last step that it includes."""
 
