@@ -153,10 +153,12 @@ def test_the_first_job_names_a_generator_in_a_module(tmp_path, caplog):
     assert [one.partition(";")[0] for one in warnings(caplog)] == ["a restart would reset net.cache"]
 
 
-@pytest.mark.parametrize("wrap", [nn.utils.weight_norm, nn.utils.spectral_norm, torch.jit.trace])
-def test_a_derived_weight_gets_no_warning(tmp_path, caplog, monkeypatch, wrap):
+@pytest.mark.parametrize(
+    ("wrap", "argument"),
+    [(nn.utils.weight_norm, "weight"), (nn.utils.spectral_norm, "weight"), (torch.jit.trace, torch.ones(4))],
+)
+def test_a_derived_weight_gets_no_warning(tmp_path, caplog, monkeypatch, wrap, argument):
     monkeypatch.setattr("paramserver.worker.adapters.pytorch.run.state.attributes._LAYER_BYTES", 1)
-    argument = torch.ones(4) if wrap is torch.jit.trace else "weight"
     for steps in (9, 11):
         train(tmp_path, steps, lambda *_: None, lambda: wrap(nn.Linear(4, 2), argument))
     assert warnings(caplog) == []
