@@ -23,8 +23,8 @@ from tests.adapters.deploy.runs import RANKS, HeldRun
 
 pytestmark = pytest.mark.timeout(1800)
 
-PREVIOUS = DEPLOY.parent / ".venv-deploy-images" / "previous"
-"""The files of release 0.6.0, from tools/test_image.sh."""
+PREVIOUS = DEPLOY.parent / ".venv-deploy-images"
+"""The files of each previous release, from tools/test_image.sh."""
 STEPS = 150
 SMALL = {"PARAMSERVER_SEGMENT_BYTES": str(4 << 20)}
 SERVERS, WORKERS = "app.kubernetes.io/name=paramserver", "app.kubernetes.io/name=paramserver-workers"
@@ -189,20 +189,29 @@ def test_the_chart_survives_faults_and_its_backup_restores(node, expected, repor
         assert release.finish() == [expected] * 2
 
 
+def upgraded_during_training(space, version):
+    release = Release(space, PREVIOUS / version)
+    release.values["job"]["command"][-1] = "2000"
+    release.install("--set", f"image.tag={version}")
+    release.await_training()
+    names = release.addresses()
+    release.upgrade()
+    release.await_servers()
+    release.await_training()
+    images = {pod["spec"]["containers"][0]["image"] for pod in space.pods(SERVERS).values()}
+    assert (images, release.addresses()) == ({"paramserver:latest"}, names)
+    return release
+
+
 def test_an_upgrade_from_the_previous_release_during_training(node, expected):
+    with Namespace(node, "upgrade") as space:
+        assert upgraded_during_training(space, "0.7.0").finish() == [expected] * 2
+
+
+def test_an_upgrade_from_pod_names_during_training(node, expected):
     """The upgrade keeps the names that the old certificates cover. The manual's steps then switch to Services."""
     with Namespace(node, "dns-1") as space:
-        release = Release(space, PREVIOUS)
-        release.values["job"]["command"][-1] = "2000"
-        release.install("--set", "image.tag=0.6.0")
-        release.await_training()
-        names = release.addresses()
-        release.upgrade()
-        release.await_servers()
-        release.await_training()
-        images = {pod["spec"]["containers"][0]["image"] for pod in space.pods(SERVERS).values()}
-        assert (images, release.addresses()) == ({"paramserver:latest"}, names)
-
+        release = upgraded_during_training(space, "0.6.0")
         renewal = manual(DEPLOY.parent, "operate/deploy.md", "Switch to stable addresses")
         space.shell(renewal.replace("deploy/", f"{DEPLOY}/"))
         release.await_servers()
