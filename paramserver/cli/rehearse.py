@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -88,7 +89,9 @@ def _launch(values: flags.Values, title: str, kills: list[tuple[int, int, bool]]
                 job.wait()
         if job.returncode:
             log.seek(0)
-            print(*log.read().decode(errors="replace").splitlines()[-_LOG_LINES:], sep="\n", file=sys.stderr)
+            # The first lines name the temporary servers and their logs, which are about to be deleted.
+            output = re.split("servers are ready: .*\n", log.read().decode(errors="replace"), maxsplit=1)[-1]
+            print(*output.splitlines()[-_LOG_LINES:], sep="\n", file=sys.stderr)
             when = "after a restart" if kills else "without any fault"
             raise CommandError(f"the script fails {when}, with exit code {job.returncode}", "see its output above")
         recording = Recording(Path(directory), {})

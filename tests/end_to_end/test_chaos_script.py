@@ -1,4 +1,4 @@
-"""Runs `paramserver chaos run` and `rehearse` on a NumPy script, into which each case plants one mistake."""
+"""Runs `paramserver chaos run` and `rehearse` on NumPy and CuPy scripts, into which each case plants one mistake."""
 
 import json
 import signal
@@ -63,6 +63,49 @@ def test_rehearse_names_the_mistake(tmp_path, case):
     done = subprocess.run(command(tmp_path, case, "rehearse"), capture_output=True, text=True, check=False)
     assert done.returncode == (case not in ("right", "push")), done.stderr
     assert (case if done.returncode else "agree up to step 12") in done.stdout + done.stderr
+    assert ("in tensor w" in done.stdout) == (case in ("resumes wrongly", "not deterministic"))
+    assert "server-1.log" not in done.stderr
+
+
+CUPY_SCRIPT = """
+import os, sys, time
+import numpy as np
+import paramserver
+
+sys.path.append({root!r})
+from tests.unit.worker.device.standin import installed
+
+rank = int(os.environ["RANK"])
+with installed(), paramserver.connect(timeout=600) as client:
+    import cupy as cp
+
+    initial = dict(w=np.zeros(8, np.float32))
+    model = client.model("m", optimizer=paramserver.sgd(0.1), ranks=2, rank=rank, initial=initial, weights_codec="bf16")
+    {pull}
+    for count, step in enumerate(model.steps(10**9)):
+        time.sleep(0.02)
+        gradient = weights["w"] - cp.asarray(np.random.default_rng([rank, count]).random(8, np.float32))
+        {push}
+"""
+INTO_OUT = "model.push_pull(dict(w=gradient), out=weights).result()"
+CUPY_LOOPS = {
+    "own dict": ("weights = dict(w=cp.asarray(model.pull()['w']))", INTO_OUT),
+    "replaced entries": ("weights = model.pull(); weights['w'] = cp.asarray(weights['w'])", INTO_OUT),
+    "link": (
+        "link = paramserver.Link(model); weights = link.pull()",
+        "link.put('w', gradient); link.push_pull().result(); weights = link.load()",
+    ),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("words", ["chaos run", "rehearse"])
+@pytest.mark.parametrize("loop", CUPY_LOOPS)
+def test_the_mistake_of_a_cupy_script_is_found(tmp_path, request, loop, words):
+    line, (pull, push) = command(tmp_path, "right", *words.split()), CUPY_LOOPS[loop]
+    (tmp_path / "train.py").write_text(CUPY_SCRIPT.format(root=str(request.config.rootpath), pull=pull, push=push))
+    done = subprocess.run(line, capture_output=True, text=True, check=False)
+    assert (done.returncode, "resumes wrongly" in done.stdout) == (1, True), done.stderr
 
 
 @pytest.mark.long

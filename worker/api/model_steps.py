@@ -550,7 +550,7 @@ class ModelSteps:
                 flight = await engine.wait(budget)
                 weights = result if isinstance(result, Tensors) else await self._weights(budget)
                 rows = digest(data for part in flight.control.rows or () for data, _ in part).hex()
-                digests = {"values": weights.digest(), "gradients of tables": rows}
+                digests = probe.digests_of(self.layout, weights.flat) | {"gradients of tables": rows}
             probe.write(engine.step, 0, {rehearsal.TENSOR: digests}, engine.model.spec.ranks)
             probe.reach(engine.step)
             return result

@@ -13,6 +13,8 @@ from typing import Self
 
 from paramserver.common import rehearsal
 from paramserver.common.checksum import digest
+from paramserver.model.layout import Layout
+from paramserver.numerics.codecs import Values, floats
 from paramserver.worker.environment import SERVERS
 from paramserver.worker.errors import FailedPrecondition
 
@@ -46,6 +48,17 @@ class StepProbe:
     @classmethod
     def if_rehearsing(cls, model: str) -> Self | None:
         return cls(plan, model) if (plan := rehearsal.current()) else None
+
+    def digests_of(self, layout: Layout, weights: Values) -> dict[str, str]:
+        """Hash the weights as they were received, because the script's own arrays may be on a GPU.
+
+        A rehearsal names each tensor that differs. A chaos run records far more steps, so it keeps one digest.
+        """
+        flat = floats(weights)
+        parts = {one.name: flat[layout.tensor_slice(at)].data for at, one in enumerate(layout.spec.tensors)}
+        if self.plan.steps is None:
+            return {"values": digest(parts.values()).hex()}
+        return {name: digest([part]).hex() for name, part in parts.items()}
 
     def write(self, step: int, epoch: int, digests: dict[str, dict[str, str]], ranks: int | None = None) -> None:
         """Record the state after `step` steps. Exit when the model's `ranks` have recorded the plan's last step."""
