@@ -226,7 +226,7 @@ class _Nemesis:
         except ProcessError as error:
             one.lag_ms = max(one.lag_ms or 0.0, self._replication.take_lag_ms())
             one.problem = f"{error.cause} ({error.hint})" if error.hint else error.cause
-            self._run.failed.append(f"{kind.name} {planned.repetition} ({one.target or 'not injected'}): {one.problem}")
+            self._run.failed.append(f"{kind.name} ({one.target or 'not injected'}): {one.problem}")
         self._load.look()
         positions += [self.sample()] * (4 - len(positions))
         one.until_s = time.monotonic()

@@ -27,7 +27,7 @@ def markdown(result: ChaosResult) -> str:
         "",
         f"Most expensive faults: {text('; '.join(overview.most_expensive(result)) or 'none measured')}.",
         "",
-        f"{summary.faults} faults, {summary.invalid} invalid, {summary.hangs} hangs.",
+        f"Faults: {summary.faults}; invalid: {summary.invalid}; hangs: {summary.hangs}.",
         "The table's times are in milliseconds; unavailable times are medians.",
         "",
         *(f"- {label}: {value}" for label, value in (overview.counts(result) | overview.replication(result)).items()),

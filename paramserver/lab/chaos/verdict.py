@@ -351,8 +351,8 @@ def problems(
 ) -> tuple[str, ...]:
     """Return all failed checks, including invalid faults. `failed` lists the errors that occurred during the stages."""
     found = list(failed)
-    for one in faults:
-        name = f"{one.kind} {one.repetition} ({one.target})"
+    for number, one in enumerate(faults, start=1):
+        name = f"fault {number}, {one.kind} ({one.target})"
         for wrong, said in (
             (one.invalid, f"invalid: {one.invalid}"),
             (one.hang, "hang: no progress after the fault was removed"),

@@ -148,7 +148,7 @@ def test_violation_is_attributed_to_the_preceding_fault(
     first, second = judged(seen)
     assert getattr(first, field) == value
     assert getattr(second, field) == getattr(judged(history())[1], field), "a violation counts only once"
-    assert failures(seen) == [f"kill_leader 0 (node 1): {message}"]
+    assert failures(seen) == [f"fault 1, kill_leader (node 1): {message}"]
 
 
 def test_violation_after_the_last_fault_is_attributed_to_the_stage() -> None:
@@ -353,4 +353,4 @@ def test_large_model_needs_few_steps_but_correct_ones() -> None:
     seen.worker("large", 0).times += [101.0, 102.5, 105.0, 108.0]
     assert failures(seen) == []
     seen.differences.append((105.0, "wrong rows"))
-    assert failures(seen) == ["kill_leader 0 (node 1): weights differ from the run without faults"]
+    assert failures(seen) == ["fault 1, kill_leader (node 1): weights differ from the run without faults"]
