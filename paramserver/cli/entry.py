@@ -264,6 +264,10 @@ def run_command(command: Command, words: list[str]) -> int:
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise gRPC logs every connection attempt
     flags.add(parser, known)
     example = getattr(module, "COMMAND", "")  # defined by subcommands that run a program given after `--`
+    optional = getattr(module, "COMMAND_IS_OPTIONAL", False)
+    if example:
+        last = " " * len(f"usage: {parser.prog} ") + ("[-- COMMAND ...]" if optional else "-- COMMAND ...")
+        parser.usage = parser.format_usage().partition(" ")[2] + last
     ours, rest = split(words) if example else (words, ())
     try:
         parsed, unknown = parser.parse_known_args(ours)
@@ -275,7 +279,7 @@ def run_command(command: Command, words: list[str]) -> int:
             "run it on Linux or in a container (deploy/compose.yaml); the client library and its commands work here",
         )
     stray = unknown and not unknown[0].startswith("-")
-    if example and not rest and ("--" in words or stray or not getattr(module, "COMMAND_IS_OPTIONAL", False)):
+    if example and not rest and ("--" in words or stray or not optional):
         raise UsageProblems(["no command to run: put it after --"], f"example: {example}")
     # An optional hook that reads settings from the environment and from a file.
     elsewhere = getattr(module, "elsewhere", None)
