@@ -41,7 +41,7 @@ def test_short_runs_report_the_chosen_ratios(tmp_path: Path) -> None:
     found = report.ratios(result)
     assert list(found) == ["both-rows", "cpu", "subnormal"]
     assert all(len(turns) == 1 and turns[0] > 0 for turns in found.values())
-    assert "that of commit HEAD" in report.table(result)
+    assert "that of HEAD" in report.table(result)
 
 
 @pytest.mark.long
