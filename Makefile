@@ -66,9 +66,10 @@ test: install ## Run lint, the quick tests, and the README's cluster, client and
 test-slow: install $(call env,protoc) ## Run all other core tests, except the long ones
 	@tools/test.sh slow
 
-test-long: install $(call env,torch) ## Run the complete sweeps, of which CI runs samples
+test-long: install $(call env,torch) $(call env,jax) ## Run the complete sweeps, of which CI runs samples
 	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS); status=$$?; \
 		KERAS_BACKEND=torch $(call pytest,.venv-torch/bin/python,torch frameworks keras,$(PARALLEL) -m long) || status=1; \
+		$(ON_JAX) $(call pytest,.venv-jax/bin/python,jax,-m long) || status=1; \
 		PARAMSERVER_TEST_CUDA=1 $(call pytest,.venv-torch/bin/python,cuda torch frameworks,-m 'cuda and long') && exit $$status
 
 mutants: install $(call env,torch) ## Reintroduce each known bug, and check that a test fails
@@ -98,9 +99,9 @@ TLS_TESTS = ../unit/consensus/transport/test_transport_tls.py
 test-newest-python: $(call env,newest-python) ## Test resuming and direct TLS, which depend on CPython's internals, on a newer Python; needs conda
 	@$(call pytest,.venv-newest-python/bin/python,$(RESUME_TESTS) $(TLS_TESTS),-m 'not long and not libraries')
 
+ON_JAX = KERAS_BACKEND=jax JAX_PLATFORMS=cpu XLA_FLAGS="$$XLA_FLAGS --xla_cpu_multi_thread_eigen=false"
 test-jax: $(call env,jax) ## Test the JAX adapter, and Keras on JAX
-	@KERAS_BACKEND=jax JAX_PLATFORMS=cpu XLA_FLAGS="$$XLA_FLAGS --xla_cpu_multi_thread_eigen=false" \
-		$(call pytest,.venv-jax/bin/python,jax keras)
+	@$(ON_JAX) $(call pytest,.venv-jax/bin/python,jax keras)
 
 test-flower: $(call env,flower) ## Test the Flower integration with real Flower processes
 	@$(call pytest,.venv-flower/bin/python,flower)
