@@ -42,15 +42,26 @@ def log_bytes_max(state_bytes: int, volume_bytes: int) -> int:
     return min(due_bytes, max(SEGMENT_BYTES, _compact_at_bytes(state_bytes, volume_bytes, SEGMENT_BYTES)))
 
 
+def _segments(state_bytes: int, volume_bytes: int, segment_bytes: int) -> int:
+    """Return the number of segments that fit beside the snapshots and the log's reserve file."""
+    rest_bytes = volume_bytes - _on_disk(2 * state_bytes, segment_bytes) - segment_bytes // 8
+    return rest_bytes // segment_bytes
+
+
+def _on_disk(snapshot_bytes: int, segment_bytes: int) -> int:
+    """The files of snapshots have headers, and fill whole blocks."""
+    return snapshot_bytes + snapshot_bytes // 256 + segment_bytes // 64
+
+
 def _compact_at_bytes(state_bytes: int, volume_bytes: int, segment_bytes: int) -> int:
     unused = 2 + _extra_spares(state_bytes, volume_bytes, segment_bytes)
-    return max(state_bytes // 8, (volume_bytes - 2 * state_bytes - unused * segment_bytes) // 2)
+    return max(state_bytes // 8, (_segments(state_bytes, volume_bytes, segment_bytes) - unused) * segment_bytes // 2)
 
 
 def _extra_spares(state_bytes: int, volume_bytes: int, segment_bytes: int) -> int:
     """Return the segments for the rest of a step, which is at most a third of the state, as far as they fit."""
     wanted = (state_bytes // 3 + segment_bytes * 15 // 16) // segment_bytes
-    affordable = ((volume_bytes - 2 * state_bytes) // segment_bytes - SEGMENTS_MIN) // 3
+    affordable = (_segments(state_bytes, volume_bytes, segment_bytes) - SEGMENTS_MIN) // 3
     return max(0, min(wanted, affordable, EXTRA_SPARES_MAX))
 
 
@@ -96,8 +107,7 @@ class DiskBudget:
         space = self._services.writer.space
         sizes = [(one.writer.state_bytes, one.newest.size_bytes if one.newest else 0) for one in replicas.values()]
         needed = sum(max(pair) for pair in sizes) + max((min(pair) for pair in sizes), default=0)
-        needed += needed // 256 + space.segment_bytes // 64  # The files have headers, and fill whole blocks.
-        bytes_max = self.volume_bytes - needed
+        bytes_max = self.volume_bytes - _on_disk(needed, space.segment_bytes)
         if bytes_max > (len(space.closed) + 2) * space.segment_bytes:
             self._workable_volume_bytes = self.volume_bytes
         # The spares exist for the moment when other files fill the volume, so they must outlast that.
@@ -109,7 +119,8 @@ class DiskBudget:
         services, space = self._services, self._services.writer.space
         state_bytes = sum(one.writer.state_bytes for one in replicas.values())
         at_bytes = _compact_at_bytes(state_bytes, self.volume_bytes, space.segment_bytes)
-        growth_bytes = at_bytes // 2 + space.segment_bytes // 16
+        # The bursts at the start and at the end of a snapshot are not held back, and can fill a segment.
+        growth_bytes = max(0, min(at_bytes // 2, at_bytes - space.segment_bytes)) + space.segment_bytes // 16
         services.share.log_per_snapshot_byte = growth_bytes / max(1, state_bytes)
         closed = space.closed
         # The log also reports a full disk when it lacks file descriptors, and snapshots do not help with that.

@@ -103,11 +103,14 @@ def test_restarted_slower_server_catches_up_during_training(protocol):
     assert len(job.ends) > before
 
 
-@pytest.mark.parametrize("groups", [3, *(pytest.param(one, marks=pytest.mark.long) for one in (1, 12))])
-def test_smallest_volume_trains_without_filling(groups):
-    """The job writes more log than the volume could hold."""
-    job = Job(model_mb=48, groups=groups, volume_mb=volume_bytes_min(4 * 48 << 20) >> 20)
-    job.steps(17, within_s=40)
+@pytest.mark.parametrize(
+    ("groups", "model_mb"),
+    [(3, 48), (1, 48), *(pytest.param(*one, marks=pytest.mark.long) for one in ((12, 48), (1, 32), (1, 96)))],
+)
+def test_smallest_volume_trains_without_filling(groups, model_mb):
+    """The job writes more log than the volume could hold. A single group needs all the space for two snapshots."""
+    job = Job(model_mb=model_mb, groups=groups, volume_mb=volume_bytes_min(4 * model_mb << 20) >> 20)
+    job.steps(17, within_s=model_mb * 5 / 6)
     assert not job.rejected_as_full
 
 
