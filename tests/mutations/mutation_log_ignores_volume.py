@@ -7,7 +7,7 @@ from paramserver.consensus.runtime.disk_budget import DiskBudget
 NAME = "log_ignores_volume"
 HAZARD = "59: the log fills the volume before the first snapshot"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_saturation.py::test_smallest_volume_trains_without_filling[3]",
+    "tests/simulation/test_simulation_saturation.py::test_smallest_volume_trains_without_filling[3-48]",
 ]
 
 
