@@ -57,9 +57,11 @@ def test_kills_during_an_upload_a_commit_and_a_deletion_leave_only_listed_files(
         assert [one.name for one in tmp_path.glob("store/*/[0-9]*")] == [one.path for one in versions.list()]
 
 
-@pytest.mark.cuda(only=True)
+# A standby has already imported PyTorch, so it cannot add the simulated devices.
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("warm", sample([False, True], 1))
+@pytest.mark.parametrize(
+    "warm", [pytest.param(False, marks=pytest.mark.cuda(only=True)), pytest.param(True, marks=pytest.mark.long)]
+)
 def test_a_restart_uses_a_local_copy_unless_it_is_torn_suspect_or_rolled_back(tmp_path, launch, warm):
     """One rank empties its slot, a restart fails in its first step, and the run is rolled back."""
     flags = "-n 2" if warm else "-n 2 --cold-restarts"
