@@ -2,7 +2,8 @@
 
 A peer's *lag* is the committed data that it lacks in the groups that this node leads. While the lag exceeds
 `burst_bytes`, those groups admit one byte for every two bytes that the peer stores. The lag therefore shrinks, whether
-the peer has a slower disk, has restarted or is new, and training continues meanwhile.
+the peer has a slower disk, has restarted or is new, and training continues meanwhile. On a small volume, the groups
+admit less. Otherwise, the log after a snapshot would be released before the peer had received that snapshot.
 
 A peer is *left behind*, which means that the leaders stop waiting for it, in two cases:
 
@@ -211,7 +212,8 @@ class Pacing:
             peer.period_ms = peer.wasted_ms = peer.admitted_bytes = peer.stored_bytes = 0
         peer.pace.left_behind = stuck or (lagging and peer.slow_periods > 0)
         peer.awaited = lagging and not stuck and peer.slow_periods % TRIAL_EVERY == 0 and slowdown_max > 1
-        peer.credit_bytes = min(peer.credit_bytes + stored_bytes // 2, burst_bytes) if peer.awaited else burst_bytes
+        earned_bytes = int(stored_bytes * min(1 / 2, max(1 / 16, self._services.share.log_per_snapshot_byte / 2)))
+        peer.credit_bytes = min(peer.credit_bytes + earned_bytes, burst_bytes) if peer.awaited else burst_bytes
 
     def _judge_own_disk(self, sample: _Sample, elapsed_ms: int) -> None:
         self._own_period_ms += elapsed_ms

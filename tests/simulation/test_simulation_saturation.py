@@ -114,6 +114,17 @@ def test_smallest_volume_trains_without_filling(groups, model_mb):
     assert not job.rejected_as_full
 
 
+@raft_in_ci
+def test_restarted_server_catches_up_on_the_smallest_volume(protocol):
+    """One transfer takes 6.4 s. It would have to be repeated if the leader released the log that follows it."""
+    job = Job(protocol, rates=(125, 125, 60), groups=1, volume_mb=volume_bytes_min(4 * 96 << 20) >> 20)
+    job.steps(1, within_s=10)
+    job.nodes[3].kill("the test ends it")
+    job.steps(9, within_s=60)
+    job.nodes[3].start()
+    job.until(lambda: job.lag_steps() < 2, within_s=14)
+
+
 def test_volume_filled_by_its_log_recovers_with_room_for_one_snapshot(monkeypatch):
     """Without a budget, as in 0.7.0, the log fills the volumes before the first snapshot."""
     with monkeypatch.context() as old:
