@@ -33,7 +33,7 @@ endef
 	@$(BIN)/python -c 'import paramserver.server.process, paramserver.worker.bundled.training.train, numpy.random, rich.live'
 
 install: .venv/.installed ## Set up .venv for the demo, the core tests and the benchmarks
-install-ci: $(foreach one,torch jax flower newest-python docs nvrtc,$(call env,$(one))) ## Set up the other environments of CI
+install-ci: $(foreach one,torch jax flower newest-python docs softgpu,$(call env,$(one))) ## Set up the other environments of CI
 	@# The import compiles these libraries once. Otherwise, the processes of three targets would all do so at the same time.
 	@.venv-torch/bin/python -c 'import torch._dynamo, torch.distributed.fsdp, transformers.trainer, lightning, datasets'
 install-peers: install $(call env,peers) ## Set up the systems that the benchmarks compare with
@@ -112,8 +112,12 @@ test-engines: $(call env,peers) ## Test workers that Ray and torchrun start and 
 test-llm: $(call env,llm) ## Load published weights into Transformers and vLLM
 	@$(call pytest,.venv-llm/bin/python,llm)
 
-test-nvrtc: $(call env,nvrtc) ## Compile the GPU kernels, and compare the mock with CuPy; needs no GPU
-	@$(call pytest,.venv-nvrtc/bin/python,nvrtc)
+test-nvrtc: $(call env,softgpu) ## Compile the GPU kernels for each architecture; needs no GPU
+	@$(call pytest,.venv-softgpu/bin/python,nvrtc)
+
+ON_SOFTGPU = .venv-softgpu/bin/python -m tests.softgpu
+softgpu: $(call env,softgpu) ## Run the command in ARGS with the real CuPy on a software device
+	@$(ON_SOFTGPU) $(ARGS)
 
 test-gpu: $(if $(GPU_PYTHON),,$(call env,gpu)) ## Test the CuPy code on a real GPU; GPU_PYTHON selects a Python
 	@PARAMSERVER_GPU=1 $(call pytest,$(or $(GPU_PYTHON),.venv-gpu/bin/python),gpu ../unit/worker/device)
