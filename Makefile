@@ -16,6 +16,16 @@ help: ## List the targets
 demo: install ## Train while a server and a worker are killed, and check the weights; pass flags with ARGS
 	@$(BIN)/paramserver demo $(ARGS)
 
+# CuPy runs on a GPU if the machine has one, and on the software device (tests/softgpu) otherwise.
+ON_SOFTGPU = .venv-softgpu/bin/python -m tests.softgpu
+GPU := $(if $(filter demo-cupy test-gpu,$(MAKECMDGOALS)),$(shell nvidia-smi -L 2>/dev/null | grep -m 1 '^GPU' | tr -d '()'))
+ON_GPU = echo 'CuPy runs on $(or $(GPU),the GPU that $(GPU_PYTHON) finds)' >&2; PARAMSERVER_GPU=1 $(or $(GPU_PYTHON),.venv-gpu/bin/python)
+WITH_CUPY = $(if $(GPU)$(GPU_PYTHON),$(ON_GPU),$(ON_SOFTGPU) python)
+CUPY_ENV = $(if $(GPU_PYTHON),,.venv-$(if $(GPU),gpu,softgpu)/.installed)
+
+demo-cupy: $(CUPY_ENV) ## Run the demo with CuPy workers, on a GPU or else on a software device
+	@$(WITH_CUPY) -m paramserver demo --device cupy $(ARGS)
+
 # --- Environments. Each is a dependency group of pyproject.toml, with the versions in environments.lock.
 
 env = .venv-$(1)/.installed
@@ -66,13 +76,14 @@ test: install ## Run lint, the quick tests, and the README's cluster, client and
 test-slow: install $(call env,protoc) ## Run all other core tests, except the long ones
 	@tools/test.sh slow
 
-test-long: install $(call env,torch) $(call env,jax) ## Run the complete sweeps, of which CI runs samples
+test-long: install $(call env,torch) $(call env,jax) $(call env,softgpu) ## Run the complete sweeps, of which CI runs samples
 	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS); status=$$?; \
 		KERAS_BACKEND=torch $(call pytest,.venv-torch/bin/python,torch frameworks keras,$(PARALLEL) -m long) || status=1; \
 		$(ON_JAX) $(call pytest,.venv-jax/bin/python,jax,-m long) || status=1; \
+		$(call cupy-pytest,$(ON_SOFTGPU) python,cupy and long) || status=1; \
 		PARAMSERVER_TEST_CUDA=1 $(call pytest,.venv-torch/bin/python,cuda torch frameworks,-m 'cuda and long') && exit $$status
 
-mutants: install $(call env,torch) ## Reintroduce each known bug, and check that a test fails
+mutants: install $(call env,torch) $(call env,softgpu) ## Reintroduce each known bug, and check that a test fails
 	@$(BIN)/python -m tests.mutations.runner $(ARGS)
 
 chaos-mutants: install ## Check that fault injection detects deliberately broken servers
@@ -115,12 +126,14 @@ test-llm: $(call env,llm) ## Load published weights into Transformers and vLLM
 test-nvrtc: $(call env,softgpu) ## Compile the GPU kernels for each architecture; needs no GPU
 	@$(call pytest,.venv-softgpu/bin/python,nvrtc)
 
-ON_SOFTGPU = .venv-softgpu/bin/python -m tests.softgpu
 softgpu: $(call env,softgpu) ## Run the command in ARGS with the real CuPy on a software device
 	@$(ON_SOFTGPU) $(ARGS)
 
-test-gpu: $(if $(GPU_PYTHON),,$(call env,gpu)) ## Test the CuPy code on a real GPU; GPU_PYTHON selects a Python
-	@PARAMSERVER_GPU=1 $(call pytest,$(or $(GPU_PYTHON),.venv-gpu/bin/python),gpu ../unit/worker/device)
+# Only the files with such tests are collected, because others need packages that these environments lack.
+CUPY_TESTS = $(shell grep -rlE --include='test_*.py' 'mark\.cupy|device\.helpers' tests | sort)
+cupy-pytest = export OMP_NUM_THREADS=1; $(1) -m pytest -o testpaths='$(CUPY_TESTS)' -m '$(2)' $(ARGS)
+test-gpu: $(CUPY_ENV) ## Test with the real CuPy, on a GPU or else on a software device; GPU_PYTHON selects a Python for a GPU
+	@$(call cupy-pytest,$(WITH_CUPY),cupy and not long)
 
 test-versions: kernels ## Test the oldest and newest frameworks, installed with pip, conda and uv
 	@tools/test_versions.sh $(ARGS)

@@ -27,7 +27,7 @@ one_thread()
 from paramserver.processes import child as processes  # noqa: E402
 from paramserver.processes.child import spawn  # noqa: E402
 from paramserver.processes.patience import Patience  # noqa: E402
-from tests import crashes, protocols  # noqa: E402
+from tests import crashes, gpu, protocols  # noqa: E402
 from tests.mutations import catalogue  # noqa: E402
 from tests.process.forks import Forks  # noqa: E402
 
@@ -57,6 +57,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "long: a sweep or a benchmark; make test-long runs it, make test does not")
     config.addinivalue_line("markers", "slow: make test-slow runs it; the default outside tests/quick.txt")
     config.pluginmanager.register(crashes)
+    config.pluginmanager.register(gpu)
     let_children_receive_sigint()
     gc.set_threshold(20_000)
     patch = pytest.MonkeyPatch()

@@ -9,15 +9,15 @@ backward pass, and trains the CNN on three local servers.
 
 Needs CuPy and a CUDA device (pip install 'paramserver[gpu]').
 
-`--stand-in` uses NumPy as a mock for CuPy. It only checks that the code runs, and all times in its result are null.
+With `--stand-in`, the run only checks that the code works, and all times in its result are null. The software device
+implies it: make softgpu ARGS="python -m benchmarks.gpu --quick"
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Any
 
 from benchmarks.common import machine, results
@@ -35,7 +35,7 @@ def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument("--parts", default=",".join(PARTS), help=f"a subset of {','.join(PARTS)}")
     parser.add_argument("--quick", action="store_true", help="small sizes and few repetitions")
-    parser.add_argument("--stand-in", action="store_true", help="mock CuPy with NumPy; measures nothing")
+    parser.add_argument("--stand-in", action="store_true", help="report no times; the software device implies it")
     parser.add_argument("--out", metavar="FILE", help="write the JSON here too")
     options = parser.parse_args(arguments)
     options.parts = options.parts.split(",")
@@ -47,37 +47,26 @@ def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
 def main(arguments: Sequence[str] | None = None) -> int:
     options = parsed(arguments)
     try:
-        with _device(options.stand_in) as device:
-            result = run(device, options)
+        result = run(devices.get("cupy"), options)
     except InvalidArgument as error:
-        print(f"benchmarks.gpu: {error}; --stand-in shows that the code runs", file=sys.stderr)
+        print(f"benchmarks.gpu: {error}; `make softgpu` shows that the code runs", file=sys.stderr)
         return 2
     results.write(result, options.out)
     return 0 if all(one["equal"] for one in result.get("checks", ())) else 1
 
 
-@contextmanager
-def _device(stand_in: bool) -> Iterator[devices.Device]:
-    if not stand_in:
-        yield devices.get("cupy")
-        return
-    from tests.unit.worker.device.standin import installed
-
-    with installed():
-        yield devices.get("cupy")
-
-
 def run(device: devices.Device, options: argparse.Namespace, servers: training.Servers = training.servers) -> Any:
+    measured = not (options.stand_in or device.description.startswith("Software device"))
     result: dict[str, Any] = {
         "benchmark": "gpu",
         "command": machine.command("gpu"),
         "machine": machine.machine(),
         "versions": machine.versions(),
         "device": rates.describe_device(device),
-        "measured": not options.stand_in,
+        "measured": measured,
     }
-    if options.stand_in:
-        result["note"] = "NumPy stood in for CuPy: nothing was measured"
+    if not measured:
+        result["note"] = "nothing was measured"
     if "checks" in options.parts:
         result["checks"] = checks.all_of(device)
     if any(part in options.parts for part in ("gather", "codecs", "copies", "overlap")):
@@ -87,7 +76,7 @@ def run(device: devices.Device, options: argparse.Namespace, servers: training.S
                 result[part] = getattr(bench, part)()
     if "training" in options.parts:
         result["training"] = training.rows(device, servers, quick=options.quick)
-    if options.stand_in:
+    if not measured:
         result = blanked(result)
     result["targets"] = judged(result)
     return result

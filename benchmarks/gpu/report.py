@@ -15,7 +15,7 @@ _TIMES = ("_ms", "_per_s", "share_out", "share_in", "share_not_hidden", "share_o
 
 
 def blanked(result: Any) -> Any:
-    """Return a copy of the result with all times and rates set to None, for runs with a mock device."""
+    """Return a copy of the result with all times and rates set to None, for runs on the software device."""
     if isinstance(result, dict):
         return {key: None if key.endswith(_TIMES) else blanked(value) for key, value in result.items()}
     return list(map(blanked, result)) if isinstance(result, list) else result

@@ -13,7 +13,6 @@ from tests.adapters.forked import python
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "cuda: make test-cuda runs this test on a CUDA device")
-    config.addinivalue_line("markers", "softgpu: needs the software device, so make test-gpu omits it on a GPU")
     config.addinivalue_line("markers", "replicated: in this module, the fixture `servers` has three servers")
     config.addinivalue_line("markers", "libraries: needs more than PyTorch, so make test-newest-python omits it")
     os.environ.setdefault("PARAMSERVER_SEGMENT_BYTES", str(8 << 20))  # Each server would first zero 64 MiB files.

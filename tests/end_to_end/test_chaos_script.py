@@ -68,17 +68,13 @@ def test_rehearse_names_the_mistake(tmp_path, case):
 
 
 CUPY_SCRIPT = """
-import os, sys, time
+import os, time
+import cupy as cp
 import numpy as np
 import paramserver
 
-sys.path.append({root!r})
-from tests.unit.worker.device.standin import installed
-
 rank = int(os.environ["RANK"])
-with installed(), paramserver.connect(timeout=600) as client:
-    import cupy as cp
-
+with paramserver.connect(timeout=600) as client:
     initial = dict(w=np.zeros(8, np.float32))
     model = client.model("m", optimizer=paramserver.sgd(0.1), ranks=2, rank=rank, initial=initial, weights_codec="bf16")
     {pull}
@@ -99,11 +95,12 @@ CUPY_LOOPS = {
 
 
 @pytest.mark.long
+@pytest.mark.cupy
 @pytest.mark.parametrize("words", ["chaos run", "rehearse"])
 @pytest.mark.parametrize("loop", CUPY_LOOPS)
-def test_the_mistake_of_a_cupy_script_is_found(tmp_path, request, loop, words):
+def test_the_mistake_of_a_cupy_script_is_found(tmp_path, loop, words):
     line, (pull, push) = command(tmp_path, "right", *words.split()), CUPY_LOOPS[loop]
-    (tmp_path / "train.py").write_text(CUPY_SCRIPT.format(root=str(request.config.rootpath), pull=pull, push=push))
+    (tmp_path / "train.py").write_text(CUPY_SCRIPT.format(pull=pull, push=push))
     done = subprocess.run(line, capture_output=True, text=True, check=False)
     assert (done.returncode, "resumes wrongly" in done.stdout) == (1, True), done.stderr
 

@@ -44,7 +44,13 @@ class Verdict:
         return f"{outcome}  {self.mutation.name:<36} hazard {self.mutation.hazard}; {by} ({self.seconds:.1f} s)"
 
 
+def needs_cupy(test: str) -> bool:
+    return test.startswith(("tests/adapters/gpu/", "tests/unit/worker/device/"))
+
+
 def python_for(test: str) -> str:
+    if needs_cupy(test):
+        return str(ROOT / ".venv-softgpu/bin/python")
     return str(ROOT / ".venv-torch/bin/python") if test.startswith("tests/adapters/") else sys.executable
 
 
@@ -55,6 +61,8 @@ def pytest_run(tests: Sequence[str], *options: str, seconds: float) -> subproces
     environment["OMP_NUM_THREADS"] = "1"
     (python,) = set(map(python_for, tests))
     command = [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "not long", *options, *tests]
+    if needs_cupy(tests[0]):
+        command = [python, "-m", "tests.softgpu", *command]
     patience = Patience(seconds)
     with subprocess.Popen(
         command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True

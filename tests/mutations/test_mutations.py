@@ -11,7 +11,7 @@ from tests.mutations.runner import judge, named_tests, pytest_run, python_for
 
 MUTATIONS = catalogue.load_all()
 CORE = [mutation for mutation in MUTATIONS if python_for(mutation.caught_by[0]) == sys.executable]
-"""The mutations that need no PyTorch."""
+"""The mutations that need neither PyTorch nor CuPy."""
 SLICE = CORE[::6]
 
 

@@ -40,7 +40,8 @@ def finish(servers, words):
 
 def restarted_and_undisturbed(servers, script, *arguments):
     words = [str(script), *arguments]
-    with mock.patch.dict(os.environ, PARAMSERVER_SERVERS=servers, PYTHONPATH=str(ROOT)):
+    path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))  # It may name the software device.
+    with mock.patch.dict(os.environ, PARAMSERVER_SERVERS=servers, PYTHONPATH=path):
         killed = subprocess.run([sys.executable, "-m", __name__, *words], capture_output=True, text=True)
         assert killed.returncode == -signal.SIGKILL, killed.stderr
         return finish(servers, words), finish(servers, words)

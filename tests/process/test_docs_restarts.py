@@ -8,7 +8,7 @@ import pytest
 from paramserver.lab.cluster import Cluster, ServerOptions
 from tests.process.restarts import ROOT, SHORT_LEASES, STEPS, restarted_and_undisturbed
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:computing with NumPy")]
+pytestmark = pytest.mark.slow
 
 EXAMPLES = {
     f"{page.stem}-{number}": block
@@ -18,13 +18,12 @@ EXAMPLES = {
 }
 AROUND_FRAGMENT = """
 import numpy as np, paramserver
-from tests.unit.worker.device.standin import installed
 initial = gradients = {"w": np.ones((4, 2), np.float32), "b": np.ones(2, np.float32)}
 micro_batches = samples = [0, 1]
 gradient_of = lambda _: gradients
 backward_pass = lambda weights=gradients: weights.items()
 train = lambda base: {name: array / 2 for name, array in base.items()}
-with installed(), paramserver.connect() as client:
+with paramserver.connect() as client:
 """
 OPENING = 'model = client.model("m", optimizer=paramserver.adam(0.1), rank=0, initial=initial)\n'
 
@@ -45,7 +44,10 @@ def script_of(block):
     return AROUND_FRAGMENT + textwrap.indent(block if "client.model(" in block else OPENING + block, "    ")
 
 
-@pytest.mark.parametrize("name", EXAMPLES)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=[pytest.mark.cupy] * bool(re.search("cupy|Link", EXAMPLES[name]))) for name in EXAMPLES],
+)
 def test_a_killed_block_of_the_manual_resumes(servers, name, tmp_path):
     (tmp_path / "train.py").write_text(script_of(EXAMPLES[name]))
     restarted, undisturbed = restarted_and_undisturbed(servers, tmp_path / "train.py")
@@ -56,7 +58,7 @@ def test_a_killed_block_of_the_manual_resumes(servers, name, tmp_path):
         assert (version, restarted) == (STEPS, undisturbed)
 
 
-@pytest.mark.parametrize("name", ["accumulate", "asyncio", "cupy", "numpy"])
+@pytest.mark.parametrize("name", ["accumulate", "asyncio", pytest.param("cupy", marks=pytest.mark.cupy), "numpy"])
 def test_a_killed_example_resumes(servers, name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     text, rank = (ROOT / f"examples/embed_{name}.py").read_text(), ["0"] * (name == "numpy")

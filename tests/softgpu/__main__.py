@@ -24,6 +24,7 @@ def environment() -> dict[str, str]:
         **os.environ,
         "PATH": prepended(Path(sys.executable).parent, "PATH"),
         "PYTHONPATH": prepended(build.HERE / "startup", "PYTHONPATH"),
+        "SOFTGPU_ACTIVE": "1",
         "SOFTGPU_CACHE": str(build.CACHE),
         "CUPY_CACHE_DIR": str(build.CACHE / "ptx"),
         "CUPY_COMPILE_WITH_PTX": "1",

@@ -12,12 +12,9 @@
 from __future__ import annotations
 
 import ctypes
-import os
 
 from tests.softgpu.bindings import device
 
-ACTIVE = "SOFTGPU_CACHE" in os.environ and "softgpu" in os.environ.get("PYTHONPATH", "")
-"""Whether this process runs under `python -m tests.softgpu`."""
 OUT_OF_MEMORY, INSUFFICIENT_DRIVER, LAUNCH_FAILURE = 2, 35, 719
 """CUDA status codes."""
 

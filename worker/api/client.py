@@ -57,6 +57,7 @@ from paramserver.worker.concurrency.event_loop import outcome
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.concurrency.within import within
+from paramserver.worker.device.caller import Caller
 from paramserver.worker.environment import certificates_to_show, from_environment, transport_from_environment
 from paramserver.worker.errors import (
     DeadlineExceeded,
@@ -478,16 +479,18 @@ class Client(ClientLocks, ModelAdmin):
             check_rank(rank, spec.named(name) if spec is not None else None)
         handle = Handle(name, self._calls, self, plan)
         model = Model(handle, self._forget_model)
+        aside = Caller(initial, initial_rows).in_thread
         initializer = Initializer(
             network=self._network,
             cluster=self._cluster,
             routes=self._routes,
             catalogue=self._catalogue,
+            aside=aside,
             rows=initial_rows,
         )
 
         editor = RowEditor(self._network, self._cluster, self._routes, self._catalogue)
-        changer = ModelChanger(editor, self._saver, self._trains, changes)
+        changer = ModelChanger(editor, self._saver, self._trains, changes, aside)
 
         def judged(layout: Layout) -> None:
             plan_of(layout.spec, plan, None)

@@ -497,7 +497,8 @@ class Model:
         `DistributedOptimizer.track` prevents this.
 
         Args:
-            value: At most 64 KiB of numbers, strings, lists, dictionaries, NumPy arrays or PyTorch tensors.
+            value: At most 64 KiB of numbers, strings, lists, dictionaries, NumPy arrays or PyTorch tensors. CuPy
+                arrays arrive as NumPy arrays.
             step: The step of the training loop that the value belongs to.
             key: A name for this call. If you gather more than once for a step before pushing that step, pass a
                 different key each time.

@@ -18,7 +18,7 @@ from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.cluster.locks import Claim
 from paramserver.worker.errors import FailedPrecondition, NotFound, SpecMismatch
-from paramserver.worker.push.initial_values import Initial
+from paramserver.worker.push.initial_values import Initial, RunInThread
 from paramserver.worker.tables.edits import POLL_S, RowEditor
 from paramserver.worker.tables.loading import InitialRows
 from paramserver.worker.tables.names import full_name, places
@@ -32,6 +32,7 @@ class ModelChanger:
     new_saver: Callable[[], Saver]
     trains: Callable[[Description], bool]
     changes: Sequence[Declared]
+    aside: RunInThread
     state: str = ""
     """A description of the current activity, for timeout messages."""
     _changed: bool = False
@@ -76,7 +77,7 @@ class ModelChanger:
     async def _applied(self, found: Description, plan: Plan, initial: Initial, rows: InitialRows, turn: Claim) -> bool:
         self.state = "the change copies the model once its old workers have stopped; a large model needs more time"
         try:
-            await apply_change(self.editor, self.new_saver, found, plan, initial, rows)
+            await apply_change(self.editor, self.new_saver, found, plan, initial, rows, self.aside)
         except SpecMismatch:  # Only an older leader compares the specs.
             cause = "changing a model needs named tables, which a server lacks: it runs an older version"
             raise FailedPrecondition(cause, "upgrade all servers") from None

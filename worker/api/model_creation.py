@@ -244,7 +244,7 @@ def _of_array(value: Any, shape: tuple[int, ...]) -> str | None:
             return None
         try:
             value = np.asarray(value)
-        except ValueError:  # The nested lists have different lengths.
+        except (ValueError, TypeError):  # The nested lists have different lengths, or they hold GPU arrays.
             return f"expected an array of floats, received {kind}"
         if value.dtype == object:
             return f"expected an array of floats, received {kind}"

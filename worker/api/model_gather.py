@@ -48,7 +48,7 @@ class Gathers:
         if engine.model.spec.mode.asynchronous:
             cause = f"gather() needs all ranks at one step, but model {self._handle.name!r} is asynchronous"
             raise FailedPrecondition(cause, "use mode=paramserver.bsp(), or let each rank decide for itself")
-        data = plain_data.dumps(value, "the value of gather()", GATHER_BYTES_MAX)
+        data = plain_data.dumps(value, "the value of gather()", GATHER_BYTES_MAX, cupy=True)
         position = max(engine.step, self._steps.pushed)
         self._gathers = Counter({call: count for call, count in self._gathers.items() if call[0] == position})
         call = position, step, key

@@ -105,7 +105,7 @@ class Pulls:
             out.version, out.versions = NO_VERSION, ()
             return received_as(out, destination.filled(weights))
 
-        return Tensors(layout, names=names), Delivery(fill, brief=brief)
+        return Tensors(layout, names=names), Delivery(fill, brief, destination.catch_up)
 
     def _spread(self, number: int) -> Spread:
         """Return the object that copies weights into arrays on the given device."""

@@ -465,8 +465,14 @@ class ModelSteps:
                 raise FailedPrecondition(f"step {self._handover.step} was begun but not finished", "finish() it first")
             if self.pending is None:
                 raise FailedPrecondition("no step was pushed", "push_pull() first")
+            self._catch_up()
             self.pending = future = self._future(self._weights(budget), budget)
             return future
+
+    def _catch_up(self) -> None:
+        """Make the step fill `out` only after the kernels that the caller has queued until now (S24 device-arrays)."""
+        if self._delivery is not None:
+            self._delivery.catch_up()
 
     def accumulate(self, gradients: Mapping[str, Any], *, weight: float = 1.0) -> int:
         self._handle.check()
@@ -764,6 +770,7 @@ class Handover:
             if timeout is not None:
                 check_timeout(timeout, f"step {self.step}")
             self._buffer_values = self._preparer.buffers(buffers)
+            self._steps._catch_up()
             self._close_missing()
             self._finished = True
             return self._steps._finish(self, timeout)

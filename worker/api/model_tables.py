@@ -25,9 +25,10 @@ from paramserver.worker.checkpoint.tables import KEYS, WEIGHTS, SavedTable, spoo
 from paramserver.worker.concurrency.event_loop import LoopThread
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.user_threads import run_in_thread
+from paramserver.worker.device.caller import Caller
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, PullTarget
-from paramserver.worker.tables.arrays import check_names, keys_of, like
+from paramserver.worker.tables.arrays import check_names, keys_of, like, room_for_rows
 from paramserver.worker.tables.edits import KEYS_MAX
 from paramserver.worker.tables.loading import pages_of
 from paramserver.worker.tables.lookup import LookupResult
@@ -334,10 +335,12 @@ class Tables(Mapping[str, Table]):
         self, keys: Mapping[str, Any], want: PullTarget | None, timeout: float | None, pick: Callable[[TableRows], T]
     ) -> Future[T]:
         call = _Lookup(self._model, keys, want)
+        rooms = {name: room_for_rows(own, self._place(name).spec.dim) for name, own in keys.items()}
+        caller = Caller(dict(keys))
 
         async def work() -> T:
             found = await call.read()
-            return pick(await run_in_thread(lambda: call.expanded(found)))
+            return pick(await caller.in_thread(lambda: call.expanded(found, rooms)))
 
         return self._model.calls.start(work(), timeout, call.what, self._model.engine.why)
 
@@ -353,6 +356,7 @@ class _Lookup:
         self._engine, self._want = model.engine, want
         tables = self._engine.model.spec.tables
         self._merged: MergedKeys | None = None
+        self._given = dict(keys) if isinstance(keys, Mapping) else {}
         if isinstance(keys, Mapping) and not keys.keys() <= {table.name for table in tables}:
             plain = {name: unhashed(own.hashes) if isinstance(own, Distinct) else own for name, own in keys.items()}
             self._merged = MergedKeys(plain, tables)
@@ -362,7 +366,7 @@ class _Lookup:
             raise InvalidArgument("keys: no table", "expected the keys of at least one table")
         self.what = f"lookup in {model.name!r}"
         self._hashes = [np.empty(0, HASH)] * len(tables)
-        self._asked: dict[str, tuple[int, Any, Distinct, tuple[int, ...]]] = {}
+        self._asked: dict[str, tuple[int, Distinct, tuple[int, ...]]] = {}
         positions = {table.name: position for position, table in enumerate(tables)}
         for name, given in keys.items():
             position, table = positions[name], tables[positions[name]]
@@ -371,7 +375,7 @@ class _Lookup:
             else:
                 array = keys_of(table, given)
                 found, shape = distinct_again(table, array), (*array.shape, table.dim)
-            self._hashes[position], self._asked[name] = found.hashes, (position, given, found, shape)
+            self._hashes[position], self._asked[name] = found.hashes, (position, found, shape)
 
     async def read(self) -> LookupResult:
         return await self._engine.read_rows(self._hashes, self._want)
@@ -386,13 +390,19 @@ class _Lookup:
             return contextlib.nullcontext(lambda: None)
         return engine.rows.exchange(thread, self._hashes, version)
 
-    def expanded(self, found: LookupResult) -> TableRows:
-        """Arrange the rows like the caller's keys. Keys that were passed as `Distinct` get one row per distinct key."""
+    def expanded(self, found: LookupResult, rooms: Mapping[str, Any] | None = None) -> TableRows:
+        """Arrange the rows like the caller's keys. Keys that were passed as `Distinct` get one row per distinct key.
+
+        `rooms` has the result of `room_for_rows` for each table, if this runs on another thread than the caller's.
+        """
         rows = {
-            name: like(given, keys.expand(found.rows[at]).reshape(shape)) if shape else found.rows[at]
-            for name, (at, given, keys, shape) in self._asked.items()
+            name: keys.expand(found.rows[at]).reshape(shape) if shape else found.rows[at]
+            for name, (at, keys, shape) in self._asked.items()
         }
-        return TableRows(self._merged.split(rows) if self._merged else rows, found.version, found.age_ms)
+        if self._merged:
+            rows = self._merged.split(rows)
+        converted = {name: like(self._given[name], own, (rooms or {}).get(name)) for name, own in rows.items()}
+        return TableRows(converted, found.version, found.age_ms)
 
 
 def _want(version: int | None, min_version: int | None, consistency: Consistency | None) -> PullTarget | None:

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.worker.device.arrays import check_plain
+from paramserver.worker.device.caller import download, is_cupy
 from paramserver.worker.errors import InvalidArgument
 
 SUPPORTED = "None, numbers, strings, bytes, lists, tuples, sets, dictionaries, NumPy arrays and dense PyTorch tensors"
@@ -27,18 +28,19 @@ _SCALARS = (type(None), bool, int, float, str)
 _DEPTH_MAX = 100
 
 
-def dumps(value: Any, name: str, limit: int, *, devices: bool = False) -> bytes:
+def dumps(value: Any, name: str, limit: int, *, devices: bool = False, cupy: bool = False) -> bytes:
     """Serialize a value.
 
     Args:
         name: The name of the value in error messages.
         limit: The maximum size in bytes.
         devices: Also store the device of each tensor that is not on the CPU.
+        cupy: Accept CuPy arrays, which are loaded as NumPy arrays.
 
     Raises:
         InvalidArgument: A part of the value has an unsupported type, or the result exceeds the limit.
     """
-    writer = _Writer(name, limit, devices)
+    writer = _Writer(name, limit, devices, cupy)
     text = json.dumps(writer.encoded(value, name, 0), separators=(",", ":")).encode()
     writer.reserve(_LENGTH.size + len(text))
     return b"".join((_LENGTH.pack(len(text)), text, *writer.blobs))
@@ -65,7 +67,8 @@ def copy(value: Any) -> Any:
 
 
 class _Writer:
-    def __init__(self, name: str, limit: int, devices: bool) -> None:
+    def __init__(self, name: str, limit: int, devices: bool, cupy: bool) -> None:
+        self._cupy = cupy
         self._devices = devices
         self._name = name
         self._limit = limit
@@ -112,7 +115,9 @@ class _Writer:
             self.blobs.append(flat.view(torch.uint8).numpy().tobytes())
             device = [str(value.device)] if self._devices and value.device.type != "cpu" else []
             return ["tensor", place, str(value.dtype).removeprefix("torch."), list(value.shape), *device]
-        if hasattr(value, "__array__") and (array := np.asarray(value)).dtype.kind in "biufc":
+        if self._cupy and is_cupy(value):
+            value = download(value, path)
+        if hasattr(value, "__array__") and not is_cupy(value) and (array := np.asarray(value)).dtype.kind in "biufc":
             place = self.reserve(array.nbytes)
             self.blobs.append(array.tobytes())
             return ["scalar" if isinstance(value, np.generic) else "array", place, array.dtype.str, list(array.shape)]

@@ -167,6 +167,7 @@ class _Sent(NamedTuple):
 
 def _sent(layout: Layout, codec: Codec, contributed: Mapping[str, Any], number: int) -> _Sent | None:
     """Return a contribution as the servers would receive it, or None if the member skipped the round."""
+    contributed = on_host(contributed)  # Staging memory for a single use would wait for the whole GPU when it is freed.
     names = {tensor.name for tensor in layout.spec.tensors if tensor.buffer}
     delta = {name: values for name, values in contributed.items() if name not in names} if names else contributed
     buffers = {name: contributed[name] for name in names if name in contributed}

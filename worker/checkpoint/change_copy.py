@@ -36,6 +36,7 @@ from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.companions import delete_companions, delete_constants
 from paramserver.worker.device.arrays import array_of
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
+from paramserver.worker.push.initial_values import RunInThread
 from paramserver.worker.tables.edits import POLL_S, RowEditor
 from paramserver.worker.tables.loading import RowLoader, pages_of
 
@@ -169,8 +170,12 @@ async def apply_change(
     plan: Plan,
     initial: Any,
     rows: Mapping[str, Any],
+    aside: RunInThread = asyncio.to_thread,
 ) -> Description:
-    """Replace `found` atomically. Raises RankTaken or FailedPrecondition if a worker is using it."""
+    """Replace `found` atomically. Raises RankTaken or FailedPrecondition if a worker is using it.
+
+    `aside` runs the code that reads `initial` and `rows`.
+    """
     network, cluster, routes, catalogue = editor.network, editor.cluster, editor.routes, editor.catalogue
     for one in sorted((one for one in found.ranks if one.lease_epoch), key=lambda one: not one.held):
         await _fence(catalogue, found, one.rank)
@@ -189,7 +194,7 @@ async def apply_change(
         saved = await read_with_shared_state(catalogue, saver, found, None, lambda _done, _total: None)
     else:
         saved = await saver().run_model(found, None, lambda _done, _total: None)
-    changed = await asyncio.to_thread(_rearranged, plan, saved, initial)
+    changed = await aside(partial(_rearranged, plan, saved, initial))
     if changed.spec.ranks != found.spec.ranks:  # The new ranks repeat the collective calls that began their epoch.
         await delete_constants(catalogue, found.spec.name, new_saver().lowest_version, force=True, kinds=[EPOCHS])
 
@@ -199,7 +204,7 @@ async def apply_change(
             for one in changed.tables
             if one.spec.name in rows
         }
-        await RowLoader(network, cluster, routes, asyncio.to_thread, added, changed.part_clocks).load(model, epoch)
+        await RowLoader(network, cluster, routes, aside, added, changed.part_clocks).load(model, epoch)
         if await editor.counts(found) != edits or (await catalogue.describe_again(found)).spec != found.spec:
             raise FailedPrecondition("rows or limits were edited during the change; nothing was changed", "try again")
         return await catalogue.open(model, epoch, found)

@@ -4,6 +4,7 @@
 CuPy is imported only when it is requested or a GPU array is passed. This package does not talk to servers.
 `worker/api/link.py` connects it to a model.
 
+- `caller` implements the rule for streams and devices, which all other modules follow.
 - `backend` defines the device operations. `host` implements them with NumPy, and `cuda` with the code in `kernels`.
 - `outgoing` copies gradients to the host. `incoming` and `spread` copy weights to the device.
 - `arrays` and `dlpack` accept the arrays of other frameworks.
@@ -20,6 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.worker.device.backend import Backend
+from paramserver.worker.device.caller import download, is_cupy, on_gpu
 from paramserver.worker.device.cuda import Cuda
 from paramserver.worker.device.guard import guarded
 from paramserver.worker.device.host import HostBackend
@@ -70,16 +72,12 @@ class Device:
         """Copy a host array to the device. With NumPy, return the array itself."""
         if self.xp is np:
             return array
-        with self.xp.cuda.Device(self.number):
+        with on_gpu(self.xp.cuda.Device(self.number)):
             return self.xp.asarray(array)
 
     def to_host(self, array: Any, out: npt.NDArray[Any] | None = None) -> npt.NDArray[Any]:
         """Wait for the device and return the values as a host array, which is `out` if that is given."""
-        if self.xp is not np:
-            with self.xp.cuda.Device(self.number):
-                host: npt.NDArray[Any] = self.xp.asnumpy(array)
-        else:
-            host = np.asarray(array)
+        host = download(array, "an array") if is_cupy(array) else np.asarray(array)
         if out is None:
             return host
         np.copyto(out, host, casting="no")

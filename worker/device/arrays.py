@@ -22,8 +22,9 @@ import numpy.typing as npt
 
 from paramserver.common.listing import listed
 from paramserver.numerics.codecs import Codec, encode
+from paramserver.worker.device.caller import Caller, download, import_dlpack, is_cupy, upload
 from paramserver.worker.device.dlpack import DlpackWrapper
-from paramserver.worker.device.guard import guarded, selected
+from paramserver.worker.device.guard import guarded
 from paramserver.worker.errors import DeviceFailed, InvalidArgument
 
 if TYPE_CHECKING:
@@ -127,7 +128,7 @@ def bits_of(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
 
 def _fetched(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
     if is_cupy(value):
-        return _copied(name, value), False
+        return download(value, f"tensor {name!r}"), False
     check_plain(name, value)
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(value, torch.Tensor) and not value.is_cpu:
@@ -200,15 +201,7 @@ def _exchanged(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
             "pip install 'paramserver[gpu]', or copy it to the host first (for PyTorch, use tensor.cpu())",
         ) from None
     array, bfloat16 = _on_device(name, value)
-    return _copied(name, array), bfloat16
-
-
-def _copied(name: str, array: Any) -> npt.NDArray[Any]:
-    """Copy a CuPy array to host memory."""
-    with guarded(f"copying tensor {name!r} to the host"):
-        selected(array.device)
-        host: npt.NDArray[Any] = array.get()
-    return host
+    return download(array, f"tensor {name!r}"), bfloat16
 
 
 def _on_device(name: str, value: Any) -> tuple[Any, bool]:
@@ -217,13 +210,10 @@ def _on_device(name: str, value: Any) -> tuple[Any, bool]:
     CuPy's current stream waits for the work that is queued on the other library's stream. Raises InvalidArgument or
     DeviceFailed.
     """
-    import cupy
-
     exchange = DlpackWrapper(value)
     try:
         with guarded(f"taking tensor {name!r}"):
-            selected(cupy.cuda.Device(_device(value)[1]))
-            return cupy.from_dlpack(exchange), exchange.bfloat16
+            return import_dlpack(exchange, _device(value)[1]), exchange.bfloat16
     except DeviceFailed:
         raise
     except Exception as error:
@@ -251,10 +241,6 @@ def on_cuda(value: Any) -> bool:
         return hasattr(value, "__dlpack_device__") and _device(value)[0] == CUDA
     except Exception:  # A tensor without memory can raise here. Reading it later raises a clearer error.
         return False
-
-
-def is_cupy(value: Any) -> bool:
-    return type(value).__module__.partition(".")[0] == "cupy" and hasattr(value, "get")
 
 
 def _of(value: Any) -> str:
@@ -302,34 +288,34 @@ class Destination:
             raise InvalidArgument(f"out: {listed(problems)}")
         self._arrays = {name: _writable(name, out[name], shape) for name, shape in shapes.items()}
         self._spread = self._spread_by(spread)
-        self._streams = {} if self._spread is not None else _streams(self._arrays.values())
+        self._caller = None if self.on_host else Caller(self._arrays)
+        """Orders the writes after the caller's kernels, which therefore still read the old values."""
 
     def _spread_by(self, spread: Callable[[int], Spread] | None) -> Spread | None:
         number = device_of(self._arrays)
         if spread is None or number is None or not all(one.flags.c_contiguous for one in self._arrays.values()):
             return None
-        found = spread(number)
-        found.begin()
-        return found
+        return spread(number)
 
     @property
     def on_host(self) -> bool:
         """Whether all arrays are in host memory. If so, filling them cannot fail or block."""
         return not any(map(is_cupy, self._arrays.values()))
 
+    def catch_up(self) -> None:
+        """Also let the kernels that the caller has queued since read the old values. Raises DeviceFailed."""
+        if self._caller is not None:
+            self._caller.catch_up()
+
     def filled(self, weights: Tensors) -> Tensors:
         """Copy `weights` into the arrays, and return `weights`. After DeviceFailed, the arrays may mix old and new
-        values.
+        values. Unless all arrays are `on_host`, call this on a thread of its own.
         """
         try:
-            if self._spread is not None:
-                self._spread.fill(weights.flat, list(self._arrays.values()))
-                return weights
-            for name, array in self._arrays.items():
-                if is_cupy(array):
-                    _put(array, weights[name], self._streams)
-                else:
-                    np.copyto(array, _as(array.dtype, weights[name]))
+            if self._caller is None:
+                self._fill(weights)
+            else:
+                self._caller.run(lambda: self._fill(weights))
         except DeviceFailed as error:
             raise type(error)(f"{error.cause}; the output arrays may now mix two versions", error.hint) from error
         except MemoryError as error:
@@ -337,29 +323,17 @@ class Destination:
             raise
         return weights
 
-
-def _streams(arrays: Iterable[Any]) -> dict[int, Any]:
-    """Return the calling thread's current stream for each GPU that holds one of the arrays.
-
-    The new weights are written on these streams. Kernels that the caller queued earlier therefore still read the old
-    values.
-    """
-    numbers = {int(array.device.id) for array in arrays if is_cupy(array)}
-    if not numbers:
-        return {}
-    import cupy
-
-    return {number: cupy.cuda.get_current_stream(number) for number in numbers}
-
-
-def _put(array: Any, values: npt.NDArray[np.float32], streams: Mapping[int, Any]) -> None:
-    """Copy values into a CuPy array with any strides, and wait until the copy has finished."""
-    import cupy
-
-    with guarded("copying weights to a device"), selected(array.device), streams[int(array.device.id)] as stream:
-        # Convert on the host, because CuPy's conversions flush denormals to zero.
-        array[...] = cupy.asarray(_as(array.dtype, values))
-        stream.synchronize()
+    def _fill(self, weights: Tensors) -> None:
+        if self._spread is not None:
+            self._spread.fill(weights.flat, list(self._arrays.values()))
+            return
+        for name, array in self._arrays.items():
+            values = _as(array.dtype, weights[name])  # CuPy's own conversions would flush denormals to zero.
+            if is_cupy(array):
+                with guarded("copying weights to a device"):
+                    upload(values, array)
+            else:
+                np.copyto(array, values)
 
 
 def _as(dtype: np.dtype[Any], values: npt.NDArray[np.float32]) -> npt.NDArray[Any]:

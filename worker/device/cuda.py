@@ -9,9 +9,11 @@ Every call selects its device first, because it may come from any thread.
 
 from __future__ import annotations
 
+import _thread
+import ctypes
 import weakref
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import numpy as np
@@ -21,7 +23,8 @@ from paramserver.numerics.codecs import Codec
 from paramserver.worker.device import kernels
 from paramserver.worker.device.arrays import array_of, cupy_of, floats_of, on_cuda
 from paramserver.worker.device.backend import Array, HostArray, Stream
-from paramserver.worker.device.guard import guarded, selected
+from paramserver.worker.device.caller import Caller, current_stream, has_context, on_gpu, order
+from paramserver.worker.device.guard import guarded
 from paramserver.worker.errors import InvalidArgument
 
 _ENCODE = {Codec.BF16: "encode_bf16", Codec.FP16: "encode_fp16"}
@@ -43,7 +46,7 @@ class Cuda:
     # --- memory
 
     def zeros(self, elements: int, dtype: Any) -> Array:
-        with self._doing(f"memory for {elements} elements"), self.work:
+        with self._doing(f"memory for {elements} elements", self.work):
             return self._cupy.zeros(elements, dtype)
 
     def pinned(self, elements: int, dtype: Any) -> HostArray:
@@ -51,16 +54,16 @@ class Cuda:
         with self._doing(f"page-locked memory for {elements} elements"):
             # Bypass CuPy's pool, which rounds sizes up to a power of two and never frees the memory.
             memory = cuda.PinnedMemory(size, cuda.runtime.hostAllocPortable)
-        array: HostArray = np.ndarray(elements, dtype, buffer=cuda.PinnedMemoryPointer(memory, 0))
+        # Only the finalizer owns the memory, so that it decides when and on which thread the memory is freed.
+        buffer = (ctypes.c_char * size).from_address(memory.ptr)
+        weakref.finalize(buffer, _release, self._device, [memory], (self.work, self.copies)).atexit = False
+        array: HostArray = np.ndarray(elements, dtype, buffer=buffer)
         array.fill(0)
-        # The memory is freed when the array is garbage-collected. Queued copies may still use it at that point, so the
-        # finalizer waits for them.
-        weakref.finalize(array, _drain, self._device, self.work, self.copies).atexit = False
         return array
 
     def constant(self, values: npt.NDArray[Any]) -> Array:
         """Copy values to the device for use by later kernels."""
-        with self._doing("tables"), self.work:
+        with self._doing("tables", self.work):
             return self._cupy.asarray(values)
 
     def group(self, places: Sequence[slice]) -> CudaGroup:
@@ -82,33 +85,27 @@ class Cuda:
             return cupy.ascontiguousarray(value).reshape(value.shape)  # ascontiguousarray turns a 0-d array into 1-d.
 
     def element(self, array: Array, place: int) -> np.float32:
-        with self._doing("reading an element"), self.work:
+        with self._doing("reading an element", self.work):
             value: np.float32 = array[place : place + 1].get(stream=self.work)[0]
             return value
 
     # --- stream synchronization
 
     def caller(self) -> Stream:
-        with selected(self._device):
-            return self._cupy.cuda.get_current_stream()
+        return current_stream(self._device.id)
 
     def after(self, stream: Stream) -> None:
         with self._doing("waiting for a stream"):
-            self._order(stream, self.work)
+            order(stream, self.work)
 
     def before(self, stream: Stream) -> None:
         with self._doing("having a stream wait"):
-            self._order(self.work, stream)
+            order(self.work, stream)
 
     def wait(self) -> None:
         with self._doing("waiting for copies and kernels"):
             for stream in (self.work, self.copies):
                 self.mark(stream).synchronize()
-
-    def _order(self, first: Stream, then: Stream) -> None:
-        event = self._cupy.cuda.Event(disable_timing=True)
-        event.record(first)
-        then.wait_event(event)  # CUDA keeps the event alive until it fires, even if Python drops it.
 
     def mark(self, stream: Stream) -> Any:
         """Record an event on `stream` and return it. A thread that waits for this event sleeps instead of spinning."""
@@ -134,7 +131,7 @@ class Cuda:
 
     def launch(self, name: str, blocks: int, arguments: tuple[Any, ...]) -> None:
         if blocks:
-            with self._doing(name), self.work:
+            with self._doing(name, self.work):
                 self._kernels[name]((blocks,), (kernels.THREADS,), arguments)
 
     # --- copies
@@ -143,16 +140,16 @@ class Cuda:
         if start == stop:
             return
         with self._doing("copying to the host"):
-            self._order(self.work, self.copies)
+            order(self.work, self.copies)
             array[start:stop].get(stream=self.copies, out=host[start:stop], blocking=False)
 
     def upload(self, host: HostArray, array: Array, start: int, stop: int) -> None:
         if start == stop:
             return
         with self._doing("copying to the device"):
-            self._order(self.work, self.copies)
+            order(self.work, self.copies)
             array[start:stop].set(host[start:stop], stream=self.copies)
-            self._order(self.copies, self.work)
+            order(self.copies, self.work)
 
     def table(self, host: HostArray, array: Array) -> Any:
         """Upload `host` into `array` on the work stream. Use this for a small array that the next kernel needs.
@@ -164,18 +161,25 @@ class Cuda:
             return self.mark(self.work)
 
     @contextmanager
-    def _doing(self, what: str) -> Iterator[None]:
-        with guarded(what), selected(self._device):
+    def _doing(self, what: str, stream: Stream = None) -> Iterator[None]:
+        with guarded(what), on_gpu(self._device, stream):
             yield
 
 
-def _drain(device: Any, *streams: Stream) -> None:
-    try:
-        with selected(device):
+def _release(device: Any, memory: list[Any], streams: Sequence[Stream]) -> None:
+    """Free page-locked memory after the queued copies that may still use it. Any thread may collect the garbage."""
+
+    def free() -> None:
+        with suppress(Exception), on_gpu(device):  # The next call to the device raises the error.
             for stream in streams:
                 stream.synchronize()
-    except Exception:  # the next call to the device raises the error
-        pass
+            memory.clear()
+
+    if has_context():
+        free()
+    else:
+        # This thread would get a context on GPU 0. `threading` takes locks that the interrupted code may hold.
+        _thread.start_new_thread(Caller().run, (free,))
 
 
 class CudaGroup:

@@ -14,10 +14,8 @@ This module does not import CuPy. It recognizes CuPy's exceptions by their modul
 from __future__ import annotations
 
 import re
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from paramserver.worker.errors import DeviceFailed, DeviceOutOfMemory
 
@@ -76,17 +74,6 @@ def repair(error: BaseException) -> str | None:
     if kind in _COMPILER:
         return "CuPy could not compile a kernel: check its version and the CUDA headers (paramserver[gpu] has both)"
     return REPAIRS.get(getattr(error, "status", 0)) if kind in _OF_CUDA else None
-
-
-def selected(device: Any) -> Any:
-    """Return a CuPy device. On the client's own threads, first make it the thread's current device.
-
-    A new thread's device is 0. CuPy returns to the previous device after a `with` block or a copy, and since CUDA 12
-    that creates a context, so every rank would occupy memory on GPU 0.
-    """
-    if threading.current_thread().name.startswith("paramserver-"):
-        device.use()
-    return device
 
 
 @contextmanager

@@ -37,6 +37,7 @@ class Incoming:
         kind = FLOAT if plain else np.dtype("<u2")
         self._shorts = self._flat if plain else backend.zeros(layout.elements, kind)
         self._host = backend.pinned(layout.elements, kind)
+        backend.before(backend.caller())  # The caller may read the zeros before the first `load`.
         self._loading = False
         self.whole = True
         """Whether `weights` hold a single version. This is false after a failed `load`."""

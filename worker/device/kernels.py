@@ -4,8 +4,7 @@ The kernels produce the same bits as `paramserver.numerics.codecs` and `Layout.f
 CUDA does not preserve. CuPy compiles with -ftz=true, which flushes denormals to zero. To avoid that, the codecs use
 integer arithmetic on the float bits, and `gather` and `scatter` use inline PTX to convert and multiply.
 
-The kernels use no shared memory and no synchronization, so their threads can run in any order. Tests rely on this to
-compile the same source with a C compiler and run the threads sequentially.
+The kernels use no shared memory and no synchronization, so their threads can run in any order.
 """
 
 from __future__ import annotations
@@ -32,7 +31,6 @@ LIMITS = {Codec.FP32: 0x7F800000, Codec.BF16: 0x7F7F8000, Codec.FP16: 0x477FF000
 NAMES = ("gather", "scatter", "encode_bf16", "encode_fp16", "decode_bf16", "decode_fp16")
 
 SOURCE = r"""
-#ifndef KERNEL
 #define KERNEL extern "C" __global__
 #define INLINE __device__ __forceinline__
 /* Inline PTX without .ftz keeps denormals, regardless of compiler options. */
@@ -51,7 +49,6 @@ INLINE double double_of_float(float value) {
     asm("cvt.f64.f32 %0, %1;" : "=d"(made) : "f"(value));
     return made;
 }
-#endif
 
 typedef unsigned long long u64;
 typedef unsigned int u32;

@@ -20,7 +20,7 @@ from paramserver.common.listing import listed
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec, Encoded, Values
 from paramserver.numerics.types import FLOAT
-from paramserver.worker.device.backend import Array, Backend, Stream, TensorGroup
+from paramserver.worker.device.backend import Array, Backend, TensorGroup
 from paramserver.worker.device.kernels import LIMITS, NOTHING
 from paramserver.worker.errors import DeviceFailed, InvalidArgument
 
@@ -91,8 +91,6 @@ class Outgoing:
         self._values: Values = self._host if plain else Encoded(codec, self._host)
         self._arrays: dict[int, Array] = {}
         """The arrays passed to `put` in this step, keyed by the tensor's index in the model."""
-        self._stream: Stream = None
-        """The caller's stream at the latest `put`. It computes the arrays that still have to be gathered."""
         self.factor = 1.0
         """The float32 multiplier for gradients. With loss scaling, it is 1 / scale."""
 
@@ -123,17 +121,14 @@ class Outgoing:
         """
         position = self._position(name)
         array = self._array(position, name, gradient)
-        stream = self._backend.caller()
         if not self._arrays:
-            self._begin(stream)
-        elif stream != self._stream:
-            self._backend.after(self._stream)
-            self._stream = stream
+            self._backend.set_bits(self._first)
+        # Wait now, because the bucket's last tensor may come from another stream or thread.
+        self._backend.after(self._backend.caller())
         self._arrays[position] = array
         bucket = self._bucket_of[position]
         bucket.missing -= 1
         if not bucket.missing:
-            self._backend.after(stream)
             if bucket.group is None:
                 bucket.group = self._backend.group([self._places[one] for one in bucket.positions])
             self._gather(bucket.group, bucket.positions)
@@ -158,20 +153,15 @@ class Outgoing:
         problems += [line for name, line in self._missing(arrays) if name not in gradients]
         _refuse(problems)
         ordered = tuple(self._positions.values())
-        stream = self._backend.caller()
-        self._begin(stream)
+        self._backend.set_bits(self._first)
         self._arrays = arrays
-        self._backend.after(stream)
+        self._backend.after(self._backend.caller())
         if self._whole is None:
             self._whole = self._backend.group([self._places[one] for one in ordered])
         self._gather(self._whole, ordered)
         for bucket in self._buckets:
             bucket.missing = 0
             self._send(bucket)
-
-    def _begin(self, stream: Stream) -> None:
-        self._stream = stream
-        self._backend.set_bits(self._first)
 
     def _gather(self, group: TensorGroup, positions: tuple[int, ...]) -> None:
         arrays = [self._arrays[one] for one in positions]

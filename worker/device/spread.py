@@ -1,11 +1,12 @@
 """Copies weights from host memory into the caller's GPU arrays, using one kernel for all tensors.
 
-Kernels that the caller queued before `begin` finish before any array is written. All arrays have been written when
+Kernels that are queued on the current stream finish before any array is written. All arrays have been written when
 `fill` returns.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Sequence
 
 import numpy as np
@@ -25,21 +26,21 @@ class Spread:
         self._flat = backend.zeros(layout.elements, FLOAT)
         self._host = backend.pinned(layout.elements, FLOAT)
         self._group = backend.group([layout.tensor_slice(at) for at in range(len(layout.spec.tensors))])
-
-    def begin(self) -> None:
-        """Order the writes after the caller's queued kernels. Call this on the thread that last used the arrays."""
-        self._backend.after(self._backend.caller())
+        self._lock = threading.Lock()
+        """Several pulls may arrive at once, and they share the buffers."""
 
     def fill(self, weights: Flat, arrays: Sequence[Array]) -> None:
         """Copy `weights` into `arrays`, which has one array per tensor in the model's order.
 
-        The arrays must be contiguous and have a type in `kernels.KINDS`. Any thread may call this, but only one at a
-        time. Raises DeviceFailed.
+        The arrays must be contiguous and have a type in `kernels.KINDS`. Any thread may call this. Raises
+        DeviceFailed.
         """
-        for start in range(0, self._elements, PIECE_ELEMENTS):
-            stop = min(start + PIECE_ELEMENTS, self._elements)
-            # Uploads are asynchronous, so this copy runs while the previous piece is still being uploaded.
-            np.copyto(self._host[start:stop], weights[start:stop])
-            self._backend.upload(self._host, self._flat, start, stop)
-        self._group.scatter(self._flat, arrays)
-        self._backend.wait()
+        with self._lock:
+            self._backend.after(self._backend.caller())
+            for start in range(0, self._elements, PIECE_ELEMENTS):
+                stop = min(start + PIECE_ELEMENTS, self._elements)
+                # Uploads are asynchronous, so this copy runs while the previous piece is still being uploaded.
+                np.copyto(self._host[start:stop], weights[start:stop])
+                self._backend.upload(self._host, self._flat, start, stop)
+            self._group.scatter(self._flat, arrays)
+            self._backend.wait()

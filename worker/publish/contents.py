@@ -38,6 +38,7 @@ from paramserver.worker.checkpoint.safetensors_format import (
     parse_header,
 )
 from paramserver.worker.device.arrays import bits_of, check_plain, widened
+from paramserver.worker.device.caller import download, is_cupy
 from paramserver.worker.errors import InvalidArgument, ProtocolError
 from paramserver.worker.publish.deltas import WORD_BYTES, WORTH, DeltaBuilder
 
@@ -181,6 +182,8 @@ def _bits_of(name: str, value: Any) -> tuple[Array, str]:
         return array, BF16 if bfloat16 else ""
     if of_torch:
         value = value.detach().view(sys.modules["torch"].uint8)
+    elif is_cupy(value):
+        value = download(value.view(np.uint8), f"tensor {name!r}")
     return np.asarray(value).view(np.uint8), FLOAT8[kind]
 
 

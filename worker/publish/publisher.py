@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,7 @@ from paramserver.model.versions import PARTS, PARTS_MAX, SEPARATOR, may_be_publi
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
 from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.device.caller import Caller
 from paramserver.worker.errors import Closed, InvalidArgument
 from paramserver.worker.publish.connection import connection_of
 from paramserver.worker.publish.contents import NamedTensors, checked, checked_dtype, packed
@@ -176,7 +178,8 @@ class Publisher:
         self._check()
         check_version("version", version)
         _check_tensor_names(weights)
-        work = self._core.publish(lambda last: packed(weights, self._dtype, self._non_finite, last), version)
+        caller, pack = Caller(weights), partial(packed, weights, self._dtype, self._non_finite)
+        work = self._core.publish(lambda last: caller.run(lambda: pack(last)), version)
         return self._calls.start(work, timeout, f"publishing {self.name!r}", self._why)
 
     def rollback(self, to: int, *, timeout: float | None = None) -> Published:

@@ -73,11 +73,13 @@ class Delivery:
     """The final stage of a call with an `out` argument.
 
     `make` copies the weights into `out` and returns the call's result. If `brief` is true, the copy is fast enough to
-    run on the event loop instead of in a thread.
+    run on the event loop instead of in a thread. `catch_up` makes the copy wait for the GPU work that the calling
+    thread has queued.
     """
 
     make: Callable[[Any], Tensors]
     brief: bool = False
+    catch_up: Callable[[], None] = lambda: None
 
     async def of(self, arrived: Target) -> Tensors:
         """Copy the weights. Neither a timeout nor Ctrl-C interrupts the copy."""

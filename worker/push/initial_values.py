@@ -138,7 +138,7 @@ class Initializer:
                 routes=self._routes,
                 unknown=lambda: self._catalogue.check_exists(model),
             )
-            await check_rows_loaded(model.spec, self._unsent_rows, reader, loaded=model.generation > 1)
+            await check_rows_loaded(model.spec, self._unsent_rows, reader, self._aside, loaded=model.generation > 1)
         return model
 
     async def _described(self, model: Description) -> Description:

@@ -12,7 +12,8 @@ from paramserver.common.listing import listed
 from paramserver.numerics.tables.keys import Keys
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.worker.device.arrays import array_of, is_cupy
+from paramserver.worker.device.arrays import array_of
+from paramserver.worker.device.caller import is_cupy, on_gpu, upload
 from paramserver.worker.device.guard import guarded
 from paramserver.worker.errors import InvalidArgument
 
@@ -39,6 +40,8 @@ def keys_of(table: TableSpec, keys: Any) -> Keys:
             array = np.asarray(keys)
         except ValueError:
             raise InvalidArgument(f"{where}: lists of different lengths", "flatten them into one list") from None
+        except TypeError:  # CuPy and PyTorch do not let NumPy read from a GPU.
+            raise InvalidArgument(f"{where}: a list of GPU arrays", "stack them into one array") from None
         if array.dtype.kind == "f":  # NumPy has no integer type for a list with both 1 and 2**64 - 1
             exact = np.asarray(keys, object)
             if all(isinstance(key, int) and -(2**63) <= key < 2**64 for key in exact.flat):
@@ -66,11 +69,28 @@ def pair_of(table: TableSpec, pair: object, what: str) -> tuple[Keys, Flat]:
         return keys.reshape(-1), np.ascontiguousarray(rows, FLOAT).reshape(-1, table.dim)
 
 
-def like(keys: Any, rows: Flat) -> Any:
-    """If `keys` is a CuPy or PyTorch array, convert the rows to that library and device."""
+def room_for_rows(keys: Any, dim: int) -> Any:
+    """Allocate the result of `like` in advance for CuPy keys. Return None for other keys. Raises DeviceFailed.
+
+    CuPy reuses freed memory within the stream that allocated it, so only the caller's thread may allocate a result.
+    """
+    if not is_cupy(keys):
+        return None
+    with guarded("memory for rows"), on_gpu(keys.device):
+        return sys.modules["cupy"].empty((*keys.shape, dim), FLOAT)
+
+
+def like(keys: Any, rows: Flat, room: Any = None) -> Any:
+    """If `keys` is a CuPy or PyTorch array, convert the rows to that library and device.
+
+    On a thread other than the caller's, pass the result of `room_for_rows`.
+    """
     if is_cupy(keys):
-        with guarded("copying rows to the device"), keys.device:
-            return sys.modules["cupy"].asarray(rows)
+        with guarded("copying rows to the device"), on_gpu(keys.device):
+            if room is None:
+                return sys.modules["cupy"].asarray(rows)
+            upload(rows, room)
+            return room
     torch = sys.modules.get("torch")  # a PyTorch tensor can only exist if the caller has imported PyTorch
     if torch is not None and isinstance(keys, torch.Tensor):
         return torch.from_numpy(rows).to(keys.device)

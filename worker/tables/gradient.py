@@ -24,6 +24,7 @@ from paramserver.numerics.types import Flat, float32
 from paramserver.wire.table_frames import STEP_BYTES_MAX, Batches, cut, first_non_finite, pack
 from paramserver.worker import errors
 from paramserver.worker.cluster.catalogue import Description
+from paramserver.worker.device.caller import on_host_if_cupy
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.tables.arrays import check_names, pair_of
 from paramserver.worker.tables.recent_keys import distinct_again
@@ -114,6 +115,7 @@ def _batch(table: TableSpec, given: object) -> RowGradients:
 def checked_rates(spec: ModelSpec, rates: Mapping[str, float]) -> tuple[float, ...]:
     """Validate per-table learning rates, and return them in table order. Raises InvalidArgument."""
     check_names("table_rates", rates, spec.tables)
+    rates = {name: on_host_if_cupy(rate, f"table_rates[{name!r}]") for name, rate in rates.items()}
     for name, rate in rates.items():
         if isinstance(rate, bool) or (not isinstance(rate, Real) and getattr(rate, "shape", None) != ()):
             raise InvalidArgument(f"table_rates[{name!r}] is {rate!r}", "expected a number, the learning rate")

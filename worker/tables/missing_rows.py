@@ -6,6 +6,7 @@ A key without a row reads as its random initial value, so a sample of the given 
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -15,7 +16,6 @@ from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.keys import HASH, Hashes, hashed, initial_rows, unhashed
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.tables.arrays import pair_of
@@ -29,7 +29,14 @@ _ADD = "to add them now, call model.tables[name].write(), or run paramserver tab
 log = logging.getLogger("paramserver")
 
 
-async def check_rows_loaded(spec: ModelSpec, rows: InitialRows, reader: RowReader, *, loaded: bool) -> None:
+async def check_rows_loaded(
+    spec: ModelSpec,
+    rows: InitialRows,
+    reader: RowReader,
+    aside: Callable[[Callable[[], Any]], Awaitable[Any]],
+    *,
+    loaded: bool,
+) -> None:
     """Check that the initial rows were loaded.
 
     If they are missing and the model has not had its first step, raise FailedPrecondition. Once training has started,
@@ -42,7 +49,7 @@ async def check_rows_loaded(spec: ModelSpec, rows: InitialRows, reader: RowReade
         given = rows.get(table.name)
         if given is None or (trained and callable(given) and not getattr(given, "from_file", False)):
             continue  # After a restart, do not call the user's function, because it may read all rows.
-        hashes, values = await run_in_thread(partial(_sample, table, given))
+        hashes, values = await aside(partial(_sample, table, given))
         found = await read([*nothing[:position], hashes, *nothing[position + 1 :]])
         missing = hashes[(found.rows[position] == initial_rows(table, hashes)).all(axis=1)]
         # A row can look missing although it was loaded. Training can evict it, or can bring it back to an initial value

@@ -14,7 +14,7 @@ from paramserver.common.listing import listed
 from paramserver.numerics.tables.keys import Keys
 from paramserver.numerics.tables.spec import MEMBER_BITS, Member, TableSpec
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.tables.arrays import keys_of, like
+from paramserver.worker.tables.arrays import keys_of
 
 GUESSES_MAX = 200_000
 
@@ -69,7 +69,7 @@ class MergedKeys:
     """Merges the keys of the user's tables into `keys`, which has one flat array per stored table."""
 
     def __init__(self, given: Mapping[str, Any], tables: Sequence[TableSpec]) -> None:
-        known, self._given = places(tables), dict(given)
+        known, self._names = places(tables), list(given)
         self._groups: dict[str, dict[str, Keys]] = {}
         for name, keys in given.items():
             place = known.get(name) or place_of(name, tables)
@@ -84,7 +84,7 @@ class MergedKeys:
             rows |= {
                 name: part.reshape(*own[name].shape, part.shape[1]) for name, part in zip(own, parts, strict=False)
             }
-        return {name: like(keys, rows[name]) for name, keys in self._given.items()}
+        return {name: rows[name] for name in self._names}
 
 
 def shared_name(dim: int, members: Iterable[str]) -> str:

@@ -11,6 +11,7 @@ from paramserver.common.listing import listed
 from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec
+from paramserver.worker.device.caller import on_host_if_cupy
 from paramserver.worker.errors import InvalidArgument
 
 ParamGroups: TypeAlias = Sequence[Mapping[str, Any] | OptimizerSpec]
@@ -81,7 +82,7 @@ def overridden(optimizer: OptimizerSpec, values: Mapping[str, Any] | OptimizerSp
             raise InvalidArgument(f"{field}: {optimizer.kind} has no {key!r}", f"expected {', '.join(numbers)}")
         if not isinstance(value, Real) and getattr(value, "shape", None) != ():
             raise InvalidArgument(f"{field}: {key} is {value!r}", "expected a number")
-        numbers[name] = float(value)
+        numbers[name] = float(on_host_if_cupy(value, key))
     return optimizer.of(numbers)
 
 

@@ -18,6 +18,7 @@ from paramserver.common.checksum import digest
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Encoded, Values, floats
 from paramserver.numerics.types import FLOAT, Flat
+from paramserver.worker.device.caller import on_host_if_cupy
 
 Array = npt.NDArray[np.float32]
 NO_VERSION = -1
@@ -54,7 +55,8 @@ class Tensors(dict[str, Array]):
 
     def digest(self) -> str:
         """Return the hexadecimal xxh3-128 hash of the values, to check that weights are bit-identical."""
-        return digest([np.ravel(array).data.cast("B") for array in self.values()]).hex()
+        arrays = (on_host_if_cupy(one, f"tensor {name!r}") for name, one in self.items())
+        return digest([np.ravel(array).view(np.uint8).data for array in arrays]).hex()
 
     def __getstate__(self) -> Any:
         """Omit the views, because the arrays of a copy need not share its flat buffer."""

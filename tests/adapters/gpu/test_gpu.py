@@ -1,7 +1,4 @@
-"""Tests for the CuPy path on a real GPU: exact results, out-of-memory errors, kernel faults and training.
-
-`make test-gpu` runs this module and tests/unit/worker/device with real streams.
-"""
+"""Tests for the CuPy path: exact results, out-of-memory errors, kernel faults and training."""
 
 from __future__ import annotations
 
@@ -24,10 +21,13 @@ from paramserver.worker.api.link import Link
 from paramserver.worker.bundled.training import train as loop
 from paramserver.worker.bundled.training.config import TrainConfig
 from paramserver.worker.bundled.training.train import train
+from paramserver.worker.device.guard import _COMPILER, _MODULES, _OF_CUDA
 from tests.unit.worker import fake
 from tests.unit.worker.device.helpers import SPIN, SPIN_CYCLES
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, model_of
+
+pytestmark = pytest.mark.cupy
 
 ROOT = Path(__file__).parents[3]
 STEPS = 200
@@ -57,6 +57,15 @@ def test_host_memory_is_page_locked_and_copies_do_not_wait_for_the_null_stream()
     backend.download(array, pinned, 0, 1 << 20)
     backend.wait()
     assert not cupy.cuda.Stream.null.done
+
+
+def test_the_errors_that_are_recognized_by_name_exist() -> None:
+    from cupy import cuda
+
+    modules = (cuda.runtime, cuda.driver, cuda.compiler, cuda.nvrtc)
+    for name in _OF_CUDA | _COMPILER:
+        (error, *_) = (getattr(module, name) for module in modules if hasattr(module, name))
+        assert error.__module__.split(".")[0] in _MODULES
 
 
 def test_the_automatic_choice_is_the_gpu() -> None:
@@ -114,7 +123,6 @@ def test_step_can_be_retried_after_out_of_memory() -> None:
 
 KERNEL_FAULT_SCRIPT = """
 import cupy, numpy as np
-from tests.unit.worker.device.helpers import SPIN, SPIN_CYCLES
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, client_of, gradients, model_of
 from paramserver.worker import device as devices
@@ -145,13 +153,13 @@ def test_kernel_fault_sends_no_part_of_the_step() -> None:
 
     The test uses a subprocess, because the fault makes the CUDA context unusable.
     """
-    result = subprocess.run(
-        [sys.executable, "-c", KERNEL_FAULT_SCRIPT], cwd=ROOT, capture_output=True, text=True, timeout=110
-    )
+    result = subprocess.run([sys.executable, "-c", KERNEL_FAULT_SCRIPT], cwd=ROOT, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     assert "DeviceFailed: " in result.stdout, result.stderr
 
 
+@pytest.mark.long
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("precision", ["fp32", "mixed"])
 def test_the_cnn_learns_on_the_device(precision: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The bundled CNN exceeds 80% accuracy after 200 steps against a mock cluster."""

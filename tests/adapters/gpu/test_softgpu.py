@@ -13,7 +13,7 @@ import pytest
 from tests.softgpu import control
 from tests.softgpu.ptx.module import to_c
 
-pytestmark = pytest.mark.softgpu
+pytestmark = [pytest.mark.cupy, pytest.mark.softgpu]
 
 EXACT = [
     "a * 3 - 1", "a / (a[0] + 9)", "a.argmax(axis=1)", "a.astype(np.float16)", "xp.sqrt(abs(a))", "a + a[::-1]",
@@ -118,7 +118,7 @@ def test_memory_is_limited():
 
 
 @pytest.mark.parametrize("non_blocking", [False, True])
-def test_only_a_non_blocking_stream_overtakes_the_null_stream(non_blocking, clean_device):
+def test_only_a_non_blocking_stream_overtakes_the_null_stream(non_blocking, race_log):
     """Such a stream reads the old value, and that is reported as a race."""
     array = cp.zeros(1, "f")
     array.get()
@@ -126,8 +126,8 @@ def test_only_a_non_blocking_stream_overtakes_the_null_stream(non_blocking, clea
     assert array.get(stream=cp.cuda.Stream(non_blocking=non_blocking))[0] == (0 if non_blocking else 1)
     control.settle()
     assert control.count("race") == non_blocking
-    assert clean_device.read_text() == "kernel writes memory that download reads on another stream\n" * non_blocking
-    clean_device.write_text("")
+    assert race_log.read_text() == "kernel writes memory that download reads on another stream\n" * non_blocking
+    race_log.write_text("")
 
 
 RACY_TESTS = """
@@ -142,9 +142,8 @@ def test_innocent():
 
 def test_a_race_fails_only_the_test_that_caused_it(tmp_path):
     (tmp_path / "test_it.py").write_text(RACY_TESTS)
-    (tmp_path / "conftest.py").write_text(Path(__file__).with_name("conftest.py").read_text())
     path = os.pathsep.join([os.environ["PYTHONPATH"], str(Path(__file__).parents[3])])
-    command = [sys.executable, "-m", "pytest", "-q", "-rE"]
+    command = [sys.executable, "-m", "pytest", "-q", "-rE", "-p", "tests.gpu"]
     done = subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": path}, capture_output=True, text=True)
     assert done.returncode == 1
     assert "a race between streams: memset writes memory that download reads" in done.stdout

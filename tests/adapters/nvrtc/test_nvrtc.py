@@ -10,12 +10,12 @@ import pytest
 from cupy.cuda import compiler
 
 from paramserver.worker.device import kernels
-from tests.unit.worker.device.helpers import SPIN
-from tests.unit.worker.device.standin.compiled import SIGNATURES
 
 ARCHITECTURES = {"V100": 70, "T4": 75, "A100": 80, "A10": 86, "L4": 89, "H100": 90, "B200": 100, "RTX5090": 120}
 CUPY_OPTIONS = ("-ftz=true", "--device-as-default-execution-space")
 """What CuPy adds when it compiles a `RawModule`."""
+SIGNATURES = {"gather": "PPPPPPPfuP", "scatter": "PPPPPPP"} | dict.fromkeys(kernels.NAMES[2:], "PPUU")
+"""The arguments that the client passes: P is a pointer, U is uint64, u is uint32 and f is a float."""
 PARAMETER_TYPES = {"P": "u64", "U": "u64", "u": "u32", "f": "f32"}
 
 FP16_SUBNORMALS = {"cvt.rn.f32.u16", "cvt.rn.f32.u32", "mul.ftz.f32"}
@@ -92,7 +92,3 @@ def test_plain_c_arithmetic_is_caught(exact: str, plain: str, problem: str) -> N
     """Replacing an exact helper with a plain C operator flushes subnormals to zero, and the PTX check reports it."""
     assert kernels.SOURCE.count(exact) == 1
     assert problem in problems(build(kernels.SOURCE.replace(exact, plain), 90, "ptx"))
-
-
-def test_the_kernel_of_the_gpu_tests_compiles() -> None:
-    assert list(entries(build(SPIN, 90, "ptx"))) == ["spin"]

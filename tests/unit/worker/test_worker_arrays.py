@@ -6,7 +6,6 @@ An error must name the argument, the expected value and the received value.
 from __future__ import annotations
 
 import sys
-import types
 from collections.abc import Callable
 from typing import Any
 
@@ -120,24 +119,6 @@ def test_bfloat16_is_read_exactly_and_written_rounded() -> None:
         assert not into[1::2].any()
         model.pull(out={"b": halves})
         assert np.array_equal(halves, expected.astype(np.float16))
-
-
-def test_an_array_on_a_device_is_copied_by_cupy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One gradient is on a CUDA device. The client reads it through a mock CuPy and applies its values."""
-    asked = []
-
-    def from_dlpack(value: Any) -> Any:
-        asked.append(value.__dlpack_device__())
-        return types.SimpleNamespace(device=0, get=lambda: np.full(3000, 2, np.float32))
-
-    cupy = types.SimpleNamespace(from_dlpack=from_dlpack, cuda=types.SimpleNamespace(Device=int))
-    monkeypatch.setitem(sys.modules, "cupy", cupy)
-    with client_of(FakeCluster()) as client:
-        model = model_of(client)
-        on_device = Exported(np.zeros(3000, np.float32), (2, 0))
-        after = model.push_pull({**gradients(0), "b": on_device}).result()
-        assert asked == [(2, 0)]
-        assert np.array_equal(after["b"], initial()["b"] - LEARNING_RATE * 2)
 
 
 def test_gpu_array_without_cupy_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,8 +12,12 @@ from paramserver import errors
 from paramserver.worker.api.model import steps_of
 from paramserver.worker.push.round_buffers import prepare_round
 from paramserver.worker.types.tensors import Tensors
-from tests.unit.worker.device.helpers import device_of, layout_of
-from tests.unit.worker.device.standin import installed
+from tests.softgpu import control
+from tests.unit.worker.device.helpers import (
+    KINDS,
+    device_of,
+    layout_of,
+)
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster
 from tests.unit.worker.helpers import client_of
 
@@ -75,9 +79,9 @@ def in_a_round(model, arrays):
     return shown(steps.layout.unflatten(prepare_round(steps.preparer, arrays, None, 0)[0].gradient))
 
 
-@pytest.mark.parametrize("kind", ["numpy", "cupy"])
+@pytest.mark.parametrize("kind", KINDS[:2])
 def test_random_operations_have_the_same_effect_as_on_a_plain_dictionary(kind):
-    with device_of(kind) as (device, _), client_of(FakeCluster()) as client:
+    with device_of(kind) as device, client_of(FakeCluster()) as client:
         model = open_model(client)
         for seed in range(60):
             ours = model.buffer() if seed % 2 else model.pull()
@@ -138,8 +142,9 @@ def test_put_submits_an_assigned_entry_and_a_later_assignment_is_rejected(option
         assert (step.finish().result().flat == -2 * LEARNING_RATE).all()
 
 
+@pytest.mark.cupy
 def test_a_link_loads_an_entry_that_was_replaced():
-    with device_of("cupy") as (device, _), client_of(FakeCluster()) as client:
+    with device_of("cupy") as device, client_of(FakeCluster()) as client:
         link = paramserver.Link(open_model(client), device)
         weights = link.pull()
         weights["a"] = weights["a"] + 1
@@ -147,12 +152,14 @@ def test_a_link_loads_an_entry_that_was_replaced():
         assert shown(link.load()) == shown(after) == shown(ZEROS | {"a": ZEROS["a"] - LEARNING_RATE})
 
 
+@pytest.mark.cupy
+@pytest.mark.softgpu
 @pytest.mark.parametrize("names", [None, ["a"]])
 def test_the_threads_of_the_client_open_no_other_gpu(names):
-    with installed(devices=2) as world, client_of(FakeCluster()) as client:
+    with client_of(FakeCluster()) as client:
         import cupy
 
         cupy.cuda.Device(1).use()
         arrays = {name: cupy.asarray(zeros) for name, zeros in ZEROS.items()}
         open_model(client, initial=arrays).pull(names, out={name: arrays[name] for name in names or SHAPES})
-        assert world.contexts == {1}
+        assert control.count("use device 0") == 0

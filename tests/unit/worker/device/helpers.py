@@ -1,24 +1,30 @@
-"""Provides test devices: NumPy and a mock CuPy. If PARAMSERVER_GPU is set, a real GPU replaces the mock."""
+"""Provides test devices, and arrays whose values are still being computed. `tests/gpu.py` explains the marks."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator
+import functools
+import itertools
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
+import pytest
 
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec, NonFinite, TensorSpec
 from paramserver.numerics.optimizers import sgd
 from paramserver.worker import device as devices
 from paramserver.worker.device import dlpack
-from tests.unit.worker.device.standin import World, installed
+from tests.gpu import SOFTWARE_DEVICE
+from tests.softgpu import control
 
-EARLY = {"cupy": (), "early work": (0,), "early copies": (1,)}
-"""For each mock variant, the streams that run eagerly. Stream 0 runs kernels and stream 1 runs copies."""
-KINDS = ("numpy", "gpu") if os.environ.get("PARAMSERVER_GPU") else ("numpy", *EARLY)
+GPU_KINDS = (
+    pytest.param("cupy", marks=pytest.mark.cupy),
+    pytest.param("eager", marks=[pytest.mark.cupy, pytest.mark.softgpu]),
+)
+"""The software device runs work as late as possible, or at once if it is eager. Both expose missing waits."""
+KINDS = ("numpy", *GPU_KINDS)
 SPIN_CYCLES = 2_000_000
 SPIN = """
 extern "C" __global__ void spin(long long cycles) {
@@ -30,15 +36,42 @@ extern "C" __global__ void spin(long long cycles) {
 
 
 @contextmanager
-def device_of(kind: str, **options: Any) -> Iterator[tuple[devices.Device, World | None]]:
-    """Yield the device and the mock's state, which is None for NumPy and for a real GPU."""
-    if kind not in EARLY:
-        yield devices.get("numpy" if kind == "numpy" else "cupy"), None
+def device_of(kind: str) -> Iterator[devices.Device]:
+    """Yield a device. The software device then counts from zero, and recovers from any error at the end."""
+    device = devices.get("numpy" if kind == "numpy" else "cupy")
+    if not counted(device):
+        yield device
         return
-    with installed(early=EARLY[kind], **options) as world:
-        device = devices.get("cupy")
-        world.counts.clear()  # Ignore the trial computation that selected the device.
-        yield device, world
+    control.set_eager(kind == "eager")
+    control.clear_counts()  # Ignore the trial computation that selected the device.
+    try:
+        yield device
+    finally:
+        control.settle()
+
+
+def counted(device: devices.Device) -> bool:
+    """Return whether `control.count` observes this device."""
+    return SOFTWARE_DEVICE and device.xp is not np
+
+
+@contextmanager
+def failing_allocations(numbers: Collection[int]) -> Iterator[None]:
+    """Make these allocations of the calling thread run out of memory, counting from 0.
+
+    An error of the device would not do, because CuPy's pool rarely asks the device, and then retries.
+    """
+    import cupy
+
+    counter = itertools.count()
+
+    def allocate(size: int) -> Any:
+        if next(counter) in numbers:
+            raise cupy.cuda.memory.OutOfMemoryError(size, 0)
+        return cupy.get_default_memory_pool().malloc(size)
+
+    with cupy.cuda.using_allocator(allocate):
+        yield
 
 
 def layout_of(shapes: dict[str, tuple[int, ...]], non_finite: NonFinite = NonFinite.REJECT) -> Layout:
@@ -51,47 +84,55 @@ def random_gradients(shapes: dict[str, tuple[int, ...]], seed: int = 1) -> dict[
     return {name: rng.standard_normal(shape).astype(np.float32) for name, shape in shapes.items()}
 
 
-def late(world: World | None, device: devices.Device, values: np.ndarray) -> Any:
-    """Return a device array that a pending kernel on the current stream will fill with `values`."""
-    cupy = device.xp
-    if cupy is np:
-        return values.copy()
-    if world is None:
-        ready, array = cupy.asarray(values), cupy.zeros(values.shape, values.dtype)
-        cupy.RawKernel(SPIN, "spin")((1,), (1,), (np.int64(SPIN_CYCLES),))
-        array[...] = ready
-        return array
-    array, kept = cupy.empty(values.shape, values.dtype), values.copy()
-    cupy.cuda.get_current_stream().queue.enqueue("backward", lambda: np.copyto(array._a, kept))
+@functools.cache
+def _spinning(cupy: Any, name: str) -> Any:
+    return cupy.RawKernel(SPIN.replace("spin", name), name)
+
+
+def keep_busy(cupy: Any, name: str = "spin") -> None:
+    """Delay later work on the current stream with a kernel of this name."""
+    _spinning(cupy, name)((1,), (1,), (np.int64(SPIN_CYCLES),))
+
+
+def pending(cupy: Any, values: np.ndarray) -> Any:
+    """Return a CuPy array that queued work on the current stream will fill with `values`."""
+    ready, array = cupy.asarray(values, order="C"), cupy.zeros(values.shape, values.dtype)
+    keep_busy(cupy)
+    array.data.copy_from_device_async(ready.data, ready.nbytes)
     return array
 
 
-class Capsule:
-    """A mock bfloat16 GPU tensor from another library. Its DLPack export raises `refusal`, if one is given."""
-
-    def __init__(self, bits: np.ndarray, rejection: Exception | None = None) -> None:
-        self.bits, self.refusal = bits, rejection
-
-    def __dlpack_device__(self) -> tuple[int, int]:
-        return 2, 0
-
-    def __dlpack__(self, **options: Any) -> Any:
-        if self.refusal is not None:
-            raise self.refusal
-        capsule = self.bits.__dlpack__()
-        dlpack._tensor(capsule).code = dlpack._BFLOAT
-        return capsule
+def late(device: devices.Device, values: np.ndarray) -> Any:
+    """Return an array on the device whose values, on a GPU, are still pending."""
+    return values.copy() if device.xp is np else pending(device.xp, values)
 
 
 class Foreign:
-    """A mock GPU array from another library, accessible only through DLPack."""
+    """A GPU array of another library, which computes on the stream that was current at its creation.
 
-    def __init__(self, array: Any) -> None:
-        self.array = array
+    It is accessible only through DLPack. With `bfloat16`, the array holds raw bits. Its export raises `rejection`, if
+    one is given.
+    """
+
+    def __init__(self, array: Any, *, bfloat16: bool = False, rejection: Exception | None = None) -> None:
+        import cupy
+
+        self._array, self._bfloat16, self._rejection = array, bfloat16, rejection
+        self._stream = cupy.cuda.get_current_stream(array.device.id)
 
     def __dlpack_device__(self) -> tuple[int, int]:
-        return 2, 0
+        return 2, self._array.device.id
 
-    def __dlpack__(self, stream: int | None = None) -> Any:
-        assert stream == 1, "the exporter must be asked to synchronize with the current (null) stream"
-        return self.array
+    def __dlpack__(self, *, stream: int, **options: Any) -> Any:
+        import cupy
+
+        if self._rejection is not None:
+            raise self._rejection
+        if stream == cupy.cuda.Stream.ptds.ptr:  # as PyTorch does
+            raise BufferError("per-thread default stream is not supported.")
+        computed = self._stream.record()
+        cupy.cuda.runtime.streamWaitEvent(stream, computed.ptr)
+        capsule = self._array.__dlpack__(stream=-1, **options)
+        if self._bfloat16:
+            dlpack._tensor(capsule).code = dlpack._BFLOAT
+        return capsule

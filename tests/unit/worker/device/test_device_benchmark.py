@@ -1,4 +1,4 @@
-"""Tests the GPU benchmark on the mock CuPy, without measuring speed."""
+"""Tests the GPU benchmark without measuring speed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from benchmarks.gpu import __main__ as command
 from benchmarks.gpu import checks, report, training
 from paramserver.worker.api.client import Client
 from tests.unit.worker import fake
-from tests.unit.worker.device.helpers import device_of
+from tests.unit.worker.device.helpers import (
+    device_of,
+)
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of
 
@@ -39,11 +41,13 @@ def float_keys(data: Any) -> Iterator[str]:
             yield from float_keys(item)
 
 
-def test_benchmark_runs_on_the_mock_and_reports_no_timings(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.cupy
+@pytest.mark.long
+def test_benchmark_runs_and_reports_no_timings(monkeypatch: pytest.MonkeyPatch) -> None:
     """All parts run and all nine correctness checks pass. The result contains no measurement and judges no target."""
     monkeypatch.setattr(training, "CODECS", ("bf16",))
     monkeypatch.setattr(fake, "LEARNING_RATE", np.float32(1e-4))
-    with device_of("cupy") as (device, _):
+    with device_of("cupy") as device:
         options = command.parsed(["--stand-in", "--quick"])
         result = json.loads(json.dumps(command.run(device, options, fake_servers)))
     assert [row["check"] for row in result["checks"] if not row["equal"]] == []
@@ -74,9 +78,10 @@ def test_targets_use_the_rated_memory_bandwidth_when_known() -> None:
     assert report.judged(result)[0]["value"] == 0.875
 
 
+@pytest.mark.cupy
 def test_correctness_checks_detect_a_wrong_encoding(monkeypatch: pytest.MonkeyPatch) -> None:
     """The reference encoder's last two bytes are changed. Exactly the five checks that use it fail."""
-    with device_of("cupy") as (device, _):
+    with device_of("cupy") as device:
         original = checks.encode
         monkeypatch.setattr(checks, "encode", lambda *given: bytes(original(*given))[:-2] + b"\x01\x02")
         wrong = [row["check"] for row in checks.all_of(device) if not row["equal"]]
@@ -90,17 +95,20 @@ def test_correctness_checks_detect_a_wrong_encoding(monkeypatch: pytest.MonkeyPa
 def test_benchmark_rejects_a_missing_gpu_or_unknown_part(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without CuPy, the command suggests `--stand-in`, exits with 2 and writes no file."""
+    """Without CuPy, the command suggests the software device, exits with 2 and writes no file."""
     monkeypatch.setitem(sys.modules, "cupy", None)  # as if it was not installed
     out = tmp_path / "gpu.json"
     assert command.main(["--out", str(out)]) == 2
-    assert "--stand-in" in capsys.readouterr().err
+    assert "make softgpu" in capsys.readouterr().err
     assert not out.exists()
     with pytest.raises(SystemExit):
         command.parsed(["--parts", "nothing"])
 
 
+@pytest.mark.cupy
+@pytest.mark.softgpu
 def test_benchmark_command_writes_a_result_file(tmp_path: Path) -> None:
+    """The software device reports no times, even without `--stand-in`."""
     out = tmp_path / "gpu.json"
-    assert command.main(["--stand-in", "--quick", "--parts", "checks", "--out", str(out)]) == 0
-    assert json.loads(out.read_text())["note"] == "NumPy stood in for CuPy: nothing was measured"
+    assert command.main(["--quick", "--parts", "checks", "--out", str(out)]) == 0
+    assert json.loads(out.read_text())["note"] == "nothing was measured"

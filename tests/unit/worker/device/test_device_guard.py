@@ -8,7 +8,20 @@ import pytest
 
 from paramserver.worker import errors
 from paramserver.worker.device.guard import guarded
-from tests.unit.worker.device.standin.world import CUDARuntimeError, OutOfMemoryError
+
+
+class CUDARuntimeError(RuntimeError):
+    """These classes are mocks of CuPy's errors. `test_gpu.py` checks that CuPy has the names that `guarded` expects."""
+
+    __module__ = "cupy_backends.cuda.api.runtime"
+
+    def __init__(self, status: int) -> None:
+        super().__init__(f"cudaError{status}")
+        self.status = status
+
+
+class OutOfMemoryError(MemoryError):
+    __module__ = "cupy.cuda.memory"
 
 
 class CompileException(Exception):

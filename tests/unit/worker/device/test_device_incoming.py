@@ -11,7 +11,16 @@ import pytest
 from paramserver.numerics.codecs import Codec, Encoded, decode, encode
 from paramserver.worker.device import incoming
 from paramserver.worker.device.incoming import Incoming
-from tests.unit.worker.device.helpers import EARLY, KINDS, device_of, layout_of, random_gradients
+from tests.softgpu import control
+from tests.unit.worker.device.helpers import (
+    GPU_KINDS,
+    KINDS,
+    counted,
+    device_of,
+    keep_busy,
+    layout_of,
+    random_gradients,
+)
 
 SHAPES = {"a": (40, 50), "b": (3001,), "c": (1,)}
 
@@ -34,7 +43,7 @@ def test_loaded_weights_are_visible_to_the_next_kernel(
 ) -> None:
     """A kernel that runs right after `load` sees the decoded weights. No copy uses pageable memory."""
     monkeypatch.setattr(incoming, "PIECE_ELEMENTS", 1023)
-    with device_of(kind) as (device, world):
+    with device_of(kind) as device:
         to = Incoming(layout_of(SHAPES), codec, device.backend())
         for step in range(2):
             to.idle()
@@ -42,49 +51,50 @@ def test_loaded_weights_are_visible_to_the_next_kernel(
             weights = to.load()
             for name, array in weights.items():
                 assert device.to_host(array + 0).tobytes() == (expected[name] + 0).tobytes()
-        if world is not None:
-            assert world.counts["copy pageable"] == 0
+        if counted(device):
+            assert control.count("pageable copy") == 2 * len(SHAPES), "only the test's own calls of to_host"
 
 
-@pytest.mark.parametrize("kind", EARLY)
+@pytest.mark.parametrize("kind", GPU_KINDS)
 def test_kernel_queued_before_a_load_reads_the_old_weights(kind: str) -> None:
     """An evaluation kernel is pending when new weights are loaded. The load must not overwrite its input."""
-    with device_of(kind) as (device, _):
+    with device_of(kind) as device:
         to = Incoming(layout_of(SHAPES), Codec.BF16, device.backend())
         old = fill(to.landing, Codec.BF16, random_gradients(SHAPES, 1))
         to.load()
-        read: dict[str, bytes] = {}
-        device.xp.cuda.get_current_stream().queue.enqueue(
-            "evaluation", lambda: read.update((name, array._a.tobytes()) for name, array in to.weights.items())
-        )
+        keep_busy(device.xp)
+        read = {name: array.copy() for name, array in to.weights.items()}
         to.idle()
         fill(to.landing, Codec.BF16, random_gradients(SHAPES, 2))
         to.load()
         to._backend.wait()
-        assert read == {name: array.tobytes() for name, array in old.items()}
+        assert all(read[name].get().tobytes() == array.tobytes() for name, array in old.items())
 
 
-@pytest.mark.parametrize("kind", EARLY)
+@pytest.mark.cupy
+@pytest.mark.softgpu
+@pytest.mark.parametrize("kind", GPU_KINDS)
 def test_idle_waits_for_the_upload_before_the_host_buffer_is_reused(kind: str) -> None:
     """The upload is still pending after `load`. Overwriting the host buffer after `idle` does not change the
     device's weights.
     """
-    with device_of(kind) as (device, world):
+    with device_of(kind) as device:
         to = Incoming(layout_of(SHAPES), Codec.FP16, device.backend())
         expected = fill(to.landing, Codec.FP16, random_gradients(SHAPES))
         to.load()
-        assert world.counts["execute upload"] == 0
+        assert not (kind == "cupy" and counted(device) and control.count("run upload"))
         to.idle()
         fill(to.landing, Codec.FP16, random_gradients(SHAPES, 2))
         for name, array in to.weights.items():
             assert device.to_host(array).tobytes() == expected[name].tobytes()
 
 
+@pytest.mark.cupy
 def test_encoded_host_buffer_has_the_digest_of_its_decoded_values() -> None:
     """For each codec, one buffer holds encoded weights and another holds their float32 values. The digests are
     equal.
     """
-    with device_of("cupy") as (device, _):
+    with device_of("cupy") as device:
         for codec in Codec:
             to = Incoming(layout_of(SHAPES), codec, device.backend())
             expected = fill(to.landing, codec, random_gradients(SHAPES))
@@ -93,12 +103,12 @@ def test_encoded_host_buffer_has_the_digest_of_its_decoded_values() -> None:
             assert to.landing.digest() == plain.landing.digest()
 
 
-@pytest.mark.parametrize("kind", EARLY)
+@pytest.mark.parametrize("kind", GPU_KINDS)
 def test_pinned_memory_is_freed_only_after_its_copies_finish(kind: str) -> None:
     """The caller drops a pinned buffer during an upload, and the data still arrives. CuPy's pool would reuse freed
     memory immediately.
     """
-    with device_of(kind) as (device, _):
+    with device_of(kind) as device:
         backend = device.backend()
         into = backend.zeros(100, np.float32)
         host = backend.pinned(100, np.float32)

@@ -1,8 +1,6 @@
-"""Tests that the kernels are bit-identical to the CPU codecs, both as compiled C and as NumPy references."""
+"""Tests that the kernels are bit-identical to the CPU codecs."""
 
 from __future__ import annotations
-
-import re
 
 import numpy as np
 import pytest
@@ -10,36 +8,43 @@ import pytest
 from benchmarks.gpu.checks import hard_floats, same
 from paramserver.numerics.codecs import Codec, Encoded, encode, first_beyond, floats
 from paramserver.worker.device import kernels
-from tests.unit.worker.device.standin import compiled, reference
 
 THREADS = kernels.THREADS
 NAMES = {Codec.BF16: "bf16", Codec.FP16: "fp16"}
-KERNEL = {"compiled": compiled.run, "reference": reference.run}
 
 
-@pytest.mark.parametrize("backend", KERNEL)
+def run(name: str, blocks: int, *arguments: object) -> None:
+    """Run a kernel on copies of the NumPy arrays among its arguments, and copy them back."""
+    import cupy
+
+    given = [cupy.asarray(one) if isinstance(one, np.ndarray) else one for one in arguments]
+    cupy.RawModule(code=kernels.SOURCE).get_function(name)((blocks,), (THREADS,), tuple(given))
+    for host, array in zip(arguments, given, strict=True):
+        if isinstance(host, np.ndarray):
+            array.get(out=host)
+
+
+@pytest.mark.cupy
 @pytest.mark.parametrize("codec", NAMES)
 @pytest.mark.parametrize("shift", [0, 3])
-def test_encode_kernel_matches_the_cpu_codec(backend: str, codec: Codec, shift: int) -> None:
+def test_encode_kernel_matches_the_cpu_codec(codec: Codec, shift: int) -> None:
     """Edge-case floats encode identically in aligned and unaligned ranges. Memory outside the range is untouched."""
     values = hard_floats()
     start, stop = shift, values.size - shift
     result = np.full(values.size, 0xA5A5, np.uint16)
-    arguments = [values.ctypes.data, result.ctypes.data, start, stop]
-    KERNEL[backend](f"encode_{NAMES[codec]}", kernels.blocks(start, stop), THREADS, arguments)
+    run(f"encode_{NAMES[codec]}", kernels.blocks(start, stop), values, result, np.uint64(start), np.uint64(stop))
     assert result[start:stop].tobytes() == bytes(encode(codec, values[start:stop].copy()))
     assert (result[:start] == 0xA5A5).all()
     assert (result[stop:] == 0xA5A5).all()
 
 
-@pytest.mark.parametrize("backend", KERNEL)
+@pytest.mark.cupy
 @pytest.mark.parametrize("codec", NAMES)
-def test_decode_kernel_matches_the_cpu_codec_for_all_values(backend: str, codec: Codec) -> None:
+def test_decode_kernel_matches_the_cpu_codec_for_all_values(codec: Codec) -> None:
     shorts = np.arange(2**16, dtype=np.uint16)
     result = np.empty(2**16, np.float32)
     start, stop = 0, result.size
-    arguments = [shorts.ctypes.data, result.ctypes.data, start, stop]
-    KERNEL[backend](f"decode_{NAMES[codec]}", kernels.blocks(start, stop), THREADS, arguments)
+    run(f"decode_{NAMES[codec]}", kernels.blocks(start, stop), shorts, result, np.uint64(start), np.uint64(stop))
     assert result.tobytes() == floats(Encoded(codec, shorts)).tobytes()
 
 
@@ -47,11 +52,14 @@ class Table:
     """The tensor table that the `gather` and `scatter` kernels take as arguments."""
 
     def __init__(self, tensors: list[np.ndarray]) -> None:
+        import cupy
+
+        self.tensors = list(map(cupy.asarray, tensors))
         sizes = [tensor.size for tensor in tensors]
         offsets = np.concatenate([[0], np.cumsum(sizes)[:-1]])
         tensor_indexes, start = kernels.pieces(sizes)
         self.arrays = (
-            np.array([tensor.ctypes.data for tensor in tensors], np.uint64),
+            np.array([tensor.data.ptr for tensor in self.tensors], np.uint64),
             np.array([kernels.KINDS[tensor.dtype] for tensor in tensors], np.int32),
             offsets.astype(np.uint64),
             np.array(sizes, np.uint64),
@@ -59,10 +67,6 @@ class Table:
             start,
         )
         self.blocks, self.elements = len(tensor_indexes), sum(sizes)
-
-    @property
-    def addresses(self) -> list[int]:
-        return [array.ctypes.data for array in self.arrays]
 
 
 def tensors() -> list[np.ndarray]:
@@ -74,9 +78,9 @@ def tensors() -> list[np.ndarray]:
     return [*result, halves, np.array(doubles), hard_floats()]
 
 
-@pytest.mark.parametrize("backend", KERNEL)
+@pytest.mark.cupy
 @pytest.mark.parametrize("factor", [1.0, 2.0**-15])
-def test_gather_matches_numpy(backend: str, factor: float) -> None:
+def test_gather_matches_numpy(factor: float) -> None:
     """Gathering and scaling match NumPy even for denormals, which CuPy's compiler flushes by default. The kernel
     also finds the first value that fp16 cannot represent.
     """
@@ -84,8 +88,7 @@ def test_gather_matches_numpy(backend: str, factor: float) -> None:
     table = Table(inputs)
     flat, first = np.empty(table.elements, np.float32), np.array([kernels.NOTHING], np.uint64)
     limit = kernels.LIMITS[Codec.FP16]
-    arguments = [*table.addresses, flat.ctypes.data, factor, limit, first.ctypes.data]
-    KERNEL[backend]("gather", table.blocks, THREADS, arguments)
+    run("gather", table.blocks, *table.arrays, flat, np.float32(factor), np.uint32(limit), first)
     with np.errstate(all="ignore"):
         expected = np.concatenate([tensor.astype(np.float32) for tensor in inputs])
         expected = expected * np.float32(factor) if factor != 1 else expected
@@ -93,8 +96,8 @@ def test_gather_matches_numpy(backend: str, factor: float) -> None:
     assert first[0] == first_beyond(Codec.FP16, expected)
 
 
-@pytest.mark.parametrize("backend", KERNEL)
-def test_scatter_converts_to_each_tensor_dtype(backend: str) -> None:
+@pytest.mark.cupy
+def test_scatter_converts_to_each_tensor_dtype() -> None:
     """Float32 values are scattered into float64, float32, float16 and bfloat16 tensors. Each matches the CPU
     conversion.
     """
@@ -102,20 +105,20 @@ def test_scatter_converts_to_each_tensor_dtype(backend: str) -> None:
     kinds = (np.float64, np.float32, np.float16, np.uint16)
     outputs = [np.zeros(flat.size, kind) for kind in kinds]
     table, source = Table(outputs), np.tile(flat, len(kinds))
-    KERNEL[backend]("scatter", table.blocks, THREADS, [*table.addresses, source.ctypes.data])
+    run("scatter", table.blocks, *table.arrays, source)
+    outputs = [tensor.get() for tensor in table.tensors]
     with np.errstate(all="ignore"):
         for array in outputs[:3]:
             assert same(array, flat.astype(array.dtype))
     assert outputs[3].tobytes() == bytes(encode(Codec.BF16, flat))
 
 
-@pytest.mark.parametrize("backend", KERNEL)
-def test_gather_widens_every_bfloat16_value_exactly(backend: str) -> None:
+@pytest.mark.cupy
+def test_gather_widens_every_bfloat16_value_exactly() -> None:
     shorts = np.arange(2**16, dtype=np.uint16)
     table = Table([shorts])
     flat, first = np.empty(shorts.size, np.float32), np.array([kernels.NOTHING], np.uint64)
-    arguments = [*table.addresses, flat.ctypes.data, 1.0, kernels.LIMITS[Codec.BF16], first.ctypes.data]
-    KERNEL[backend]("gather", table.blocks, THREADS, arguments)
+    run("gather", table.blocks, *table.arrays, flat, np.float32(1), np.uint32(kernels.LIMITS[Codec.BF16]), first)
     assert flat.tobytes() == floats(Encoded(Codec.BF16, shorts)).tobytes()
 
 
@@ -126,13 +129,8 @@ def test_codec_limit_is_the_smallest_magnitude_that_overflows() -> None:
         assert first_beyond(codec, np.array([below, -below], np.float32)) is None
 
 
-def test_kernel_source_matches_python_constants_and_signatures() -> None:
+def test_kernel_source_matches_python_constants() -> None:
     assert f"#define PIECE {kernels.PIECE}ull" in kernels.SOURCE
-    assert set(compiled.SIGNATURES) == set(kernels.NAMES)
-    type_patterns = {"P": r"(?:const )?\w+ \*", "U": "u64 ", "u": "u32 ", "f": "float "}
-    for name in ("gather", "scatter"):
-        parameters = r",\s+".join(rf"{type_patterns[letter]}\w+" for letter in compiled.SIGNATURES[name])
-        assert re.search(rf"KERNEL void {name}\({parameters}\)", kernels.SOURCE), name
 
 
 def test_grid_is_the_smallest_that_covers_all_elements() -> None:

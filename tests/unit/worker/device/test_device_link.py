@@ -17,9 +17,18 @@ from paramserver.numerics.optimizers import sgd
 from paramserver.worker import errors
 from paramserver.worker.api.link import Link
 from paramserver.worker.device.scaling import LossScale
+from tests.softgpu import control
 from tests.unit.worker.client_time import skip_client_waits
-from tests.unit.worker.device.helpers import KINDS, Capsule, Foreign, device_of, late, random_gradients
-from tests.unit.worker.device.standin.world import CUDARuntimeError
+from tests.unit.worker.device.helpers import (
+    KINDS,
+    Foreign,
+    counted,
+    device_of,
+    failing_allocations,
+    keep_busy,
+    late,
+    random_gradients,
+)
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, initial, model_of, until
 
@@ -46,7 +55,7 @@ def test_training_through_a_link_is_bit_identical_to_the_host(kind: str, codec: 
         for step in range(4):
             gradients = {name: array + expected[name] for name, array in random_gradients(SHAPES, step).items()}
             expected = model.push_pull(gradients, step=step).result()
-    with device_of(kind) as (device, world), client_of(cluster) as client:
+    with device_of(kind) as device, client_of(cluster) as client:
         model = model_of(client, **options)
         link = Link(model, device)
         weights = link.pull()
@@ -56,18 +65,18 @@ def test_training_through_a_link_is_bit_identical_to_the_host(kind: str, codec: 
             computed = {name: array + gradients[name] for name, array in random_gradients(SHAPES, step).items()}
             if step % 2:
                 for name in reversed(SHAPES):
-                    link[name] = late(world, device, computed[name])
+                    link[name] = late(device, computed[name])
                 future = link.push_pull(step=step)
             else:
-                future = link.push_pull({name: late(world, device, computed[name]) for name in SHAPES}, step=step)
+                future = link.push_pull({name: late(device, computed[name]) for name in SHAPES}, step=step)
             assert future.result().digest() == future.result().digest()
             weights = link.load()
+        if counted(device):
+            assert control.count("pageable copy") == 4 * len(SHAPES), "only the test's own calls of to_host"
         for name, array in expected.items():
             assert device.to_host(weights[name]).tobytes() == array.tobytes(), name
         assert future.result().digest() == expected.digest()
         assert future.result().version == 4
-        if world is not None:
-            assert world.counts["copy pageable"] == 0
     assert applied_once(cluster, 4)
     assert [payload for *_, payload in sorted(cluster.payloads)] == [payload for *_, payload in sorted(plain.payloads)]
 
@@ -77,30 +86,31 @@ def test_zero_dimensional_tensor_is_trained(kind: str) -> None:
     """A scalar keeps its shape and is updated both through a link and through the model."""
     shapes: dict[str, tuple[int, ...]] = {"w": (4,), "scale": ()}
     ones = {name: np.ones(shape, np.float32) for name, shape in shapes.items()}
-    with device_of(kind) as (device, world), client_of(FakeCluster()) as client:
+    with device_of(kind) as device, client_of(FakeCluster()) as client:
         model = client.model("scalar", shapes, optimizer=sgd(float(LEARNING_RATE)), rank=0, initial=ones)
         link = Link(model, device)
         for name, array in ones.items():
-            link.put(name, late(world, device, array))
+            link.put(name, late(device, array))
         link.push_pull().result()
-        weights = model.push_pull({name: late(world, device, array) for name, array in ones.items()}).result()
+        weights = model.push_pull({name: late(device, array) for name, array in ones.items()}).result()
         assert weights["scale"].shape == link.load()["scale"].shape == ()
         assert all(np.all(weights[name] == 1 - 2 * LEARNING_RATE) for name in shapes)
 
 
+@pytest.mark.cupy
 def test_resent_step_has_identical_bytes() -> None:
     """Three responses are lost and the leaders change. The step is resent unchanged from pinned memory and applied
     once (S12 encode-once).
     """
     cluster = FakeCluster()
-    with device_of("cupy") as (device, world), client_of(cluster) as client:
+    with device_of("cupy") as device, client_of(cluster) as client:
         model = model_of(client, codec="bf16")
         link = Link(model, device)
         link.pull()
         cluster.swallow_replies = 3
         first = len(cluster.payloads)
         gradients = random_gradients(SHAPES)
-        future = link.push_pull({name: late(world, device, gradients[name]) for name in SHAPES})
+        future = link.push_pull({name: late(device, gradients[name]) for name in SHAPES})
         until(lambda: not cluster.swallow_replies)
         for group in (1, 2, 3):
             cluster.elect(group, group % 3 + 1)
@@ -112,10 +122,11 @@ def test_resent_step_has_identical_bytes() -> None:
     assert applied_once(cluster, 1)
 
 
+@pytest.mark.cupy
 def test_link_rejects_calls_while_a_step_is_in_flight() -> None:
     """`load`, `pull`, `push_pull` and `put` raise FailedPrecondition. `load` works again after the step completes."""
     cluster = FakeCluster()
-    with device_of("cupy") as (device, _), client_of(cluster) as client:
+    with device_of("cupy") as device, client_of(cluster) as client:
         model = model_of(client)
         link = Link(model, device)
         cluster.hold = True
@@ -130,14 +141,15 @@ def test_link_rejects_calls_while_a_step_is_in_flight() -> None:
         link.load()
 
 
+@pytest.mark.cupy
 def test_put_is_rejected_during_an_open_step_or_after_close() -> None:
     """`Link.put` raises between the model's `begin` and `finish`, works afterwards, and raises again once the model
     is closed.
     """
-    with device_of("cupy") as (device, world), client_of(FakeCluster()) as client:
+    with device_of("cupy") as device, client_of(FakeCluster()) as client:
         model = model_of(client)
         link = Link(model, device)
-        gradients = {name: late(world, device, array) for name, array in random_gradients(SHAPES).items()}
+        gradients = {name: late(device, array) for name, array in random_gradients(SHAPES).items()}
         opened = model.begin()
         with pytest.raises(errors.FailedPrecondition, match=r"step 0 was begun but not finished; finish\(\) it first"):
             link.put("a", gradients["a"])
@@ -150,18 +162,19 @@ def test_put_is_rejected_during_an_open_step_or_after_close() -> None:
             link.put("b", gradients["b"])
 
 
+@pytest.mark.cupy
 def test_non_finite_gradient_raises_the_same_error_as_on_the_host() -> None:
     """A value overflows fp16. The link and the model raise the same message and send nothing, and a corrected step
     succeeds.
     """
     cluster = FakeCluster()
-    with device_of("cupy") as (device, world), client_of(cluster) as client:
+    with device_of("cupy") as device, client_of(cluster) as client:
         model = model_of(client, codec="fp16")
         link = Link(model, device)
         gradients = random_gradients(SHAPES)
         gradients["b"][5] = 70_000
         with pytest.raises(errors.NonFinite) as caught:
-            link.push_pull({name: late(world, device, gradients[name]) for name in SHAPES})
+            link.push_pull({name: late(device, gradients[name]) for name in SHAPES})
         with pytest.raises(errors.NonFinite) as without:
             model.push_pull(gradients)
         assert str(caught.value) == str(without.value)
@@ -169,19 +182,20 @@ def test_non_finite_gradient_raises_the_same_error_as_on_the_host() -> None:
         assert model.counts.rejected == 2
         assert len(cluster.frames) == BLOCKS, "only the initial values were sent"
         gradients["b"][5] = 1
-        link.push_pull({name: late(world, device, gradients[name]) for name in SHAPES}).result()
+        link.push_pull({name: late(device, gradients[name]) for name in SHAPES}).result()
 
 
+@pytest.mark.cupy
 def test_norm_clipping_is_bit_identical_with_and_without_a_link() -> None:
     """The same gradient is clipped to norm 0.5 on both paths, and the bf16 payloads are equal."""
     gradients = random_gradients(SHAPES)
     payloads = []
     for linked in (False, True):
         cluster = FakeCluster()
-        with device_of("cupy") as (device, world), client_of(cluster) as client:
+        with device_of("cupy") as device, client_of(cluster) as client:
             model = model_of(client, codec="bf16", clip_norm=0.5)
             if linked:
-                future = Link(model, device).push_pull({n: late(world, device, gradients[n]) for n in SHAPES})
+                future = Link(model, device).push_pull({n: late(device, gradients[n]) for n in SHAPES})
             else:
                 future = model.push_pull(gradients)
             future.result()
@@ -190,15 +204,16 @@ def test_norm_clipping_is_bit_identical_with_and_without_a_link() -> None:
     assert payloads[0] == payloads[1]
 
 
+@pytest.mark.cupy
 def test_frozen_tensors_are_sent_as_empty_blocks() -> None:
     """A frozen tensor keeps its initial values, and the block that contains only that tensor has no payload."""
     cluster = FakeCluster()
-    with device_of("cupy") as (device, world), client_of(cluster) as client:
+    with device_of("cupy") as device, client_of(cluster) as client:
         model = model_of(client, frozen=["a"])
         link = Link(model, device)
         gradients = random_gradients(SHAPES)
         first = len(cluster.payloads)
-        link.push_pull({name: late(world, device, gradients[name]) for name in ("b", "c")}).result()
+        link.push_pull({name: late(device, gradients[name]) for name in ("b", "c")}).result()
         weights = link.load()
         assert device.to_host(weights["a"]).tobytes() == initial()["a"].tobytes()
         expected = initial()["b"] - LEARNING_RATE * gradients["b"]
@@ -206,6 +221,7 @@ def test_frozen_tensors_are_sent_as_empty_blocks() -> None:
     assert len([payload for *_, payload in cluster.payloads[first:] if payload]) == BLOCKS - 1
 
 
+@pytest.mark.cupy
 @pytest.mark.parametrize(
     "rejection",
     [BufferError("use tensor.detach()"), RuntimeError("sparse"), ValueError("meta"), NotImplementedError("x")],
@@ -213,26 +229,27 @@ def test_frozen_tensors_are_sent_as_empty_blocks() -> None:
 )
 def test_failed_dlpack_export_names_the_tensor_and_keeps_earlier_puts(rejection: Exception) -> None:
     """Tensor `b` cannot be exported. After it is replaced, the step completes without passing `a` again."""
-    with device_of("cupy") as (device, world), client_of(FakeCluster()) as client:
+    with device_of("cupy") as device, client_of(FakeCluster()) as client:
         link = Link(model_of(client), device)
         gradients = random_gradients(SHAPES)
-        link.put("a", late(world, device, gradients["a"]))
-        with pytest.raises(errors.InvalidArgument, match=f"tensor 'b': .*Capsule cannot be read: {rejection}"):
-            link.put("b", Capsule(np.zeros(3000, np.uint16), rejection))
+        link.put("a", late(device, gradients["a"]))
+        with pytest.raises(errors.InvalidArgument, match=f"tensor 'b': .*Foreign cannot be read: {rejection}"):
+            link.put("b", Foreign(late(device, gradients["b"]), rejection=rejection))
         for name in ("b", "c"):
-            link.put(name, late(world, device, gradients[name]))
+            link.put(name, late(device, gradients[name]))
         link.push_pull().result()
 
 
 # --- loss scaling
 
 
+@pytest.mark.cupy
 def test_overflow_skips_the_step_and_halves_the_loss_scale() -> None:
     """The first step overflows float16 and leaves the weights unchanged. After two finite steps, the scale doubles
     again.
     """
     cluster = FakeCluster()
-    with device_of("cupy") as (device, world), client_of(cluster) as client:
+    with device_of("cupy") as device, client_of(cluster) as client:
         model = model_of(client, non_finite=NonFinite.SKIP, codec="bf16")
         link = Link(model, device, loss_scale=LossScale(2.0**15, grow_after=2))
         before = {name: device.to_host(array) for name, array in link.pull().items()}
@@ -242,7 +259,7 @@ def test_overflow_skips_the_step_and_halves_the_loss_scale() -> None:
         def step() -> None:
             with np.errstate(over="ignore"):
                 halves = {name: (array * link.loss_scale).astype(np.float16) for name, array in true.items()}
-            link.push_pull({name: late(world, device, array) for name, array in halves.items()}).result()
+            link.push_pull({name: late(device, array) for name, array in halves.items()}).result()
             link.load()
 
         step()  # 3 * 2^15 is infinite in float16
@@ -279,10 +296,13 @@ def test_loss_scale_stays_within_its_limits() -> None:
 
 # --- device failures
 
-CALLS = ("pinned", "malloc", "launch gather", "launch encode_bf16", "download", "record", "wait_event", "synchronize")
+CALLS = ("queue gather", "queue encode_bf16", "queue download")
+CALLS += ("cudaEventRecord", "cudaStreamWaitEvent", "cudaEventSynchronize")
 
 
-@pytest.mark.parametrize("call", [call for call in CALLS if call not in ("pinned", "malloc")])
+@pytest.mark.cupy
+@pytest.mark.softgpu
+@pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("after", [0, 1])
 def test_out_of_memory_sends_no_part_of_the_step(call: str, after: int) -> None:
     """A CUDA call runs out of memory before anything is sent, and the retried step is
@@ -290,29 +310,32 @@ def test_out_of_memory_sends_no_part_of_the_step(call: str, after: int) -> None:
     """
     cluster = FakeCluster()
     gradients = random_gradients(SHAPES)
-    with device_of("cupy") as (device, world), client_of(cluster) as client:
+    with device_of("cupy") as device, client_of(cluster) as client:
         model = model_of(client, codec="bf16")
         link = Link(model, device)
         link.pull()
-        world.fail(call, CUDARuntimeError(2), after)
+        on_device = {name: late(device, gradients[name]) for name in SHAPES}
+        control.fail(call, control.OUT_OF_MEMORY, after)
         failed: list[tuple[bool, int, bool]] = []
         for _ in range(2):
             try:
                 for name in reversed(SHAPES):
-                    link.put(name, late(world, device, gradients[name]))
+                    link.put(name, on_device[name])
                 future = link.push_pull(step=0)
                 break
             except errors.DeviceOutOfMemory as error:
-                failed.append((error.retryable, len(cluster.frames), "CUDARuntimeError" in error.cause))
+                failed.append((error.retryable, len(cluster.frames), "cudaErrorMemoryAllocation" in error.cause))
         future.result()
         weights = link.load()
         expected = initial()["b"] - LEARNING_RATE * rounded("bf16", gradients["b"])
         assert device.to_host(weights["b"]).tobytes() == expected.tobytes()
-    none = (call, after) in (("launch gather", 1), ("launch encode_bf16", 1))  # One bucket means one launch.
+    none = (call, after) in (("queue gather", 1), ("queue encode_bf16", 1))  # One bucket means one launch.
     assert failed == ([] if none else [(True, BLOCKS, True)])
     assert applied_once(cluster, 1)
 
 
+@pytest.mark.cupy
+@pytest.mark.softgpu
 @pytest.mark.parametrize("kernel", ["gather", "encode_bf16", "download"])
 def test_device_failure_during_a_step_sends_no_part_of_it(kernel: str) -> None:
     """A queued kernel fails when it runs, so the call raises DeviceFailed and sends
@@ -321,12 +344,12 @@ def test_device_failure_during_a_step_sends_no_part_of_it(kernel: str) -> None:
     cluster = FakeCluster()
     gradients = random_gradients(SHAPES)
     with client_of(cluster) as client:
-        with device_of("cupy") as (device, world):
+        with device_of("cupy") as device:
             model = model_of(client, codec="bf16")
             link = Link(model, device)
-            world.fail(f"execute {kernel}", CUDARuntimeError(719))
+            control.fail(f"run {kernel}", control.LAUNCH_FAILURE)
             with pytest.raises(errors.DeviceFailed) as lost:
-                link.push_pull({name: late(world, device, gradients[name]) for name in SHAPES})
+                link.push_pull({name: late(device, gradients[name]) for name in SHAPES})
             assert not isinstance(lost.value, errors.DeviceOutOfMemory)
             assert not lost.value.retryable
             assert "restart it" in lost.value.hint
@@ -335,50 +358,53 @@ def test_device_failure_during_a_step_sends_no_part_of_it(kernel: str) -> None:
             assert (len(cluster.frames), model.step) == (BLOCKS, 0)
             model.close()
         # The next holder of the rank computes the same step.
-        with device_of("cupy") as (device, world):
+        with device_of("cupy") as device:
             model = model_of(client, codec="bf16")
             link = Link(model, device)
             link.pull()
-            link.push_pull({name: late(world, device, gradients[name]) for name in SHAPES}, step=0).result()
+            link.push_pull({name: late(device, gradients[name]) for name in SHAPES}, step=0).result()
     assert applied_once(cluster, 1)
 
 
+@pytest.mark.cupy
+@pytest.mark.softgpu
 def test_device_failure_during_load_leaves_the_step_applied() -> None:
     """The device fails after a successful step. `load` raises DeviceFailed, and the model stays at step 1."""
     cluster = FakeCluster()
-    with device_of("cupy") as (device, world), client_of(cluster) as client:
+    with device_of("cupy") as device, client_of(cluster) as client:
         model = model_of(client)
         link = Link(model, device)
         link.push_pull(random_gradients(SHAPES)).result()
-        world.lost = CUDARuntimeError(100)
+        control.fail("queue upload", control.LAUNCH_FAILURE)
         with pytest.raises(errors.DeviceFailed):
             link.load()
         assert model.step == 1
     assert applied_once(cluster, 1)
 
 
-@pytest.mark.parametrize("call", ["malloc", "pinned"])
-def test_failed_link_creation_leaks_no_device_memory(call: str) -> None:
+@pytest.mark.cupy
+@pytest.mark.softgpu
+@pytest.mark.parametrize("memory", ["device", "page-locked"])
+def test_failed_link_creation_leaks_no_device_memory(memory: str) -> None:
     """Each of the first three allocations fails in turn. All device memory is freed, and a later attempt succeeds."""
-    with device_of("cupy") as (device, world), client_of(FakeCluster()) as client:
-        model = model_of(client)
+    with device_of("cupy") as device, client_of(FakeCluster()) as client:
+        model, pool = model_of(client), device.xp.get_default_memory_pool()
+        before = pool.used_bytes()
         for after in range(3):
-            world.fail(call, CUDARuntimeError(2), after)
-            with pytest.raises(errors.DeviceOutOfMemory):
+            if memory == "page-locked":
+                control.fail("cudaHostAlloc", control.OUT_OF_MEMORY, after)
+            with pytest.raises(errors.DeviceOutOfMemory), failing_allocations([after] * (memory == "device")):
                 Link(model, device)
-        world.queues.clear()
         gc.collect()
-        assert world.used == 0
-        world.limit = 1000
-        with pytest.raises(errors.DeviceOutOfMemory, match="Out of memory"):
-            Link(model, device)
-        world.limit = None
+        assert pool.used_bytes() <= before
         Link(model, device)
 
 
 # --- CuPy arrays passed directly to a model
 
 
+@pytest.mark.cupy
+@pytest.mark.softgpu
 @pytest.mark.parametrize("codec", CODECS)
 def test_model_gathers_cupy_gradients_on_the_device(codec: str) -> None:
     """Without a link, each step uses one gather kernel and no pageable copy. The weights match training on the host."""
@@ -387,19 +413,20 @@ def test_model_gathers_cupy_gradients_on_the_device(codec: str) -> None:
         model = model_of(client, codec=codec)
         for step in range(2):
             expected = model.push_pull(random_gradients(SHAPES, step)).result()
-    with device_of("cupy") as (device, world), client_of(cluster) as client:
+    with device_of("cupy") as device, client_of(cluster) as client:
         model = model_of(client, codec=codec)
         for step in range(2):
             gradients = random_gradients(SHAPES, step)
-            got = model.push_pull({name: late(world, device, gradients[name]) for name in reversed(SHAPES)}).result()
+            got = model.push_pull({name: late(device, gradients[name]) for name in reversed(SHAPES)}).result()
         assert got.digest() == expected.digest()
-        assert world.counts["launch gather"] == 2
-        assert world.counts["copy pageable"] == 0
+        assert control.count("queue gather") == 2
+        assert control.count("pageable copy") == 0
 
 
+@pytest.mark.cupy
 def test_all_errors_in_device_gradients_are_reported_together() -> None:
     """One error names a wrong shape, an unknown tensor, a wrong dtype and a missing tensor."""
-    with device_of("cupy") as (device, _), client_of(FakeCluster()) as client:
+    with device_of("cupy") as device, client_of(FakeCluster()) as client:
         model = model_of(client)
         wrong = {"a": np.zeros((2, 2), np.float32), "x": np.zeros(1, np.float32), "b": np.zeros(3000, np.int32)}
         with pytest.raises(errors.InvalidArgument) as caught:
@@ -412,13 +439,15 @@ def test_all_errors_in_device_gradients_are_reported_together() -> None:
         )
 
 
+@pytest.mark.cupy
+@pytest.mark.softgpu
 def test_push_can_be_retried_after_out_of_memory() -> None:
     """The gather kernel fails to launch and nothing is sent. Repeating the call applies the step once."""
     cluster = FakeCluster()
-    with device_of("cupy") as (device, world), client_of(cluster) as client:
+    with device_of("cupy") as device, client_of(cluster) as client:
         model = model_of(client)
         gradients = {name: device.from_host(array) for name, array in random_gradients(SHAPES).items()}
-        world.fail("launch gather", CUDARuntimeError(2))
+        control.fail("queue gather", control.OUT_OF_MEMORY)
         with pytest.raises(errors.DeviceOutOfMemory):
             model.push_pull(gradients)
         assert len(cluster.frames) == BLOCKS
@@ -426,30 +455,33 @@ def test_push_can_be_retried_after_out_of_memory() -> None:
     assert applied_once(cluster, 1)
 
 
+@pytest.mark.cupy
+@pytest.mark.softgpu
 def test_out_arrays_are_filled_by_one_kernel_after_pending_reads() -> None:
     """A kernel queued before the pull sees the old values. Each call fills contiguous arrays of mixed dtypes with
     one scatter kernel.
     """
     cluster = FakeCluster()
-    with device_of("cupy") as (device, world), client_of(cluster) as client:
+    with device_of("cupy") as device, client_of(cluster) as client:
         model = model_of(client)
         kinds = {"a": np.float16, "b": np.float64, "c": np.float32}
         out = {name: device.from_host(np.zeros(SHAPES[name], kinds[name])) for name in SHAPES}
-        read: list[float] = []
-        device.xp.cuda.get_current_stream().queue.enqueue("evaluation", lambda: read.append(float(out["b"]._a.sum())))
+        keep_busy(device.xp)
+        old = out["b"].copy()
         got = model.pull(out=out)
-        assert read == [0.0]
+        assert not old.get().any()
         for step in range(2):
             got = model.push_pull(gradients_of(device, step), out=out).result()
             for name, array in out.items():
                 assert device.to_host(array).tobytes() == got[name].astype(kinds[name]).tobytes(), name
-        assert world.counts["launch scatter"] == 3
+        assert control.count("queue scatter") == 3
         # Non-contiguous arrays are copied individually.
         strided = {**out, "b": device.from_host(np.zeros(6000, np.float64))[::2]}
-        assert np.array_equal(model.pull(out=strided)["b"], strided["b"]._a)
-        assert world.counts["launch scatter"] == 3
+        assert np.array_equal(model.pull(out=strided)["b"], strided["b"].get())
+        assert control.count("queue scatter") == 3
 
 
+@pytest.mark.cupy
 @pytest.mark.parametrize("names", [None, ["b", "c"]])
 def test_strided_out_arrays_are_filled_in_stream_order(
     names: list[str] | None,
@@ -457,7 +489,7 @@ def test_strided_out_arrays_are_filled_in_stream_order(
     """On a non-blocking stream, an earlier kernel sees the old values. The arrays hold the exact new weights when
     `pull` returns.
     """
-    with device_of("cupy") as (device, _), client_of(FakeCluster()) as client:
+    with device_of("cupy") as device, client_of(FakeCluster()) as client:
         model = model_of(client)
         small = {
             name: np.full(SHAPES[name], 1e-40, np.float32) for name in SHAPES
@@ -465,34 +497,36 @@ def test_strided_out_arrays_are_filled_in_stream_order(
         model = client.model("small", SHAPES, optimizer=sgd(0.5), rank=0, initial=small)
         cupy = device.xp
         wide = {"a": np.zeros((40, 100)), "b": np.zeros(6000, np.float32), "c": np.zeros(2, np.float32)}
-        with cupy.cuda.Stream(non_blocking=True) as stream:
+        with cupy.cuda.Stream(non_blocking=True):
             out = {
                 name: device.from_host(array)[..., ::2]
                 for name, array in wide.items()
                 if names is None or name in names
             }
-            read: list[float] = []
-            stream.queue.enqueue("evaluation", lambda: read.append(float(out["b"]._a.sum())))
+            keep_busy(cupy)
+            old = out["b"].copy()
             got = model.pull(names, out=out)
             for name, array in out.items():
-                assert array._a.tobytes() == got[name].astype(array.dtype).tobytes(), name
-            stream.synchronize()
-        assert read == [0.0]
+                assert array.get().tobytes() == got[name].astype(array.dtype).tobytes(), name
+            assert not old.get().any()
 
 
+@pytest.mark.cupy
 def test_pull_fills_gpu_arrays_from_other_libraries() -> None:
-    with device_of("cupy") as (device, _), client_of(FakeCluster()) as client:
+    with device_of("cupy") as device, client_of(FakeCluster()) as client:
         model = model_of(client)
         arrays = {name: device.from_host(np.zeros(shape, np.float32)) for name, shape in SHAPES.items()}
         got = model.pull(out={name: Foreign(array) for name, array in arrays.items()})
-        assert all(array._a.tobytes() == got[name].tobytes() for name, array in arrays.items())
+        assert all(array.get().tobytes() == got[name].tobytes() for name, array in arrays.items())
 
 
+@pytest.mark.cupy
+@pytest.mark.softgpu
 def test_pinned_allocation_has_the_exact_size() -> None:
     """1,025 floats take 4,100 bytes. CuPy's pool would round that up to a power of two."""
-    with device_of("cupy") as (device, world):
+    with device_of("cupy") as device:
         kept = device.backend().pinned(1025, np.float32)
-        assert (world.counts["pinned bytes"], kept.size, kept.any()) == (4100, 1025, False)
+        assert (control.count("page-locked bytes"), kept.size, kept.any()) == (4100, 1025, False)
 
 
 def gradients_of(device: Any, step: int) -> dict[str, Any]:
@@ -502,11 +536,12 @@ def gradients_of(device: Any, step: int) -> dict[str, Any]:
 # --- partial transfers
 
 
+@pytest.mark.cupy
 def test_partially_received_weights_cannot_be_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a step or a pull times out, `load` raises until the weights have arrived completely."""
     skip_client_waits(monkeypatch)
     cluster = FakeCluster()
-    with device_of("cupy") as (device, _), client_of(cluster) as client:
+    with device_of("cupy") as device, client_of(cluster) as client:
         model = model_of(client)
         link = Link(model, device)
         before = {name: device.to_host(array).copy() for name, array in link.pull().items()}
@@ -531,12 +566,14 @@ def test_partially_received_weights_cannot_be_loaded(monkeypatch: pytest.MonkeyP
         assert np.array_equal(device.to_host(link.pull()["a"]), link.landed["a"])
 
 
+@pytest.mark.cupy
+@pytest.mark.softgpu
 def test_weights_are_inaccessible_after_a_failed_upload() -> None:
     """An upload runs out of memory. `Link.weights` raises until a later `load` succeeds."""
-    with device_of("cupy") as (device, world), client_of(FakeCluster()) as client:
+    with device_of("cupy") as device, client_of(FakeCluster()) as client:
         link = Link(model_of(client), device)
         link.pull()
-        world.fail("upload", CUDARuntimeError(2))
+        control.fail("queue upload", control.OUT_OF_MEMORY)
         with pytest.raises(errors.DeviceOutOfMemory):
             link.pull()
         with pytest.raises(errors.FailedPrecondition, match="weights are invalid"):
@@ -544,13 +581,15 @@ def test_weights_are_inaccessible_after_a_failed_upload() -> None:
         assert link.load() is link.weights
 
 
+@pytest.mark.cupy
+@pytest.mark.softgpu
 def test_error_warns_that_out_arrays_may_mix_versions() -> None:
     """Memory runs out while a pull fills the caller's arrays. The error warns that they may be inconsistent."""
-    with device_of("cupy") as (device, world), client_of(FakeCluster()) as client:
+    with device_of("cupy") as device, client_of(FakeCluster()) as client:
         model = model_of(client)
         out = {name: device.from_host(np.zeros((*SHAPES[name], 2), np.float32))[..., 0] for name in SHAPES}
         model.pull(out=out)
-        world.fail("malloc", CUDARuntimeError(2), after=1)
+        control.fail("queue upload", control.OUT_OF_MEMORY, after=1)
         with pytest.raises(errors.DeviceOutOfMemory, match="may now mix two versions"):
             model.pull(out=out)
         assert np.array_equal(device.to_host(out["a"]), model.pull(out=out)["a"])

@@ -1,12 +1,13 @@
-"""Tests the bundled training loop on the mock CuPy, including recovery from device failures."""
+"""Tests the bundled training loop with CuPy, including recovery from device failures."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
 from paramserver.numerics.codecs import Codec
@@ -16,10 +17,13 @@ from paramserver.worker.api.client import connect
 from paramserver.worker.bundled.training import train as loop
 from paramserver.worker.bundled.training.config import TrainConfig
 from paramserver.worker.bundled.training.events import Connected, Event
-from paramserver.worker.bundled.training.layers import product
 from paramserver.worker.bundled.training.train import TrainResult, train
-from tests.unit.worker.device.helpers import device_of
-from tests.unit.worker.device.standin.world import CUDARuntimeError
+from paramserver.worker.device import Device
+from tests.softgpu import control
+from tests.unit.worker.device.helpers import (
+    device_of,
+    failing_allocations,
+)
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
 
 STEPS = 6
@@ -46,96 +50,88 @@ class Run:
         return train(config, events.append), events
 
 
+@pytest.mark.cupy
 @pytest.mark.parametrize(
     "options",
     [
-        {"network": "mlp", "codec": Codec.BF16, "weights_codec": Codec.FP16},
-        {"network": "cnn", "codec": Codec.FP16},
-        {"network": "mlp", "precision": "mixed", "codec": Codec.BF16},
+        pytest.param({"network": "mlp", "codec": Codec.BF16, "weights_codec": Codec.FP16}, id="mlp"),
+        pytest.param({"network": "cnn", "codec": Codec.FP16}, id="cnn", marks=pytest.mark.long),
+        pytest.param({"network": "mlp", "precision": "mixed", "codec": Codec.BF16}, id="mixed", marks=pytest.mark.long),
     ],
-    ids=["mlp", "cnn", "mixed"],
 )
-def test_training_on_mock_cupy_is_bit_identical_to_numpy(
+def test_training_on_cupy_agrees_with_numpy(
     options: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both devices give the same digest and evaluation. Only the NumPy run claims to be reproducible."""
+    """The devices add in different orders, so their losses are only close. Only NumPy claims to be reproducible."""
     on_numpy, _ = Run(tmp_path, monkeypatch).train("numpy", **options)
-    with device_of("cupy") as (_, world):
+    with device_of("cupy") as device:
         on_cupy, events = Run(tmp_path, monkeypatch).train("auto", **options)
-        assert world.counts["launch gather"] >= STEPS
-    assert on_cupy.digest == on_numpy.digest
-    assert on_cupy.evaluation == on_numpy.evaluation
+    assert on_cupy.evaluation.loss == pytest.approx(on_numpy.evaluation.loss, rel=1e-2)
     (connected,) = [event for event in events if isinstance(event, Connected)]
-    assert (connected.device, connected.hardware) == ("cupy", "stand-in")
+    assert (connected.device, connected.hardware) == ("cupy", device.description)
     assert on_numpy.bit_identical_claimed
     assert not on_cupy.bit_identical_claimed
 
 
-@pytest.mark.parametrize("kind", [np.float16, np.float32])
-def test_mock_matrix_product_is_bit_identical_to_numpy(kind: type) -> None:
-    """The mock must add in the same order as the network does on NumPy, although that order varies by processor."""
-    rng = np.random.default_rng(1)
-    left, right = (rng.standard_normal(shape).astype(kind) for shape in ((256, 999), (999, 256)))
-    expected = product(np, left, right)
-    with device_of("cupy") as (device, _):
-        xp = device.xp
-        first, second = xp.asarray(left), xp.asarray(right)
-        for result in (first @ second, xp.matmul(first, second), product(xp, first, second)):
-            assert result.dtype == kind
-            assert result.get().tobytes() == expected.tobytes()
+@pytest.fixture
+def undisturbed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The digest of a run on CuPy without failures."""
+    (tmp_path / "undisturbed").mkdir()
+    return Run(tmp_path / "undisturbed", monkeypatch).train("cupy")[0].digest
 
 
-def test_step_is_retried_once_after_out_of_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.cupy
+def test_step_is_retried_once_after_out_of_memory(
+    undisturbed: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """One allocation fails, so the loop frees the memory pools and retries. The final weights are unaffected."""
-    on_numpy, _ = Run(tmp_path, monkeypatch).train("numpy")
-    run = Run(tmp_path, monkeypatch)
-    with device_of("cupy") as (_, world):
-        monkeypatch.setattr(loop.Link, "pull", _failing_after_pull(world, times=1))
-        on_cupy, _ = run.train("cupy")
-        assert world.counts["free_all_blocks"] == 2
-    assert on_cupy.digest == on_numpy.digest
+    freed = []
+    monkeypatch.setattr(Device, "free", lambda self, free=Device.free: freed.append(free(self)))
+    with _failing_after_pull(times=1):
+        assert Run(tmp_path, monkeypatch).train("cupy")[0].digest == undisturbed
+    assert len(freed) == 1
 
 
+@pytest.mark.cupy
 def test_second_out_of_memory_stops_the_run_before_the_step_is_sent(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    undisturbed: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A step and its retry both run out of memory, so nothing is applied. A restart finishes with the
     correct weights.
     """
-    on_numpy, _ = Run(tmp_path, monkeypatch).train("numpy")
     run = Run(tmp_path, monkeypatch)
-    with device_of("cupy") as (_, world), monkeypatch.context() as patch:
-        patch.setattr(loop.Link, "pull", _failing_after_pull(world, times=2))
-        with pytest.raises(errors.DeviceOutOfMemory, match="computing a gradient"):
-            run.train("cupy")
+    with _failing_after_pull(times=2), pytest.raises(errors.DeviceOutOfMemory, match="computing a gradient"):
+        run.train("cupy")
     assert run.cluster.applied == []
-    with device_of("cupy"):
-        assert run.train("cupy")[0].digest == on_numpy.digest
+    assert run.train("cupy")[0].digest == undisturbed
 
 
-def test_device_failure_stops_the_run_immediately(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.cupy
+@pytest.mark.softgpu
+def test_device_failure_stops_the_run_immediately(
+    undisturbed: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The device fails in the third step, so only two steps are applied. A restart finishes with the correct
     weights.
     """
-    on_numpy, _ = Run(tmp_path, monkeypatch).train("numpy")
     run = Run(tmp_path, monkeypatch)
-    with device_of("cupy") as (_, world):
-        world.fail("execute gather", CUDARuntimeError(719), after=2)
-        with pytest.raises(errors.DeviceFailed, match="719"):
+    with device_of("cupy"):
+        control.fail("run gather", control.LAUNCH_FAILURE, after=2)
+        with pytest.raises(errors.DeviceFailed, match="cudaErrorLaunchFailure"):
             run.train("cupy")
     assert {version for _, version in run.cluster.applied} == {1, 2}
-    with device_of("cupy"):
-        assert run.train("cupy")[0].digest == on_numpy.digest
+    assert run.train("cupy")[0].digest == undisturbed
 
 
-def _failing_after_pull(world: Any, times: int) -> Any:
-    """Return a `Link.pull` that makes the next `times` gradient computations run out of memory midway."""
+@contextlib.contextmanager
+def _failing_after_pull(times: int) -> Iterator[None]:
+    """After `Link.pull`, make the next `times` gradient computations run out of memory midway."""
     original = loop.Link.pull
 
     def pull(self: Any, **options: Any) -> Any:
-        result = original(self, **options)
-        for number in range(times):
-            world.fail("malloc", CUDARuntimeError(2), after=10 + 11 * number)
-        return result
+        stack.enter_context(failing_allocations([5 + 6 * number for number in range(times)]))
+        return original(self, **options)
 
-    return pull
+    with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
+        patch.setattr(loop.Link, "pull", pull)
+        yield
