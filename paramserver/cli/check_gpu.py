@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from importlib.util import find_spec
+from typing import NamedTuple
 
 from paramserver.cli import codes, flags
 from paramserver.cli.codes import CommandError
@@ -19,9 +21,10 @@ def _device_index(text: str) -> int:
 
 
 DESCRIPTION = (
-    "Train a small PyTorch model on a GPU with a temporary local server. Check that every step gives the exact result "
-    "of SGD while the GPU lags behind the host, that backward() does not wait for the GPU, and that Run resumes "
-    "exactly."
+    "Check PyTorch and CuPy, whichever are installed, on a GPU with a temporary local server. The GPU is kept busy, so "
+    "that it lags behind the host. With PyTorch, check that every step gives the exact result of SGD, that backward() "
+    "does not wait for the GPU, and that Run resumes exactly. With CuPy, check that steps, lookups and published "
+    "weights are bit-identical to those with NumPy."
 )
 EPILOG = "example:\n  paramserver check-gpu --device cuda:1\n"
 FLAGS = (
@@ -30,30 +33,73 @@ FLAGS = (
 )
 
 
-def run(values: flags.Values, problems: list[str]) -> int:
-    if find_spec("torch") is None:
-        problems.append("the check needs PyTorch: pip install 'paramserver[torch]'")
-    flags.raise_problems(problems, "check-gpu")
+class Library(NamedTuple):
+    """An installed library. `gpu` is the name of the device to check. If it is empty, `problem` gives the reason."""
+
+    version: str
+    gpu: str = ""
+    problem: str = ""
+    cases: Iterator[tuple[str, str]] = iter(())
+    """Runs the checks, and yields the name and the problem of each."""
+
+
+def _pytorch(number: int) -> Library:
     import torch
 
     from paramserver.lab.gpu_check import check
+
+    if number >= (count := torch.cuda.device_count()):
+        return Library(torch.__version__, problem=f"PyTorch {torch.__version__} finds {count} CUDA devices")
+    device = torch.device("cuda", number)
+    return Library(torch.__version__, torch.cuda.get_device_name(device), cases=check(device))
+
+
+def _cupy(number: int) -> Library:
+    from paramserver.worker.device.guard import in_a_line
+
+    version = ""
+    try:
+        import cupy
+
+        version = cupy.__version__
+        if number >= (count := cupy.cuda.runtime.getDeviceCount()):
+            return Library(version, problem=f"CuPy {version} finds {count} CUDA devices")
+        name = cupy.cuda.runtime.getDeviceProperties(number)["name"].decode()
+    except Exception as error:  # A broken installation can raise any exception.
+        return Library(version, problem=f"CuPy fails with {in_a_line(error)}")
+    from paramserver.lab.cupy_check import check
+
+    return Library(version, name, cases=((f"CuPy, {case}", problem) for case, problem in check(number)))
+
+
+LIBRARIES = {"torch": ("PyTorch", _pytorch), "cupy": ("CuPy", _cupy)}
+
+
+def run(values: flags.Values, problems: list[str]) -> int:
+    if not (modules := [module for module in LIBRARIES if find_spec(module)]):
+        problems.append("the check needs PyTorch or CuPy: pip install 'paramserver[torch]' or 'paramserver[gpu]'")
+    flags.raise_problems(problems, "check-gpu")
     from paramserver.processes.errors import ProcessError
 
-    device = torch.device("cuda", values["device"] or 0)
-    if device.index >= (count := torch.cuda.device_count()):
+    number = values["device"] or 0
+    device, libraries = f"cuda:{number}", {LIBRARIES[module][0]: LIBRARIES[module][1](number) for module in modules}
+    if not (name := next((library.gpu for library in libraries.values() if library.gpu), "")):
         raise CommandError(
-            f"there is no device {device}, because PyTorch {torch.__version__} finds {count} CUDA devices",
-            "install a CUDA build of PyTorch, and check nvidia-smi and CUDA_VISIBLE_DEVICES",
+            f"there is no device {device}, because {' and '.join(one.problem for one in libraries.values())}",
+            f"install a CUDA build of {' or '.join(libraries)}, and check nvidia-smi and CUDA_VISIBLE_DEVICES",
         )
+    found = {title: library.problem for title, library in libraries.items() if library.problem}
     try:
-        found = dict(check(device))
+        for library in libraries.values():
+            found.update(library.cases)
     except ProcessError as error:
         raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
-    ok, name = not any(found.values()), torch.cuda.get_device_name(device)
+    ok = not any(found.values())
     if values["json"]:
-        print(json.dumps({"ok": ok, "device": str(device), "name": name, "torch": torch.__version__, "cases": found}))
+        versions = {key: libraries[title].version if key in modules else None for key, (title, _) in LIBRARIES.items()}
+        print(json.dumps({"ok": ok, "device": device, "name": name, **versions, "cases": found}))
     else:
-        print(f"{device} ({name}), PyTorch {torch.__version__}")
+        print(f"{device} ({name}), {', '.join(f'{title} {one.version}' for title, one in libraries.items())}")
         for case, problem in found.items():
             print(f"{case}: {f'failed: {escape(problem, 500)}' if problem else 'passed'}")
     return codes.OK if ok else codes.CHECK_FAILED

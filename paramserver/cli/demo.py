@@ -50,6 +50,8 @@ FLAGS = (
     flags.STALENESS,
     Flag("--tables", "train a click model with an embedding table instead"),
     Flag("--model", "the network: mlp or cnn", flags.choice("mlp", "cnn"), "mlp", "NAME"),
+    Flag("--device", "where the workers compute gradients: numpy, or cupy on a GPU", flags.choice("numpy", "cupy"),
+         "numpy", "NAME"),
     Flag("--steps", "number of training steps", flags.integer(5, 1_000_000), 600, "N"),
     Flag("--margin", "minimum number of steps before and after each failure", flags.integer(1, 100_000), 100, "N"),
     Flag("--seed", "random seed for weights and batches", flags.integer(0, 2**31 - 1), 1, "N"),
@@ -180,6 +182,7 @@ def options_of(values: flags.Values, problems: list[str]) -> DemoOptions:
         steps=values["steps"],
         margin=values["margin"],
         model=values["model"],
+        device=values["device"],
         mode=flags.mode_of(values, problems),
         staleness=values["staleness"] or 0,
         codec=values["codec"] or "fp32",
@@ -196,6 +199,12 @@ def options_of(values: flags.Values, problems: list[str]) -> DemoOptions:
 def _prepare_steps(values: flags.Values, problems: list[str]) -> Callable[[Reporter], Outcome]:
     from paramserver.lab.demos.steps import run_demo
 
+    if values["device"] == "cupy":
+        from paramserver.worker.device.probe import NoGpu, found
+
+        # Report this now. Otherwise, each worker would fail after the servers have started.
+        if isinstance(gpu := found(), NoGpu):
+            problems.append(f"--device cupy: {gpu.why}; {gpu.hint}")
     return partial(run_demo, options_of(values, problems))
 
 
@@ -265,7 +274,7 @@ def _summarize_tables(outcome: TablesOutcome) -> Summary:
     return Summary("Nothing was lost: the table is the same with and without failures.", rows, figures)
 
 
-_STEPS_ONLY = ("mode", "staleness", "model", "margin", "codec", "transport")
+_STEPS_ONLY = ("mode", "staleness", "model", "device", "margin", "codec", "transport")
 STEPS = Demo(_prepare_steps, _summarize_steps)
 ROUNDS = Demo(_prepare_rounds, _summarize_rounds, "--rounds", ("steps", *_STEPS_ONLY))
 TABLES = Demo(_prepare_tables, _summarize_tables, "--tables", ("rounds", *_STEPS_ONLY), needs_digits=False)

@@ -54,7 +54,7 @@ COMMANDS = (
     Command("worker", "train a bundled network as one rank", "paramserver.cli.worker"),
     Command("launch", "run N copies of a training script and restart those that fail", "paramserver.cli.launch"),
     Command("rehearse", "check that a training script resumes exactly after kills", "paramserver.cli.rehearse"),
-    Command("check-gpu", "check that PyTorch trains correctly on this machine's GPU", "paramserver.cli.check_gpu"),
+    Command("check-gpu", "check that PyTorch and CuPy train correctly on a GPU", "paramserver.cli.check_gpu"),
     Command("certs create", "create a CA and certificates for mutual TLS", "paramserver.cli.certs"),
     Command("status", "show health, models, runs, nodes and groups", "paramserver.cli.status"),
     Command("health", "exit with 0 only if every group can commit writes", "paramserver.cli.health"),

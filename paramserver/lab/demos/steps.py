@@ -49,12 +49,14 @@ class DemoOptions(Options):
     Attributes:
         margin: The number of steps required before and after each fault.
         model: The network, as in `paramserver worker --model`.
+        device: Where the workers compute gradients, as in `paramserver worker --device`.
         codec: The encoding of gradients, of returned weights and of the sums in the log.
     """
 
     steps: int = 600
     margin: int = 100
     model: str = "mlp"
+    device: str = "numpy"
     codec: str = "fp32"
     mode: str = "bsp"
     staleness: int = 3
@@ -227,7 +229,7 @@ class _Watch(Run):
                     steps=self._options.steps,
                     model_name=MODEL_NAME,
                     seed=self._options.seed,
-                    device="numpy",
+                    device=self._options.device,
                     flags=self._options.flags_of_workers,
                 )
             )
