@@ -90,6 +90,7 @@ class Rates:
             flat, first = self._backend.zeros(layout.elements, np.float32), self._backend.zeros(1, np.uint64)
             group = self._backend.group([layout.tensor_slice(at) for at in range(count)])
             tensors = list(arrays.values())
+            self._backend.after(self._backend.caller())  # The caller's stream is still clearing the tensors.
 
             def call(group: Any = group, tensors: Any = tensors, flat: Any = flat, first: Any = first) -> None:
                 group.gather(tensors, flat, 1.0, LIMITS[Codec.BF16], first)
@@ -141,6 +142,7 @@ class Rates:
         array, pinned = backend.zeros(count, np.float32), backend.pinned(count, np.float32)
         bucket = BUCKET_BYTES // 4
         size = count * 4 / 1e9
+        backend.wait()  # The work stream is still clearing the array.
 
         def by_bucket(copy: Callable[..., None], host: Any, target: Any) -> Callable[[], None]:
             def call() -> None:
