@@ -24,7 +24,8 @@ WITH_CUPY = $(if $(GPU)$(GPU_PYTHON),$(ON_GPU),$(ON_SOFTGPU) python)
 CUPY_ENV = $(if $(GPU_PYTHON),,.venv-$(if $(GPU),gpu,softgpu)/.installed)
 
 demo-cupy: $(CUPY_ENV) ## Run the demo with CuPy workers, on a GPU or else on a software device
-	@$(WITH_CUPY) -m paramserver demo --device cupy $(ARGS)
+	@# The software device is slow, so a small machine needs more than the default time limit.
+	@$(WITH_CUPY) -m paramserver demo --device cupy $(if $(findstring --timeout,$(ARGS)),,--timeout 1800) $(ARGS)
 
 # --- Environments. Each is a dependency group of pyproject.toml, with the versions in environments.lock.
 
