@@ -31,6 +31,7 @@ from paramserver.numerics.tables.keys import Keys
 from paramserver.numerics.tables.pages import PAGE_BYTES
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
+from paramserver.worker.checkpoint.table_parts import committed_parts
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 
 KEY_NAME = re.compile(r"(?i:(^|[^a-z])(keys?|ids?|index|indexes|indices))$|[a-z](Key|Id|ID)s?$")
@@ -81,7 +82,7 @@ def read(
     path: Path, spec: TableSpec, key_column: str | None = None, *, keys_only: bool = False
 ) -> Iterator[tuple[Keys, Flat]]:
     """Yield batches of keys and rows. With `keys_only`, the rows may be empty. Raises CheckpointError or OSError."""
-    reader = _directory
+    reader: Callable[[Path, int], Iterator[Batch]] = _directory
     if not path.is_dir():
         with path.open("rb") as file:
             reader = _parquet if file.read(4) == b"PAR1" else _csv
@@ -100,19 +101,16 @@ def read(
         yield keys, rows
 
 
-def _directory(path: Path, size: int) -> Iterator[Batch]:
+def _directory(path: Path, size: int, *, within: bool = False) -> Iterator[Batch]:
     """Read the parts of a Parquet data set in one column order. A subdirectory `NAME=VALUE` adds a column."""
-    for mark in ("_temporary", "_delta_log", ".hoodie"):
-        if (path / mark).exists():
-            raise CheckpointError(
-                f"the directory has {mark}, so parts may be missing or outdated", "export it as Parquet"
-            )
-    if not (parts := sorted(path.glob("[!._]*"))):
-        raise CheckpointError(f"the directory {path.name!r} has no Parquet files")
+    parts = committed_parts(path)
+    # A partition can be left without valid parts, for example if only a failed job wrote to it.
+    if not parts and not (within and any(path.glob("[!._]*"))):
+        raise CheckpointError(f"the directory {path.name!r} has no Parquet files, or none that are committed")
     first: Sequence[str] = ()
     for part in parts:
         name, partitioned, value = part.name.partition("=") if part.is_dir() else ("", "", "")
-        for names, columns in (_directory if part.is_dir() else _parquet)(part, size):
+        for names, columns in _directory(part, size, within=True) if part.is_dir() else _parquet(part, size):
             if partitioned and name not in names:
                 names, columns = [*names, name], [*columns, np.full(len(columns[0]), value, object)]
             if names != (first := first or names):

@@ -1,5 +1,7 @@
 """Parquet and CSV files of rows, as this package and pandas write them. This environment has both libraries."""
 
+import json
+
 import numpy as np
 import pandas as pd
 import pyarrow as pa
@@ -186,3 +188,40 @@ def test_a_saved_table_starts_writes_and_deletes_rows(servers, tmp_path, capsys)
             assert cli.main([*command, "--key-column", "movieId"]) == 0
             assert (table.contains([1, 2, 8]).tolist(), capsys.readouterr().out.split()[1]) == ([stored] * 3, "3")
         assert table.lookup([1, 2, 8], consistency=paramserver.LINEARIZABLE).tolist() == ROWS.tolist()
+
+
+def write_part(path, key):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    pq.write_table(pa.table({"key": [key], "row": [ROWS[0].tolist()]}), path)
+
+
+def test_only_the_committed_parts_of_databricks_jobs_are_read(tmp_path, caplog):
+    """Job 3 has replaced job 1, and one of its tasks ran twice. Job 2 failed, and job 4 has no markers left."""
+    jobs = {10: 1, 20: 2, 30: 3, 31: 3, 40: 4}
+    parts = {key: f"part-00000-tid-{job}-{key}-c000.snappy.parquet" for key, job in jobs.items()}
+    for key, name in parts.items():
+        write_part(tmp_path / name, key)
+    write_part(tmp_path / "day=2" / parts[20], 21)
+    for marker in "_started_1", "_started_2", "_started_3", "day=2/_started_2":
+        (tmp_path / marker).touch()
+    (tmp_path / "_committed_1").write_text(json.dumps({"added": [parts[10]], "removed": []}))
+    (tmp_path / "_committed_3").write_text(json.dumps({"added": [parts[30]], "removed": [parts[10]]}))
+    assert contents(tmp_path).keys() == {30, 40}
+    assert parts[20] in caplog.text
+    with pytest.raises(CheckpointError, match="none that are committed"):
+        contents(tmp_path / "day=2")
+    write_part(tmp_path / "renamed.parquet", 50)
+    with pytest.raises(CheckpointError, match="job 2 has started but not committed"):
+        contents(tmp_path)
+    (tmp_path / "_committed_2").write_text("{")
+    with pytest.raises(CheckpointError, match="_committed_2 is corrupt"):
+        contents(tmp_path)
+
+
+@pytest.mark.parametrize("mark", ["_spark_metadata", "_delta_log", "metadata/v1.metadata.json"])
+def test_a_data_set_with_its_own_list_of_parts_is_rejected(tmp_path, mark):
+    write_part(tmp_path / "day=1" / "part.parquet", 1)
+    (tmp_path / mark).mkdir(parents=True)
+    for path in tmp_path, tmp_path / "day=1":
+        with pytest.raises(CheckpointError, match="missing or outdated"):
+            contents(path)
