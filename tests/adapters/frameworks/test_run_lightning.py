@@ -348,3 +348,20 @@ def test_a_restart_uses_the_patience_of_the_script(tmp_path):
     for patience in (1, 3):
         stopping = EarlyStopping("val_loss", min_delta=9, patience=patience)
         assert fit(stopping, RunCallback("job", storage=tmp_path), max_epochs=9)[0]["step"] == 3 * (patience + 1)
+
+
+@pytest.mark.parametrize("hooks", ["on_train_start", "on_train_epoch_start", "on_train_start setup"])
+def test_a_restored_attribute_that_replaces_the_value_of_a_hook_is_reported(servers, name, caplog, hooks):
+    """A hook notes `max_steps`, and the run is extended within an epoch. The last script has moved that line."""
+
+    def fit_with(hook, steps):
+        module = Classifier()
+        setattr(module, hook, lambda **_: setattr(module, "horizon", module.trainer.max_steps))
+        quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
+        trainer = L.Trainer(accelerator="cpu", max_steps=steps, callbacks=[RunCallback(name, servers=servers)], **quiet)
+        trainer.fit(module, DataLoader(Samples(20), batch_size=4))
+        return [message for message in caplog.messages if "horizon" in message]
+
+    assert not fit_with(hooks.split()[0], 2)
+    (message,) = fit_with(hooks.split()[-1], 3)
+    assert "net.horizon=2 instead of 3" in message or "now has horizon=3; the stored value is restored" in message

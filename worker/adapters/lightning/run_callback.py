@@ -263,7 +263,10 @@ class _Fit:
         trainer = self._trainer
         if self._mid_epoch:
             self._mid_epoch = False
-            self.job.state.undo()  # This undoes the hooks that ran again at the start of the epoch.
+            with contextlib.ExitStack() as reports:
+                for module in self.job.state.modules.values():
+                    reports.enter_context(module.attributes.reporting_undone_hooks())
+                self.job.state.undo()  # This undoes the hooks that ran again at the start of the epoch.
             self.progress.enter_step(fetcher)
             self.job.resume()
             set_random_state(self.progress.random)

@@ -6,8 +6,9 @@ together are therefore restored together or not at all. A value that every step 
 
 from __future__ import annotations
 
+import contextlib
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from itertools import groupby
 from typing import Any
@@ -15,6 +16,7 @@ from typing import Any
 import torch
 
 from paramserver.common.checksum import digest
+from paramserver.common.listing import listed, shortened
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.resume.values import existing, restore
 from paramserver.worker.adapters.pytorch.resume.variables import attribute_mark, is_installed
@@ -127,6 +129,24 @@ class Attributes:
         reset = dict(sorted(reset.items()))
         return {"attributes": stored, "reset": reset, "causes": causes, "guards": guards, "initial": initial}
 
+    @contextlib.contextmanager
+    def reporting_undone_hooks(self) -> Iterator[None]:
+        """Warn about the attributes that the block restores, after a framework's hooks have set them again.
+
+        A hook may reset a counter, or may apply a new setting. The two look alike, and only restoring is right for both
+        an unchanged script and a counter.
+        """
+        values, marks, _ = self._read()
+        shown = {name: _shown(one) for name, one in values.items()}
+        yield
+        values, restored, _ = self._read()
+        if undone := [name for name in marks if name in restored and restored[name] != marks[name]]:
+            log.warning(
+                "resuming replaces what a hook has just set: %s. That is right for a counter; to change a setting, "
+                "assign it in on_train_batch_start()",
+                listed((f"{name}={_shown(values[name])} instead of {shown[name]}" for name in undone), ", "),
+            )
+
     def load(self, facts: Mapping[str, Any]) -> None:
         self._expected |= facts.get("reset", {})
         self._causes |= facts.get("causes", {})
@@ -135,12 +155,17 @@ class Attributes:
             at, layer = self._layers[path]
             values, in_place, buffers = plain_data.loads(facts["attributes"][path], existing)
             for key, one in values.items():
-                if (name := at + key) in self._initial and name in facts.get("initial", ()):
-                    Change(at[:-1], key, facts["initial"][name], self._initial[name]).report_undone(one)
+                if (name := at + key) in self._initial and "initial" in facts and name not in self._changed_with:
+                    # The stored job may have created the attribute later, for example in another hook.
+                    Change(at[:-1], key, facts["initial"].get(name), self._initial[name]).report_undone(one)
                 value = restore(getattr(layer, key, None), one, in_place, key)
                 layer.register_buffer(key, value, False) if key in buffers else vars(layer).update({key: value})
                 self._initial_ids[name] = id(value) if key in in_place else 0
                 self._changed_with.setdefault(name, set())
+
+
+def _shown(value: Any) -> str:
+    return shortened(repr(value), 40) if isinstance(value, int | float | str | None) else f"<{type(value).__name__}>"
 
 
 @cache
