@@ -169,10 +169,30 @@ def test_more_and_fewer_ranks_continue_like_an_unchanged_model(client):
         changes.append(change)
         for _ in range(2):
             assert run(name, change.ranks, changes) == run(unchanged, 1)
-    with pytest.raises(SpecMismatch, match="ranks=4, name="):
-        run(name, 4, changes[:2])
+    with pytest.raises(SpecMismatch, match=r"Change\(ranks=1\)"):
+        run(name, 1, changes)
     history = client.describe(name).spec.history
     assert [one.settings for one in history] == [(), ("ranks=4",), ("ranks=1",), ("ranks=2",)]
+
+
+@pytest.mark.parametrize("fresh", [(), ("top",)])
+def test_a_change_can_follow_the_world_size(client, fresh):
+    """The same script runs with 2, 3, 2, 3 and 3 workers. The other arguments of its change apply only once."""
+    opened(client, name := next(NAMES), ranks=2).close()
+    for days, ranks in enumerate((2, 3, 2, 3, 3), start=1):
+        models = [opened(client, name, Change(ranks=ranks, fresh=fresh), ranks=ranks, rank=at) for at in range(ranks)]
+        with ThreadPoolExecutor(ranks) as pool:
+            weights = list(pool.map(step, models))[-1]
+        assert (weights["low"][0], weights["top"][0]) == (-days, -days)
+        for model in models:
+            model.close()
+
+
+def test_an_older_script_with_another_world_size_undoes_no_change(client):
+    opened(client, name := next(NAMES), Change(ranks=2), ranks=2, tables=["user", "city"]).close()
+    opened(client, name, [Change(remove=["city"]), Change(ranks=3)], ranks=3).close()
+    with pytest.raises(InvalidArgument, match="the script has 'city'"):
+        opened(client, name, Change(ranks=2), ranks=2, tables=["user", "city"])
 
 
 def test_new_ranks_finish_a_partly_applied_step(client, tmp_path):

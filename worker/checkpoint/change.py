@@ -19,6 +19,8 @@ from paramserver.worker.tables.names import full_name, is_unnamed, places, with_
 log = logging.getLogger("paramserver")
 
 _SETTINGS = ("admit_after", "expire_after_steps")
+_UNNAMED_RESIZE = re.compile(r"\d+ ranks")
+"""The name under which a model records a change that has `ranks` but no name."""
 _NEW = "pass a Change that the model has not had; name= makes a repeated one new"
 
 
@@ -34,7 +36,8 @@ class Change:
         remove: The tables, tensors or submodules that the script no longer has. Their stored values are deleted.
         fresh: The tensors or submodules that start from the script's values, without optimizer state.
         name: Identifies the change in place of its other arguments. To repeat a change, give it a new name.
-        ranks: The new number of ranks of a synchronous model. `name` then has a default, such as `"8 ranks"`.
+        ranks: The new number of ranks of a synchronous model. Without `name`, it applies whenever the model has
+            another number, so `Change(ranks=world_size)` can stay in the script.
     """
 
     rename: Mapping[str, str] = field(default_factory=dict)
@@ -88,10 +91,8 @@ def suggested(found: ModelSpec, asked: ModelSpec) -> str | None:
     """Return the change that a script with a different spec lacks, or None if no change can give it that spec."""
     if found.ranks == asked.ranks:
         return "Change()" if differs(found, asked) else None
-    had = {one.name for entry in found.history or () for one in entry.changes}
-    name = f", name='change {len(had) + 1}'" * (f"{asked.ranks} ranks" in had)
     possible = found.mode is Mode.FIXED and _comparable(replace(found, ranks=asked.ranks), asked)
-    return f"Change(ranks={asked.ranks}{name})" if possible else None
+    return f"Change(ranks={asked.ranks})" if possible else None
 
 
 def adopted(found: ModelSpec, asked: ModelSpec) -> ModelSpec:
@@ -133,11 +134,28 @@ def differs(found: ModelSpec, asked: ModelSpec) -> bool:
 def pending(found: ModelSpec, changes: Sequence[Declared]) -> list[Declared]:
     """Return the changes that the model has not recorded. Raises InvalidArgument if a recorded one was edited."""
     had = {one.name or one: one for entry in found.history or () for one in entry.changes}
+    sizes, due = [one for one in changes if isinstance(one, _Resize)], list[Declared]()
     for one in changes:
-        if (before := had.get(one.name or one, one)) != one:
+        if isinstance(one, _Resize) and _repeats(found, one):
+            if one is sizes[-1] and one.ranks != found.ranks:
+                due += declared(Change(ranks=one.ranks))  # The change's other arguments have already been applied.
+        elif (before := had.get(one.name or one, one)) != one:
             cause = f"model {found.name!r} has had {before}, but the script now has {one}"
             raise InvalidArgument(cause, "restore that change, and add another one after it")
-    return [one for one in changes if (one.name or one) not in had]
+        elif (one.name or one) not in had:
+            due.append(one)
+    return due
+
+
+def _identity(change: Declared) -> Declared:
+    """A change with `ranks` and no name stays the same change with any number of ranks."""
+    return Declared("0 ranks", *change[1:]) if _UNNAMED_RESIZE.fullmatch(change.name) else change
+
+
+def _repeats(found: ModelSpec, change: Declared) -> bool:
+    """Return whether this is a change with `ranks` and no name that the model has had, perhaps with another number."""
+    had = (_identity(one) for entry in found.history or () for one in entry.changes)
+    return bool(_UNNAMED_RESIZE.fullmatch(change.name)) and _identity(change) in had
 
 
 def planned(found: ModelSpec, asked: ModelSpec, changes: Sequence[Declared]) -> Plan | None:
@@ -213,8 +231,10 @@ class Plan:
         self._check_nothing_is_lost(recorded=len(new_changes) < len(changes))
         self.spec = replace(asked, tables=tuple(map(self._table, asked.tables)), history=found.history)
         self.entry = self._entry(new_changes)
-        if not any(map(any, new_changes)):
-            self._check_nothing_is_undone(changes, new=bool(new_changes))
+        # An older script may also follow the number of workers, so that alone does not make it a new one.
+        edits = [one for one in new_changes if not (isinstance(one, _Resize) and _repeats(found, one))]
+        if not any(map(any, edits)):
+            self._check_nothing_is_undone(changes, new=bool(edits))
         self.recorded = bool(changes)
         """Whether the history gets the entry."""
 
@@ -306,9 +326,10 @@ class Plan:
             if back and not (new and entry.changes and set(entry.changes) <= set(changes)):
                 cause = f"the script has {back[0]}, which model {self._found.name!r} lost at {entry}"
                 raise InvalidArgument(cause, hint)
-        had = [one for entry in history for one in entry.changes if any(one)]
-        if any(self.entry[2:]) and any(map(any, changes)) and had[-1] not in changes:
-            cause = f"the script differs from model {self._found.name!r}, and lacks its latest change, {had[-1]}"
+        had = {_identity(one): one for entry in history for one in entry.changes if any(one)}
+        edited = any(self.entry[2:-1]) or any(not one.startswith("ranks=") for one in self.entry.settings)
+        if edited and any(map(any, changes)) and (latest := [*had][-1]) not in map(_identity, changes):
+            cause = f"the script differs from model {self._found.name!r}, and lacks its latest change, {had[latest]}"
             raise InvalidArgument(cause, hint)
 
     def _table(self, table: TableSpec) -> TableSpec:
