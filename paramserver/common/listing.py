@@ -29,6 +29,11 @@ def listed(parts: Iterable[object], separator: str = "; ", *, characters: int = 
     return separator.join(shown) + (f"{separator}and {more} more" if more else "")
 
 
+def counted(count: int, noun: str) -> str:
+    """Return text such as "1 step" or "1,200 steps"."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
 def either(names: Iterable[str]) -> str:
     """Join two or more names as in "sgd, momentum or adam"."""
     *first, last = names

@@ -102,10 +102,10 @@ def spec(tensors: dict[str, tuple[int, ...]]) -> ModelSpec:
             {"b": (1,), "w": (3,)},
             "it has tensors[0] 'w' of shape (3,), but the request has tensors[0] 'b' of shape (1,)",
         ),
-        ({"w": (3,)}, "it has tensors 2 tensors, with 'b' of shape (1,), but the request has tensors 1 tensors"),
+        ({"w": (3,)}, "it has 2 tensors, with 'b' of shape (1,), but the request has 1 tensor"),
         (
             {"w": (3,), "b": (1,), "c": (7, 2)},
-            "it has tensors 2 tensors, but the request has tensors 3 tensors, with 'c' of shape (7, 2)",
+            "it has 2 tensors, but the request has 3 tensors, with 'c' of shape (7, 2)",
         ),
     ],
 )

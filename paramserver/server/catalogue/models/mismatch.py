@@ -6,6 +6,7 @@ from dataclasses import fields
 from enum import IntEnum
 
 from paramserver.common.errors import Reason, Refusal
+from paramserver.common.listing import counted
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.tables.spec import TableSpec
 
@@ -37,8 +38,8 @@ def mismatch(existing: ModelSpec, asked: ModelSpec, hint: str = "") -> Refusal:
             differences.append(("tensors", *_counted(existing.tensors, asked.tensors)))
         else:
             differences.append((f"tensors[{first}]", _tensor(existing.tensors[first]), _tensor(asked.tensors[first])))
-    expected = "; ".join(f"{field} {here}" for field, here, _ in differences)
-    received = "; ".join(f"{field} {there}" for field, _, there in differences)
+    expected = "; ".join(_named(field, here) for field, here, _ in differences)
+    received = "; ".join(_named(field, there) for field, _, there in differences)
     return Refusal(
         Reason.SPEC_MISMATCH,
         f"model {existing.name!r} exists with another spec: it has {expected}, but the request has {received}",
@@ -47,6 +48,10 @@ def mismatch(existing: ModelSpec, asked: ModelSpec, hint: str = "") -> Refusal:
         received=received,
         hint=hint or "open the model with its original spec, or use another name",
     )
+
+
+def _named(field: str, value: str) -> str:
+    return value if field == "tensors" else f"{field} {value}"  # A number of tensors already has its noun.
 
 
 def _tables(existing: tuple[TableSpec, ...], asked: tuple[TableSpec, ...]) -> list[tuple[str, str, str]]:
@@ -77,6 +82,7 @@ def _counted(existing: tuple[TensorSpec, ...], asked: tuple[TensorSpec, ...]) ->
     """Describe two lists of tensors, of which the shorter is a prefix of the longer."""
     most = min(len(existing), len(asked))
     here, there = (
-        f"{len(one)} tensors" + (f", with {_tensor(one[most])}" if len(one) > most else "") for one in (existing, asked)
+        counted(len(one), "tensor") + (f", with {_tensor(one[most])}" if len(one) > most else "")
+        for one in (existing, asked)
     )
     return here, there
