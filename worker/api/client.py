@@ -373,8 +373,9 @@ class Client(ClientLocks, ModelAdmin):
             rank: The rank that this handle pushes as, from 0. In elastic training and ASP, `"any"` claims a free rank.
                 If None, the handle can only pull.
             initial: The initial weights by name, or a function that returns them. The function runs on its own thread,
-                within `timeout`. Only the first client's values are used. If None, the call waits until another client
-                has sent them. If the sending client fails, a model with a different spec may take the name.
+                within `timeout`. Only the first client's values are used, and a synchronous rank warns if its own
+                differ. If None, the call waits until another client has sent them. If the sending client fails, a model
+                with a different spec may take the name.
             codec: The encoding of this handle's gradients: `"fp32"`, `"bf16"`, `"fp16"`, or the lossy `"int8"` and
                 `"topk"`, which use error feedback. The servers sum in float32.
             weights_codec: The encoding of the weights that this handle receives. The servers keep float32.
@@ -503,6 +504,8 @@ class Client(ClientLocks, ModelAdmin):
                 own = initial if spec.tensors or rank in (0, None, "any") else None
                 create = partial(self._creator.opened, spec, name, initial, initializer, judged, changes)
                 described = await changer.opened(spec.named(name), own, initial_rows or {}, create)
+                if isinstance(rank, int):
+                    await initializer.warn_if_ignored(described, initial, rank)
             else:
                 described = await self._catalogue.describe(name)
                 check_trained(described.spec)

@@ -3,7 +3,7 @@
 A model is "open" once it has all its initial values. One client at a time holds the initialization lease, which is the
 right to upload them. Each grant of the lease has a new number, called its epoch. The invariants are:
 
-- A client computes and sends the values only while it holds the lease.
+- A client sends the values only while it holds the lease.
 - The model opens only after every block has been stored under the same epoch.
 - No initial values are sent to an open model, so a restarted worker never resets it.
 """
@@ -11,6 +11,7 @@ right to upload them. Each grant of the lease has a new number, called its epoch
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias, TypeVar
@@ -19,10 +20,12 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.common.errors import Reason, Refusal
+from paramserver.common.listing import listed
+from paramserver.model.companions import internal
 from paramserver.model.layout import Layout
-from paramserver.model.spec import ModelSpec
+from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.table_limits import with_limits_of
-from paramserver.numerics.types import Flat
+from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.block_runs import below
 from paramserver.wire.frames import Hello, PushKind
 from paramserver.worker.cluster.catalogue import Catalogue, Description
@@ -32,6 +35,7 @@ from paramserver.worker.concurrency.tasks import all_of, with_background
 from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
+from paramserver.worker.pull.puller import Puller, PullTarget
 from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.tables.edits import RowEditor
@@ -41,9 +45,12 @@ from paramserver.worker.tables.missing_rows import check_rows_loaded
 from paramserver.worker.transport.network import Network, PushMethod
 from paramserver.worker.transport.refusals import LeaseGone, to_error
 from paramserver.worker.transport.retry import Backoff, BackoffOptions, note_transfer
+from paramserver.worker.types.consistency import LINEARIZABLE
+
+log = logging.getLogger("paramserver")
 
 Initial: TypeAlias = "Mapping[str, Any] | Callable[[], Mapping[str, Any]]"
-"""Values by tensor name, or a function that returns them. The function is called only if this client must send them."""
+"""Values by tensor name, or a function that returns them. Only the sending client and rank 0 call the function."""
 
 OTHERS_BACKOFF = BackoffOptions(first_ms=20, most_ms=200)
 """How often to check whether another client has finished sending initial values."""
@@ -108,6 +115,7 @@ class Initializer:
         self.state = ""
         """A description of the current activity, for timeout messages."""
         self._unsent_rows = rows
+        self._sent = False
 
     async def run(self, model: Description, initial: Initial | None) -> Description:
         """Return the model once it is open. Without `initial`, wait until another client has sent the values.
@@ -140,6 +148,45 @@ class Initializer:
             )
             await check_rows_loaded(model.spec, self._unsent_rows, reader, self._aside, loaded=model.generation > 1)
         return model
+
+    async def warn_if_ignored(self, model: Description, initial: Initial | None, rank: int) -> None:
+        """Warn if a new synchronous model got other values from a rank that arrived first. Call it before the claim.
+
+        A function may be expensive, so only rank 0 calls it. Without a warning, the model has the values of rank 0.
+        """
+        spec = model.spec
+        shared = spec.mode is Mode.FIXED and spec.ranks > 1 and spec.tensors and not internal(spec.name, spec.mode)
+        # No step can have been applied while this rank has never been claimed.
+        new = model.generation == 1 and not any(one.lease_epoch for one in model.ranks if one.rank == rank)
+        if not (shared and new) or self._sent or initial is None or isinstance(initial, SentByCaller):
+            return
+        if callable(initial) and rank != 0:
+            return
+        layout = Layout(spec)
+        try:
+            own = await self._aside(lambda: _laid_out(initial, layout))
+        except InvalidArgument:  # Unused values need not be valid.
+            return
+        stored = np.empty(layout.elements, FLOAT)
+        puller = Puller(
+            network=self._network,
+            cluster=self._cluster,
+            routes=self._routes,
+            model=lambda: model,
+            layout=layout,
+            unknown=lambda: self._catalogue.check_exists(model),
+        )
+        if any(one.version for one in (await puller.pull(PullTarget(consistency=LINEARIZABLE), stored)).values()):
+            return  # The model was loaded from a checkpoint.
+        places = {one.name: layout.tensor_slice(at) for at, one in enumerate(spec.tensors)}
+        if different := [repr(name) for name, at in places.items() if not np.array_equal(own[at], stored[at])]:
+            log.warning(
+                "model %r ignores the initial values of rank %d, because another client sent other values for %s "
+                "first; for a reproducible result, use the same seed on all ranks, or pass initial= only on rank 0",
+                spec.name,
+                rank,
+                listed(different, ", "),
+            )
 
     async def _described(self, model: Description) -> Description:
         """Look the model up by name instead of by ID, because a checkpoint may have been loaded under that name."""
@@ -188,7 +235,7 @@ class Initializer:
                 await sender.send(self._network, self._routes, self._values, layout)
             await self._rows.load(model, epoch)
             await self._catalogue.open(model, epoch)
-            self._unsent_rows = None
+            self._unsent_rows, self._sent = None, True
         except (LeaseGone, NotFound) as error:
             self.state = error.cause
 
