@@ -27,7 +27,7 @@ one_thread()
 from paramserver.processes import child as processes  # noqa: E402
 from paramserver.processes.child import spawn  # noqa: E402
 from paramserver.processes.patience import Patience  # noqa: E402
-from tests import crashes, gpu, protocols  # noqa: E402
+from tests import crashes, gpu, protocols, sampling  # noqa: E402
 from tests.mutations import catalogue  # noqa: E402
 from tests.process.forks import Forks  # noqa: E402
 
@@ -119,6 +119,12 @@ def pytest_collection_finish() -> None:
 def pytest_report_header(config: pytest.Config) -> str | None:
     name = config.getoption("--mutation")
     return f"mutation: {name} (tests are expected to fail)" if name else None
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    reports = (report for outcome in ("passed", "failed") for report in terminalreporter.getreports(outcome))
+    if any("_catalogue_of_scripts.py" in report.nodeid for report in reports):
+        terminalreporter.write_line(sampling.how_to_repeat())
 
 
 def let_children_receive_sigint() -> None:

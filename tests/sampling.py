@@ -1,8 +1,33 @@
 """Divides a sweep between CI and `make test-long`."""
 
 import itertools
+import os
+import random
+import subprocess
+from functools import cache
+from pathlib import Path
 
 import pytest
+
+SEED_VARIABLE = "PARAMSERVER_TEST_SAMPLE"
+
+
+@cache
+def seed():
+    """Return the text that selects the rotating samples. By default, it is the current commit."""
+    if not (found := os.environ.get(SEED_VARIABLE)):
+        command = ["git", "rev-parse", "--short=8", "HEAD"]
+        found = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, check=False).stdout
+    return found.strip() or "0"
+
+
+def how_to_repeat():
+    return f"rotating samples: to repeat them, set {SEED_VARIABLE}={seed()}"
+
+
+def rotating(values, count):
+    """Like `sample`, but CI runs other values at each commit."""
+    return sample(random.Random(seed()).sample(list(values), len(values)), count)
 
 
 def sample(values, count, rest=pytest.mark.long):

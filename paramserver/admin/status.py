@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
+from paramserver.common import rehearsal
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.net import channels, tls, tls_problems
 from paramserver.net.identity import ClusterIdentity, check
@@ -127,7 +128,10 @@ def cluster_of(
             waiting.discard(address)
             if call.code() is grpc.StatusCode.OK:
                 answers[address] = call.result()
-    return one_cluster(answers) if answers else None
+    found = one_cluster(answers) if answers else None
+    if found is not None and (rejection := rehearsal.other_cluster(found.cluster, answers)):
+        raise Refusal(Reason.INVALID, rejection[0], hint=rejection[1])
+    return found
 
 
 def everybody(addresses: Sequence[str], *, timeout_s: float = ASK_TIMEOUT_S) -> list[str]:

@@ -22,11 +22,13 @@ from paramserver.cli.changes import Verb
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 from paramserver.cli.protocol import PROTOCOL, server_flags
-from paramserver.cli.rehearse import SCRIPT_FLAGS, script_of
+from paramserver.cli.rehearse import HANG_TIMEOUT, SCRIPT_FLAGS, SCRIPT_HELP, script_of
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
+from paramserver.common.listing import counted
 from paramserver.lab.chaos import overview
 from paramserver.lab.chaos.table import network_lines
 from paramserver.lab.chaos.targets import TARGETS, by_target
+from paramserver.lab.script import HANG_S, RUN_DIRECTORY
 from paramserver.logs import now
 
 if TYPE_CHECKING:
@@ -47,6 +49,7 @@ NETWORK = Flag("--network", "how partitions and rate limits are injected: namesp
                flags.choice("auto", "namespaces", "proxies"), "auto", "NAME")  # fmt: skip
 KEEP = Flag("--keep", "keep logs and server data even if all checks pass")
 JSON = Flag("--json", "print the result as one JSON object, and progress to standard error")
+STRICT = Flag("--strict", "exit with 1 if the weights of the script could not be compared")
 SIZES = (
     Flag("--model-mb", "also train a model with this many MB of weights, with AdamW and without a pause",
          flags.integer(0, 100_000), None, "MB"),
@@ -64,27 +67,29 @@ KINDS_HELP = "\nkinds of faults:\n" + "".join(
 )
 
 
-# The summary for a terminal has one row per kind of fault, and its table fits in 80 columns. Files and pipes get the
-# complete Markdown report from `paramserver.lab.chaos.table` instead.
+# The summary for a terminal has one row per kind of fault, and its table fits in 80 columns. For the built-in
+# workloads, files and pipes get the complete Markdown report from `paramserver.lab.chaos.table` instead.
 
 HEAD = ("fault", "times", "median stall", "worst stall", "result")
 
 
 def lines(result: ChaosResult) -> list[str]:
-    """Format the result for a terminal."""
-    summary = result.summary
-    failed = len(result.problems)
-    fine = "Training continued" if "weights" in result.unchecked else "Nothing was lost"
-    verdict = f"{failed} check{'s' * (failed != 1)} failed" if failed else fine
+    """Format the result as plain text. Lines that may contain a path are neither wrapped nor shortened."""
     out = [
-        f"{verdict}: {summary.faults} fault{'s' * (summary.faults != 1)} in {result.seconds:.0f} s.",
-        *[overview.INCOMPLETE] * result.incomplete,
-        *(part for line in overview.unchecked(result) for part in textwrap.wrap(escape(line, None), 80)),
+        f"{result.verdict.capitalize()}: {escape(overview.cause(result), None)}",
+        *(f"  also failed: {escape(problem, None)}" for problem in result.problems[1:]),
+        *[overview.INCOMPLETE] * (result.incomplete and bool(result.problems)),
+        *(escape(line, None) for line in overview.unchecked(result)),
+    ]
+    if expensive := overview.most_expensive(result):
+        out += ["Most expensive faults:", *(f"  {escape(line)}" for line in expensive)]
+    if overview.script_of(result):  # The progress lines have shown each fault, and --out has the tables.
+        return out + [f"Not run: {escape(', '.join(result.skipped), None)}"] * bool(result.skipped and result.faults)
+    out += [
+        f"In {result.seconds:.0f} s:",
         *(f"  {what}: {count}" for what, count in overview.counts(result).items()),
-        f"  faults after which training did not resume: {summary.hangs}",
+        f"  faults after which training did not resume: {result.summary.hangs}",
         *(f"  {label}: {value}" for label, value in overview.replication(result).items()),
-        "Most expensive faults:",
-        *(f"  {escape(line)}" for line in overview.most_expensive(result)),
         "",
     ]
     rows: list[tuple[str, ...]] = []
@@ -94,7 +99,6 @@ def lines(result: ChaosResult) -> list[str]:
     out += listing(HEAD, rows)
     out += [part for line in network_lines(result) for part in textwrap.wrap(escape(line, None), 80)]
     out += [f"not run: {escape(kind)}: {escape(why, SENTENCE_MAX)}" for kind, why in result.skipped.items()]
-    out += [f"failed: {escape(problem, SENTENCE_MAX)}" for problem in result.problems]
     return out
 
 
@@ -129,7 +133,9 @@ def _check(values: flags.Values, problems: list[str]) -> None:
     out = Path(values["out"]) if values["out"] else None
     if out is not None:
         problems += paths.not_empty(out, "--out")
-    wrong, why = (SIZES[:2], "does not apply to a script") if values.command else (SCRIPT_FLAGS, "needs a script")
+    wrong, why = (
+        (SIZES[:2], "does not apply to a script") if values.command else ((*SCRIPT_FLAGS, STRICT), "needs a script")
+    )
     problems += [f"{flag.name} {why} after --" for flag in wrong if flag.key in values.given]
     if not values.command and find_spec("sklearn") is None:
         problems.append("the digits data set needs scikit-learn: pip install 'paramserver[demo]'")
@@ -152,12 +158,31 @@ def _plan(values: flags.Values, problems: list[str]) -> tuple[FaultPlan, dict[st
             unfit = OWN_WORKERS | dict.fromkeys(sized, "it suits only some model sizes; select it with --kinds")
             away |= {one.kind: unfit[one.kind] for one in plan.faults if one.kind in unfit}
             plan = replace(plan, faults=tuple(one for one in plan.faults if one.kind not in unfit))
+            plan = _for_script(plan, values)
+        if values["hang_timeout"]:
+            plan = replace(plan, hang_s=values["hang_timeout"])
         if all(one.kind in away for one in plan.faults):
             raise PlanError([f"{kind} cannot run: {why}" for kind, why in away.items()])
     except PlanError as error:
         problems += error.problems
         return None
     return plan, away
+
+
+def _for_script(plan: FaultPlan, values: flags.Values) -> FaultPlan:
+    """Replace the defaults that suit only the built-in workloads."""
+    from paramserver.lab.chaos.plan import FaultPlan
+
+    if not values["plan"] or plan.hang_s == FaultPlan().hang_s:
+        plan = replace(plan, hang_s=HANG_S)
+    if values["plan"] or values["repetitions"]:
+        return plan
+    kills = min(2, values["workers"])  # These hit rank 0 and the last rank.
+    faults = (
+        replace(one, repetitions=max(kills, one.repetitions)) if one.kind == "kill_worker" else one
+        for one in plan.faults
+    )
+    return replace(plan, faults=tuple(faults))
 
 
 def _chaos(values: flags.Values, mode: str) -> int:
@@ -181,8 +206,8 @@ def _chaos(values: flags.Values, mode: str) -> int:
         time = "" if stream.isatty() else f"{now()} "  # omit timestamps on a terminal to save width
         print(f"{time}{escape(text, 1000)}", file=stream, flush=True)
 
-    if values.command:
-        tell("warning: the script runs several times, and writes its usual checkpoints and logs")
+    if values.command and not any(RUN_DIRECTORY in word for word in values.command):
+        tell(f"warning: the script runs several times, and writes its usual files; pass it {RUN_DIRECTORY} for them")
     network = _network(values, plan) if mode == "run" else ""
     try:
         with _hosts(network, plan.nodes, tell) as hosts:
@@ -198,15 +223,17 @@ def _chaos(values: flags.Values, mode: str) -> int:
                 hosts=hosts,
                 script=script_of(values) if values.command else None,
                 skipped=skipped,
+                strict="strict" in values.given,
             )
             result = run_chaos(options, tell)
     except ProcessError as error:
         raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
-    shown = "\n".join(lines(result)) if stream.isatty() else markdown(result)
+    shown = "\n".join(lines(result)) if stream.isatty() or values.command else markdown(result)
     print(shown, file=stream, flush=True)
     _close(result)
     if values["json"]:
-        more = {"problems": result.problems, "unchecked": result.unchecked} if values.command else {}
+        keys = ("verdict", "problems", "unchecked", "compared_steps") if values.command else ()
+        more = {key: getattr(result, key) for key in keys}
         print(json.dumps(to_json(result.summary) | {"incomplete": result.incomplete} | more), flush=True)
     if out is not None:
         # Write the files last, so that the user still sees the result if the disk is full.
@@ -270,7 +297,7 @@ def _hosts(network: str, nodes: int, tell: Callable[[str], None]) -> Iterator[Ho
 
 def _close(result: ChaosResult) -> None:
     if result.problems:
-        print(f"{len(result.problems)} checks failed", file=sys.stderr)
+        print(f"{counted(len(result.problems), 'check')} failed", file=sys.stderr)
     if result.kept:
         print(f"logs and server data: {escape(result.kept, None)}", file=sys.stderr, flush=True)
     if not result.passed:
@@ -280,12 +307,14 @@ def _close(result: ChaosResult) -> None:
 def _replay(values: flags.Values, mode: str, network: str) -> str:
     """Return the command line that repeats this run."""
     words = ["paramserver", "chaos", mode]
-    for name in ("suite", "plan", "kinds", "repetitions", "minutes", "protocol", *(flag.key for flag in SIZES)):
+    names = "suite", "plan", "kinds", "repetitions", "minutes", "protocol", "hang_timeout"
+    for name in (*names, *(flag.key for flag in SIZES)):
         if name in values.given:
             value = ",".join(f"{rate:g}" for rate in values[name]) if name == "disk_mb_per_s" else str(values[name])
             words += [f"--{name.replace('_', '-')}", value]
     if network:
         words += ["--network", network]
+    words += ["--strict"] * ("strict" in values.given)
     script = ["-n", str(values["workers"]), *script_of(values).flags, "--", *values.command] if values.command else []
     return shlex.join([*words, "--seed", str(values["seed"]), *script])
 
@@ -300,11 +329,13 @@ RUN = Verb(
     "replaces the built-in workloads.",
     f"examples:\n  {SCRIPT_EXAMPLE}\n  paramserver chaos run --suite quick --json\n  paramserver chaos run --kinds "
     "kill_leader,pause_leader --repetitions 10 --seed 7 --out results\n\nExits with 1 after a lost or duplicated "
-    "update, a stale read, differing weights, a hang, a failed script, or an inconclusive fault.\n" + KINDS_HELP,
+    "update, a stale read, differing weights, a hang, a failed script, or an inconclusive fault.\n"
+    + SCRIPT_HELP + KINDS_HELP,
     (
         Flag("--suite", "a built-in plan: slice (45 s), quick (a few minutes) or full (more than 500 faults)",
              flags.choice(*SUITE_NAMES), "quick", "NAME"),
-        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, *SIZES, NETWORK, OUT, KEEP, JSON, *SCRIPT_FLAGS,
+        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, *SIZES, NETWORK, OUT, KEEP, JSON, HANG_TIMEOUT, *SCRIPT_FLAGS,
+        STRICT,
     ),
     "chaos run",
     _run,
@@ -319,7 +350,7 @@ SOAK = Verb(
     (
         Flag("--minutes", "duration of the run", flags.number(0.1, 100_000), 30.0, "N"),
         Flag("--suite", "a built-in plan", flags.choice(*SUITE_NAMES), "soak", "NAME"),
-        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, *SIZES, OUT, KEEP, JSON,
+        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, *SIZES, OUT, KEEP, JSON, HANG_TIMEOUT,
     ),
     "chaos soak",
     _soak,

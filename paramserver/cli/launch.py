@@ -23,6 +23,7 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.launcher import machines
 from paramserver.cli.protocol import PROTOCOL, server_flags
 from paramserver.cli.text import SENTENCE_MAX, escape
+from paramserver.common import rehearsal
 from paramserver.logs import now
 
 if TYPE_CHECKING:
@@ -103,6 +104,7 @@ def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, .
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
+    _reject_within_rehearsal()
     command = values.command
     program = shutil.which(command[0])
     if program is None:
@@ -197,6 +199,16 @@ def run(values: flags.Values, problems: list[str]) -> int:
                 [f"command '{escape(command[0])}': {error.strerror}"],
                 "put the interpreter before the script: python train.py",
             ) from error
+
+
+def _reject_within_rehearsal() -> None:
+    """A second launcher would start workers that the rehearsal does not know, and perhaps the real job's servers."""
+    if rehearsal.current() and rehearsal.OPTION not in sys._xoptions:
+        cause, hint = rehearsal.rejected(
+            "the command calls `paramserver launch`, but a fault test starts the workers itself",
+            "pass the training script without `launch`, and set -n",
+        )
+        raise UsageProblems([cause], hint)
 
 
 def _locate(

@@ -2,34 +2,48 @@
 
 from __future__ import annotations
 
-import json
-import os
-import re
-import subprocess
+import signal
 import sys
-import tempfile
-from pathlib import Path
+import time
+from typing import NoReturn
 
 from paramserver.cli import codes, flags
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
+from paramserver.cli.text import escape
 from paramserver.common import rehearsal
 from paramserver.common.listing import listed
-from paramserver.common.rehearsal import Observation, Plan
-from paramserver.lab.script import Recording, Script, Trace
+from paramserver.common.rehearsal import Observation
+from paramserver.lab import resuming
+from paramserver.lab.cluster import Cluster
+from paramserver.lab.script import HANG_S, RUN_DIRECTORY, START_S, Recording, Script, Trace, hang, launcher_of
+from paramserver.processes.child import Child
+from paramserver.processes.errors import ProcessError
+from paramserver.processes.patience import Patience
 
 DESCRIPTION = """\
 Run the first steps of a NumPy, CuPy, JAX or PyTorch training script three times on temporary servers: twice without
-faults, and once with kills. Report the first step at which the runs differ, and the likely cause. The script writes its
-usual files, so give it a scratch output directory."""
+faults, and once with kills. Report the first step at which the runs differ, and the likely cause."""
 COMMAND = "paramserver rehearse -n 2 -- python train.py"
-EPILOG = f"example:\n  {COMMAND}\n"
+SCRIPT_HELP = f"\nIn the script's command, {RUN_DIRECTORY} becomes a new directory for the files of each run.\n"
+EPILOG = f"example:\n  {COMMAND}\n{SCRIPT_HELP}"
+HANG_TIMEOUT = Flag(
+    "--hang-timeout",
+    f"report a hang if a worker completes no step for this long [{HANG_S:g} for a script]",
+    flags.number(1, 86_400),
+    metavar="SECONDS",
+)
+_STEPS_MIN = 4
 SCRIPT_FLAGS = (
     Flag("--workers", "number of workers that run the script", flags.integer(1, 64), 1, "N", short="-n"),
     Flag("--restart-together", "as for launch; needed for Run with several workers"),
     Flag("--process-group", "as for launch"),
 )
-FLAGS = (*SCRIPT_FLAGS, Flag("--steps", "stop each run after this many steps", flags.integer(4, 10_000), 12, "N"))
+FLAGS = (
+    *SCRIPT_FLAGS,
+    Flag("--steps", "stop each run after this many steps", flags.integer(_STEPS_MIN, 10_000), 12, "N"),
+    HANG_TIMEOUT,
+)
 
 Items = set[tuple[str, str]]
 
@@ -43,18 +57,21 @@ _CAUSES = {
     rehearsal.TRACKED: "the state of {} is restored incompletely, or is computed from an untracked value",
 }
 _LOG_LINES = 30
+_POLL_S = 0.05
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "rehearse")
-    print("warning: the script runs three times, and writes its usual checkpoints and logs", file=sys.stderr)
-    first = _launch(values, "run 1 of 3, without faults", [])
+    if not any(RUN_DIRECTORY in word for word in values.command):
+        warning = f"the script runs three times, and writes its usual files; pass it {RUN_DIRECTORY} for them"
+        print(f"warning: {warning}", file=sys.stderr)
+    first = _launch(values, "run 1 of 3, without faults", []).trace
     kills = _kills(first)
-    second = _launch(values, "run 2 of 3, without faults", [])
+    second = _launch(values, "run 2 of 3, without faults", []).trace
     if first.keys() != second.keys():
         raise CommandError(
             "two runs without faults made different steps, or used different model names",
-            "use a fixed name, and keep the script from loading an earlier run's checkpoint",
+            f"use a fixed name, and pass {RUN_DIRECTORY} as the directory of the script's checkpoints",
         )
     unsteady: Items = set()
     for key, items in _differences(first, second):
@@ -62,42 +79,69 @@ def run(values: flags.Values, problems: list[str]) -> int:
             where = f"{first[key].where}, in {_named(tensors)}"
             print(f"The script is not deterministic: two runs without faults differ {where}")
             print("Likely cause: a generator has no seed, or PyTorch needs use_deterministic_algorithms(True)")
+            print(f"If the script reads files that an earlier run wrote, pass {RUN_DIRECTORY} as its output directory")
             return codes.CHECK_FAILED
         unsteady |= items
-    if ignored := {one for one in unsteady if one[0] not in _HINTS}:
-        print(f"Not compared, because they differ even without faults: {_named(ignored)}")
     steps, ranks = (", ".join(str(one[at]) for one in kills) for at in (0, 1))
     title = f"run 3 of 3, with kills at steps {steps}" + f" (ranks {ranks})" * (values["workers"] > 1)
-    return _report(first, _launch(values, title, kills), unsteady)
+    code = _report(first, _launch(values, title, kills), unsteady)
+    if ignored := {one for one in unsteady if one[0] not in _HINTS}:
+        print(f"Not compared, because they differ even without faults: {_named(ignored)}")
+    return code
 
 
 def script_of(values: flags.Values) -> Script:
     return Script(values.command, values["workers"], tuple(one.name for one in SCRIPT_FLAGS[1:] if values[one.key]))
 
 
-def _launch(values: flags.Values, title: str, kills: list[tuple[int, int, bool]]) -> Trace:
+def _launch(values: flags.Values, title: str, kills: list[tuple[int, int, bool]]) -> Recording:
     print(title, flush=True)
-    with tempfile.TemporaryDirectory(prefix="paramserver-rehearsal-") as directory, tempfile.TemporaryFile() as log:
-        own = "--cold-restarts", "--local-servers", f"{directory}/servers", "--max-restarts", str(len(kills))
-        environment = os.environ | {rehearsal.VARIABLE: json.dumps(Plan(directory, values["steps"], kills))}
-        environment.pop("PARAMSERVER_STORAGE", None)  # The rehearsal would otherwise continue the real run.
-        with subprocess.Popen(script_of(values).launch(*own), env=environment, stdout=log, stderr=log) as job:
+    script, own = script_of(values), ("--cold-restarts", "--max-restarts", str(len(kills)))
+    try:
+        with Cluster(1) as cluster:
+            recording = Recording(cluster.folder.absolute())
+            launcher = launcher_of(script, cluster, *own, steps=values["steps"], kills=kills)
             try:
-                job.wait()
+                launcher.start()
+                _await_end(launcher, recording, script, values["hang_timeout"] or HANG_S)
             finally:
-                job.terminate()
-                job.wait()
-        if job.returncode:
-            log.seek(0)
-            # The first lines name the temporary servers and their logs, which are about to be deleted.
-            output = re.split("servers are ready: .*\n", log.read().decode(errors="replace"), maxsplit=1)[-1]
-            print(*output.splitlines()[-_LOG_LINES:], sep="\n", file=sys.stderr)
-            when = "after a restart" if kills else "without any fault"
-            raise CommandError(f"the script fails {when}, with exit code {job.returncode}", "see its output above")
-        recording = Recording(Path(directory), {})
-        if len({one.step for one in recording.read()}) < 4 and not kills:
-            raise CommandError(recording.too_short(), "a rehearsal needs at least 4 steps")
-        return recording.trace
+                launcher.terminate()
+            if launcher.code:
+                _report_failure(launcher, recording, "after a restart" if kills else "without any fault")
+            if len({key[0] for key in recording.trace}) < _STEPS_MIN and not kills:
+                raise CommandError(recording.too_short(f"{_STEPS_MIN} steps"))
+            return recording
+    except ProcessError as error:
+        raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
+
+
+def _await_end(launcher: Child, recording: Recording, script: Script, hang_s: float) -> None:
+    """Read the records until the launcher exits. Raises CommandError after a rejection or a hang."""
+    starting, exits = set(range(script.workers)), 0
+    patience = Patience(limit_s := max(START_S, hang_s))
+    while True:
+        running, steps = launcher.running, recording.read()
+        if rejection := recording.rejection(script):
+            raise CommandError(escape(rejection, None))
+        if not running:
+            return
+        killed, exits = {one.rank for one in recording.exits[exits:] if one.code}, len(recording.exits)
+        if steps or killed:
+            starting = (starting - {one.rank for one in steps}) | killed
+            patience = Patience(limit_s := max(START_S, hang_s) if starting else hang_s)
+        elif patience.over:
+            raise CommandError(f"the script completed {hang(limit_s)}")
+        time.sleep(_POLL_S)
+
+
+def _report_failure(launcher: Child, recording: Recording, when: str) -> NoReturn:
+    """Print the end of the output of the worker that failed, because its log is about to be deleted."""
+    failures = [one for one in recording.exits if one.code]
+    failed = next((one for one in failures if one.code != -signal.SIGKILL), failures[-1] if failures else None)
+    output = recording.output_of(failed.rank) if failed else launcher.output()
+    print(*(escape(line, None) for line in output.splitlines()[-_LOG_LINES:]), sep="\n", file=sys.stderr)
+    how = f"rank {failed.rank} {failed.how}" if failed else f"the launcher exited with code {launcher.code}"
+    raise CommandError(f"the script fails {when}: {how}", "see its output above")
 
 
 def _kills(trace: Trace) -> list[tuple[int, int, bool]]:
@@ -118,7 +162,11 @@ def _differences(one: Trace, other: Trace) -> list[tuple[tuple[int, int, str], I
     return [(key, items(one[key], other[key])) for key in sorted(one.keys() & other.keys())]
 
 
-def _report(expected: Trace, found: Trace, unsteady: Items) -> int:
+def _report(expected: Trace, killed: Recording, unsteady: Items) -> int:
+    found, names = killed.trace, {model for _, _, model in expected}
+    if setback := resuming.earlier_step(killed.history) or resuming.other_model(killed.history, names):
+        print(f"The script resumes wrongly: {setback.finding}; {setback.hint}")
+        return codes.CHECK_FAILED
     variables: Items = set()
     for key, items in _differences(expected, found):
         items -= unsteady
@@ -142,4 +190,5 @@ def _report(expected: Trace, found: Trace, unsteady: Items) -> int:
 
 
 def _named(items: Items) -> str:
-    return listed((" ".join(one) for one in sorted(items, key=lambda one: (one[0] == rehearsal.TENSOR, one))), ", ")
+    ordered = sorted(items, key=lambda one: (one[0] == rehearsal.TENSOR, one))
+    return escape(listed(map(" ".join, ordered), ", "), None)

@@ -1,15 +1,29 @@
-"""Builds the launcher's command for a user's script, and reads the steps that the script's workers record."""
+"""Runs a user's script on a test's own cluster, and reads what its processes record."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import re
 import sys
+from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from paramserver.common.rehearsal import CONNECTED, Observation
+from paramserver.admin import status
+from paramserver.common import rehearsal
+from paramserver.common.listing import counted
+from paramserver.common.rehearsal import Exit, Observation, Stretch
+from paramserver.lab.cluster import Cluster
 from paramserver.lab.records import WholeLines
+from paramserver.processes.child import Child
+
+RUN_DIRECTORY = "{run-dir}"
+"""In the script's command, this stands for a new, empty directory in each run. A restart keeps the directory."""
+HANG_S = 300.0
+"""The default limit on the time between two steps. It is long, because it includes validations and checkpoints."""
+START_S = 300.0
+"""The first step may take at least this long, because a script first loads its data and compiles."""
 
 Trace = dict[tuple[int, int, str], Observation]
 """The first observation of each step, rank and model. A restarted worker may repeat a step."""
@@ -20,27 +34,92 @@ class Script(NamedTuple):
     workers: int
     flags: tuple[str, ...] = ()
 
-    def launch(self, *flags: str) -> list[str]:
-        launcher = [sys.executable, "-m", "paramserver", "launch", "-n", str(self.workers)]
-        return [*launcher, *self.flags, *flags, "--", *self.command]
+
+def launcher_of(
+    script: Script,
+    cluster: Cluster,
+    *flags: str,
+    steps: int | None = None,
+    kills: Sequence[tuple[int, int, bool]] = (),
+    stretch: Stretch | None = None,
+) -> Child:
+    """Return the launcher, which is not started yet. All files of the run are in the cluster's directory."""
+    own = cluster.folder.absolute()
+    described = cluster.wait_for(lambda: status.cluster_of(cluster.addresses.values()), "the cluster's ID")
+    plan = json.dumps(rehearsal.Plan(str(own), steps, kills, described.cluster.hex(), stretch))
+    (output := own / "output").mkdir()
+    command = [sys.executable, f"-X{rehearsal.OPTION}={plan}", "-m", "paramserver", "launch", "-n", str(script.workers)]
+    command += ["--servers", cluster.endpoints, "--session-dir", str(own), "--log-dir", str(own), "--grace", "0"]
+    command += [*script.flags, *flags, "--", *(word.replace(RUN_DIRECTORY, str(output)) for word in script.command)]
+    environment = {rehearsal.VARIABLE: plan, "PARAMSERVER_STORAGE": str(own / "runs"), "PARAMSERVER_ACCESS_TOKEN": ""}
+    return Child("launcher", command, own / "launcher.log", environment=environment)
+
+
+def hang(limit_s: float) -> str:
+    return f"no step for {limit_s:g} s; if a step may take longer, raise --hang-timeout"
 
 
 class Recording:
-    def __init__(self, directory: Path, trace: Trace) -> None:
-        self.directory, self.trace = directory, trace
+    """The records of one run of the script. `read` updates the attributes."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.trace: Trace = {}
+        self.history: list[Observation] = []
+        """All observations, including repeated steps. Those of one rank are in the order of their completion."""
+        self.exits: list[Exit] = []
+        self.rejections: list[str] = []
         self._files: dict[Path, WholeLines] = {}
 
     def read(self) -> list[Observation]:
-        """Add the new steps to `trace`, and return them in the order of their completion."""
-        found = []
-        for file in self.directory.glob("*.steps"):
-            for line in self._files.setdefault(file, WholeLines(file)).read().splitlines():
-                with contextlib.suppress(ValueError):  # A kill can truncate a line.
-                    found.append(Observation(*json.loads(line)))
-        return [one for one in sorted(found, key=lambda one: one.time_s) if self.trace.setdefault(one[:3], one) is one]
+        """Return the new observations, in the order of their completion."""
+        # A worker records its last step and its rejections before it exits, so read the exits first.
+        self.exits += [Exit(*one) for one in self._new_lines(self.directory / rehearsal.EXITS)]
+        self.rejections += self._new_lines(self.directory / rehearsal.REJECTED)
+        found = [Observation(*one) for file in self.directory.glob("*.steps") for one in self._new_lines(file)]
+        found.sort(key=lambda one: one.time_s)
+        for one in found:
+            self.trace.setdefault(one[:3], one)
+        self.history += found
+        return found
 
-    def too_short(self) -> str:
+    def _new_lines(self, file: Path) -> list[Any]:
+        found = []
+        for line in self._files.setdefault(file, WholeLines(file)).read().splitlines():
+            with contextlib.suppress(ValueError):  # A kill can truncate a line.
+                found.append(json.loads(line))
+        return found
+
+    @property
+    def connected(self) -> bool:
+        return (self.directory / rehearsal.CONNECTED).exists()
+
+    @property
+    def steps(self) -> int:
+        """The number of steps of all models."""
+        return len({(step, model) for step, _, model in self.trace})
+
+    def rejection(self, script: Script) -> str:
+        """Return why the script cannot be tested, or "" if nothing is known against it."""
+        if self.rejections:
+            return self.rejections[0]
+        if any(self.directory.glob(f"{script.workers}-*.steps")):  # This rank is one too many.
+            return "the script starts its own workers; pass the training script without torchrun, and set -n"
+        return ""
+
+    def log_of(self, rank: int) -> Path:
+        return self.directory / f"rank{rank}.log"
+
+    def output_of(self, rank: int) -> str:
+        return self.log_of(rank).read_text(errors="replace")
+
+    def last_error_of(self, rank: int) -> str:
+        """Return the message of a worker's last Python exception, or else its last line."""
+        output = self.output_of(rank)
+        return (re.findall(r"Traceback .*\n(?: .*\n)+(.+)", output) or output.strip().splitlines() or ["no output"])[-1]
+
+    def too_short(self, needed: str) -> str:
         """Describe a script that has exited before it could be checked."""
-        if not (self.directory / CONNECTED).exists():
+        if not self.connected:
             return "the script never connected to the servers; call paramserver.connect() without addresses"
-        return f"the script ended too early, after {len({key[0] for key in self.trace})} steps; let it train longer"
+        return f"the script ended too early, after {counted(self.steps, 'step')}; let it train for at least {needed}"

@@ -1,126 +1,116 @@
-"""Runs `paramserver chaos run` and `rehearse` on NumPy and CuPy scripts, into which each case plants one mistake."""
+"""Runs `chaos run` and `rehearse` on scripts that they must reject, stop or time."""
 
-import json
 import signal
 import subprocess
 import sys
+from itertools import cycle
 
+import numpy as np
 import pytest
 
-from paramserver.processes.child import tied
-
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
-
-SCRIPT = """
-import os, time
-import numpy as np
 import paramserver
+from paramserver.lab.cluster import Cluster
+from paramserver.processes.child import tied
+from tests.sampling import sample
+from tests.verdicts.catalogue import (
+    CASES,
+    COMMANDS,
+    COUNTED,
+    Case,
+    after_step,
+    before_loop,
+    command_line,
+    result_in,
+    run,
+)
 
-rank = int(os.environ["RANK"])
-with paramserver.connect(timeout=600) as client:
-    initial = {"w": np.zeros(8, np.float32)}
-    model = client.model("m", {"w": (8,)}, optimizer=paramserver.sgd(0.1), ranks=2, rank=rank, initial=initial)
-    weights = model.pull()
-    for count, step in enumerate(model.steps(10**9)):
-        time.sleep(0.02)
-        gradient = {"w": weights["w"] - np.random.default_rng([rank, step]).random(8, np.float32)}
-        weights = model.push_pull(gradient).result()
-"""
-EDITS = {
-    "right": ("", ""),
-    "push": ("weights = model.push_pull(gradient).result()", "model.push(gradient).result(); weights = model.pull()"),
-    "resumes wrongly": ("[rank, step]", "[rank, count]"),
-    "not deterministic": ("[rank, step]", ""),
-    "ZeroDivisionError": ("time.sleep(0.02)", "1 / (step == count)"),
-    "never connected": ("import numpy as np", "raise SystemExit"),
-    "ended too early": ("10**9", "2"),
+pytestmark = pytest.mark.timeout(400)
+
+CLI = f"{sys.executable} -m paramserver"
+ESCAPES = {
+    "exports its servers": 'export PARAMSERVER_SERVERS={real}\nexec "$@"',
+    "clears its environment": 'exec env -i PARAMSERVER_SERVERS={real} RANK=0 WORLD_SIZE=1 "$@"',
+    "ignores the error": f'{CLI} model delete regression --force --yes --servers {{real}}\nexec "$@"',
+    "drains a node": f'{CLI} node drain 1 --servers {{real}}\nexec "$@"',
 }
-PLAN = {"version": 1, "margin": 3, "rest_s": [0, 0], "baseline_s": 0, "hang_s": 60, "faults": [{"kind": "kill_worker"}]}
-
-
-def command(tmp_path, case, *words):
-    (tmp_path / "train.py").write_text(SCRIPT.replace(*EDITS[case]))
-    if words[0] == "chaos":
-        (tmp_path / "plan.json").write_text(json.dumps(PLAN))
-        words += ("--plan", str(tmp_path / "plan.json"), "--out", str(tmp_path / "out"), "--json")
-    return tied([sys.executable, "-m", "paramserver", *words, "-n2", "--", sys.executable, str(tmp_path / "train.py")])
 
 
 @pytest.mark.parametrize(
-    "case", [pytest.param(one, marks=() if one == "resumes wrongly" else pytest.mark.long) for one in EDITS]
+    "case", sample([*zip(ESCAPES, cycle(COMMANDS)), *zip(ESCAPES, cycle(COMMANDS[::-1]))], 2), ids="-".join
 )
-def test_chaos_run_names_the_mistake(tmp_path, case):
-    done = subprocess.run(command(tmp_path, case, "chaos", "run"), capture_output=True, text=True, check=False)
-    assert done.returncode == (case not in ("right", "push", "not deterministic")), done.stderr
-    summary = json.loads(done.stdout)
-    assert summary["not_identical"] == {"right": 0, "push": 0, "resumes wrongly": 1}.get(case), done.stderr
-    assert case in ("right", "push") or case in done.stdout
+def test_a_script_cannot_reach_the_real_cluster(case, tmp_path):
+    """The wrapper directs the script, or a command before it, to another cluster that has a model of the same name."""
+    escape, command = case
+    with Cluster(1) as real, paramserver.connect(real.endpoints) as client:
+        model = client.model("regression", optimizer=paramserver.sgd(0.1), initial={"w": np.zeros(8, np.float32)})
+        done = run(Case("numpy", {}, workers=1, wrapper=ESCAPES[escape].format(real=real.endpoints)), command, tmp_path)
+        assert done.returncode == 1
+        assert f"the script connects to its own servers at {real.endpoints}" in done.stdout
+        assert model.pull(consistency=paramserver.LINEARIZABLE).version == 0
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("case", EDITS)
-def test_rehearse_names_the_mistake(tmp_path, case):
-    done = subprocess.run(command(tmp_path, case, "rehearse"), capture_output=True, text=True, check=False)
-    assert done.returncode == (case not in ("right", "push")), done.stderr
-    assert (case if done.returncode else "agree up to step 12") in done.stdout + done.stderr
-    assert ("in tensor w" in done.stdout) == (case in ("resumes wrongly", "not deterministic"))
-    assert "server-1.log" not in done.stderr
+@pytest.mark.parametrize("command", sample(COMMANDS, 1))
+def test_a_nested_launch_is_rejected_before_it_starts(command, tmp_path):
+    done = run(
+        Case("numpy", {}, workers=1, wrapper=f'{CLI} launch -n 2 --local-servers state -- "$@"'), command, tmp_path
+    )
+    assert (done.returncode, (tmp_path / "state").exists()) == (1, False)
+    assert "pass the training script without `launch`" in done.stdout
 
 
-CUPY_SCRIPT = """
-import os, time
-import cupy as cp
-import numpy as np
-import paramserver
-
-rank = int(os.environ["RANK"])
-with paramserver.connect(timeout=600) as client:
-    initial = dict(w=np.zeros(8, np.float32))
-    model = client.model("m", optimizer=paramserver.sgd(0.1), ranks=2, rank=rank, initial=initial, weights_codec="bf16")
-    {pull}
-    for count, step in enumerate(model.steps(10**9)):
-        time.sleep(0.02)
-        gradient = weights["w"] - cp.asarray(np.random.default_rng([rank, count]).random(8, np.float32))
-        {push}
-"""
-INTO_OUT = "model.push_pull(dict(w=gradient), out=weights).result()"
-CUPY_LOOPS = {
-    "own dict": ("weights = dict(w=cp.asarray(model.pull()['w']))", INTO_OUT),
-    "replaced entries": ("weights = model.pull(); weights['w'] = cp.asarray(weights['w'])", INTO_OUT),
-    "link": (
-        "link = paramserver.Link(model); weights = link.pull()",
-        "link.put('w', gradient); link.push_pull().result(); weights = link.load()",
+NODE_IS_DOWN = "not seen and client.unreachable() and not seen.append(step)"
+"""This is true once, at the first step after a server was killed."""
+UNFIT = {
+    "never connected": Case("numpy", {"import numpy as np": "raise SystemExit"}),
+    "after 2 steps; let it train for at least": Case("numpy", {"10**9": "2"}),
+    "no step for 2 s; if a step may take longer, raise --hang-timeout": Case(
+        "numpy", after_step("time.sleep(999 * (step == 1))")
+    ),
+    "starts its own workers": Case(
+        "numpy", {}, workers=1, wrapper='export WORLD_SIZE=2 PARAMSERVER_SESSION=\nRANK=1 "$@" &\n"$@"'
     ),
 }
 
 
 @pytest.mark.long
-@pytest.mark.cupy
-@pytest.mark.parametrize("words", ["chaos run", "rehearse"])
-@pytest.mark.parametrize("loop", CUPY_LOOPS)
-def test_the_mistake_of_a_cupy_script_is_found(tmp_path, loop, words):
-    line, (pull, push) = command(tmp_path, "right", *words.split()), CUPY_LOOPS[loop]
-    (tmp_path / "train.py").write_text(CUPY_SCRIPT.format(pull=pull, push=push))
-    done = subprocess.run(line, capture_output=True, text=True, check=False)
-    assert (done.returncode, "resumes wrongly" in done.stdout) == (1, True), done.stderr
+@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("cause", UNFIT)
+def test_a_script_that_cannot_be_tested_is_told_why(cause, command, tmp_path):
+    done = run(UNFIT[cause], command, tmp_path, *["--hang-timeout", "2"] * ("--hang-timeout" in cause))
+    assert (done.returncode, cause in done.stdout) == (1, True)
+
+
+@pytest.mark.long
+def test_a_validation_during_a_fault_is_no_stall(tmp_path):
+    """The script pauses during the fault, for longer than the built-in workloads may."""
+    case = Case("numpy", after_step(f"{NODE_IS_DOWN} and time.sleep(25)") | before_loop("seen = []"), workers=1)
+    assert run(case, "chaos run", tmp_path, "--kinds", "kill_follower").returncode == 0
+    (fault,) = result_in(tmp_path)["faults"]
+    assert fault["until_ms"] - fault["start_ms"] - max(fault["stall_ms"], fault["recovery_stall_ms"]) > 20_000
+
+
+@pytest.mark.long
+def test_strict_fails_a_script_whose_weights_were_not_compared(tmp_path):
+    done = run(CASES["has no seed"], "chaos run", tmp_path, "--strict")
+    assert done.returncode == 1
+    assert "Failed: --strict needs a comparison of the weights, but the script is not deterministic" in done.stdout
 
 
 @pytest.mark.long
 def test_a_mistake_that_shows_long_after_the_restart_is_found(tmp_path):
-    line = command(tmp_path, "right", "chaos", "run")
-    (tmp_path / "train.py").write_text(SCRIPT.replace("[rank, step]", "[rank, count if count > 30 else step]"))
-    done = subprocess.run(line, capture_output=True, text=True, check=False)
-    assert (done.returncode, "resumes wrongly" in done.stdout) == (1, True), done.stderr
+    case = Case("numpy", COUNTED | {"[rank, step]": "[rank, count if count > 30 else step]", "10**9": "200"})
+    done = run(case, "chaos run", tmp_path)
+    assert (done.returncode, "resumes wrongly" in done.stdout) == (1, True)
 
 
 @pytest.mark.long
 def test_ctrl_c_keeps_the_stalls(tmp_path):
-    line = command(tmp_path, "right", "chaos", "run", "--repetitions", "1000", "--protocol", "paxos")
-    with subprocess.Popen(line, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as process:
-        assert any("training stalled" in text for text in process.stderr)
+    line = command_line(Case("numpy", {}), "chaos run", tmp_path, "--repetitions", "1000", "--protocol", "paxos")
+    with subprocess.Popen(tied(line), cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
+        assert any("training stalled" in text for text in process.stdout)
         process.send_signal(signal.SIGINT)
         process.communicate()
-    result = json.loads((tmp_path / "out" / "chaos.json").read_text())
+    result = result_in(tmp_path)
     assert (process.returncode, result["incomplete"], result["problems"]) == (130, True, [])
     assert result["faults"][0]["stall_ms"] is not None
     assert "weights" in result["unchecked"]

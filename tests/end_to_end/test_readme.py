@@ -50,16 +50,33 @@ def test_a_cluster_from_the_command_line_trains_two_workers(tmp_path):
     assert first == second
 
 
-def test_the_client_trains_and_can_run_again(tmp_path, monkeypatch):
-    """The weights approach the optimum. The second run finds the model finished."""
+def test_the_script_trains_alone_and_on_two_workers(tmp_path, monkeypatch):
+    """On one cluster, the weights approach the optimum both times. A second run finds the model finished."""
     (tmp_path / "train.py").write_text(block("python", "paramserver.connect()"))
+    (launch,) = re.findall(r"`(paramserver launch -n 2 .*?)`", README)
     with Cluster(1) as cluster:
         monkeypatch.setenv("PARAMSERVER_SERVERS", cluster.endpoints)
-        shell("python train.py; python train.py", tmp_path)
+        shell(f"python train.py; python train.py; {launch}", tmp_path)
         with paramserver.connect() as client:
-            weights = client.model("first").pull()
-    assert weights.version == 100
-    np.testing.assert_allclose(weights["w"], 1, atol=0.05)
+            for weights in (client.model("first-1").pull(), client.model("first-2").pull()):
+                assert weights.version == 1000
+                np.testing.assert_allclose(weights["w"], 1, atol=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--kinds kill_worker,kill_leader",
+        pytest.param("", id="as printed", marks=[pytest.mark.long, pytest.mark.timeout(1200)]),
+    ],
+)
+def test_the_script_passes_both_fault_tests(tmp_path, flags):
+    (tmp_path / "train.py").write_text(block("python", "paramserver.connect()"))
+    output = shell(block("sh", "paramserver rehearse").replace("chaos run", f"chaos run {flags}"), tmp_path)
+    assert "The runs agree up to step 12." in output
+    assert re.search(r"^Passed: the weights were bit-identical at [\d,]+ steps, .* 2 restarts", output, re.MULTILINE)
+    assert "resuming of rank" not in output
 
 
 def test_the_fault_benchmark_passes(tmp_path):

@@ -157,7 +157,6 @@ def client_of(
     if name is not None:
         check_name("name", name)
     check_descriptors()
-    probe.connecting(addresses)
     return Client(addresses, name=name or default_name(), timeout=timeout, policy=policy, zone=zone, network=network)
 
 
@@ -229,6 +228,7 @@ class Client(ClientLocks, ModelAdmin):
 
     async def _open(self, session_file: SessionPlace, budget: Budget) -> None:
         if session_file is not None and not callable(session_file):
+            session_file = probe.own_session_file(session_file)
             await run_in_thread(partial(sessions.checked_place, session_file))
         try:
             await within(budget, self._discover(), lambda: "")
@@ -240,6 +240,7 @@ class Client(ClientLocks, ModelAdmin):
             raise Unavailable(
                 f"no server responded within {self.timeout:g} s ({reasons or listed(self._servers, ', ')})", hint
             ) from None
+        probe.connected(self._cluster.identity, self._servers)
         cluster = self.cluster
         if session_file is None:
             session = sessions.new(cluster, self._cluster.folders)

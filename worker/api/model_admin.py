@@ -256,7 +256,7 @@ class ModelAdmin:
             size = await asyncio.to_thread(files.write, place, *fragments, weights_only=weights_only)
             return Saved(str(place), min(one.step for one in fragments), size)
 
-        return self._calls.start(work(), timeout, f"saving {name!r}", why)
+        return self._calls.start(work(), timeout, f"saving {name!r}", why, is_checkpoint=True)
 
     def load(
         self,

@@ -45,6 +45,7 @@ class Handle:
         self.plan = plan
         """The settings that every step sends in addition to its hyperparameters."""
         self.closed = False
+        self.takes_any_rank = False
 
     async def open(
         self,
@@ -71,6 +72,7 @@ class Handle:
         if isinstance(rank, int):
             await claim_when_free(partial(self.engine.claim, rank), timeout_s)
         elif rank is not None:
+            self.takes_any_rank = True
             await self.engine.claim_any(before)
         self.editor = RowEditor(parts["network"], parts["cluster"], parts["routes"], parts["catalogue"])
         if rank is not None:

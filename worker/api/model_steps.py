@@ -548,6 +548,7 @@ class ModelSteps:
         if probe.plan.steps and not handle.exact:
             work.close()
             raise cannot_rehearse()
+        probe.delay(engine.step)
 
         async def recorded() -> T:
             probe.reach(engine.step + 1, before_update=True)
@@ -557,7 +558,9 @@ class ModelSteps:
                 weights = result if isinstance(result, Tensors) else await self._weights(budget)
                 rows = digest(data for part in flight.control.rows or () for data, _ in part).hex()
                 digests = probe.digests_of(self.layout, weights.flat) | {"gradients of tables": rows}
-            probe.write(engine.step, 0, {rehearsal.TENSOR: digests}, engine.model.spec.ranks)
+            # An asynchronous rank counts its own steps, and a restarted worker may get another rank.
+            stored = 0 if engine.model.spec.mode.asynchronous and handle.takes_any_rank else engine.step
+            probe.write(engine.step, stored, 0, {rehearsal.TENSOR: digests}, engine.model.spec.ranks)
             probe.reach(engine.step)
             return result
 

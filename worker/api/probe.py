@@ -15,10 +15,11 @@ from paramserver.common import rehearsal
 from paramserver.common.checksum import digest
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Values, floats
-from paramserver.worker.environment import SERVERS
+from paramserver.worker.concurrency.own_time import own_time
 from paramserver.worker.errors import FailedPrecondition
 
 _POLL_S = 0.05
+_DELAY_S_MAX = 2.0
 
 adapted: set[str] = set()
 """The models whose steps an adapter records, so that their handles must not."""
@@ -29,21 +30,32 @@ def mark(fact: str) -> None:
         Path(plan.directory, fact).touch()
 
 
-def connecting(addresses: Iterable[str]) -> None:
-    if rehearsal.current() and not set(addresses) <= set(os.environ.get(SERVERS, "").split(",")):
-        raise FailedPrecondition("a rehearsal must not train on the script's own servers", "omit the addresses")
+def connected(cluster: bytes, addresses: Iterable[str]) -> None:
+    """In a rehearsal, raise FailedPrecondition for any cluster but its own. Call this before any other request."""
+    if rejection := rehearsal.other_cluster(cluster, addresses):
+        raise FailedPrecondition(*rejection)
     mark(rehearsal.CONNECTED)
 
 
+def own_session_file(path: str | os.PathLike[str]) -> str | os.PathLike[str]:
+    """In a rehearsal, replace the script's session file. The real job needs that file for its own cluster."""
+    plan = rehearsal.current()
+    if plan is None or Path(path).is_relative_to(plan.directory):
+        return path
+    return Path(plan.directory, f"{digest([os.fsencode(path)]).hex()}.session")
+
+
 def cannot_rehearse() -> FailedPrecondition:
-    return FailedPrecondition(f"cannot rehearse: {rehearsal.WHY_INEXACT}", "use `paramserver chaos run`")
+    cause = f"cannot rehearse: {rehearsal.WHY_INEXACT}"
+    return FailedPrecondition(*rehearsal.rejected(cause, "use `paramserver chaos run`"))
 
 
 class StepProbe:
     def __init__(self, plan: rehearsal.Plan, model: str) -> None:
         self.plan = plan
-        self._model, self._directory, self._rank = model, Path(plan.directory), int(os.environ["RANK"])
+        self._model, self._directory, self._rank = model, Path(plan.directory), int(os.environ.get("RANK", "0"))
         self._file = self._directory / f"{self._rank}-{digest([model.encode()]).hex()}.steps"
+        self._written = 0
 
     @classmethod
     def if_rehearsing(cls, model: str) -> Self | None:
@@ -60,22 +72,36 @@ class StepProbe:
             return {"values": digest(parts.values()).hex()}
         return {name: digest([part]).hex() for name, part in parts.items()}
 
-    def write(self, step: int, epoch: int, digests: dict[str, dict[str, str]], ranks: int | None = None) -> None:
+    def write(
+        self, step: int, stored_step: int, epoch: int, digests: dict[str, dict[str, str]], ranks: int | None = None
+    ) -> None:
         """Record the state after `step` steps. Exit when the model's `ranks` have recorded the plan's last step."""
-        found = rehearsal.Observation(step, self._rank, self._model, epoch, digests, time.monotonic(), os.getpgrp())
+        pauses = own_time.take_pauses() if self.plan.steps is None else []
+        found = rehearsal.Observation(
+            step, self._rank, self._model, epoch, digests, time.monotonic(), os.getpgrp(), stored_step, pauses
+        )
+        self._written += 1
         with self._file.open("a+") as file:
             file.write(json.dumps(found) + "\n")
             file.seek(0)
             if self.plan.steps is None or step - json.loads(file.readline())[0] + 1 < self.plan.steps:
                 return
         (self._directory / f"{self._rank}.done").touch()
-        workers = int(os.environ["WORLD_SIZE"])
+        workers = int(os.environ.get("WORLD_SIZE", "1"))
         while len(list(self._directory.glob("*.done"))) < min(workers, ranks or workers):
             time.sleep(_POLL_S)
         os._exit(0)  # The code after the loop must not save a barely trained model.
 
-    def kills_in(self, step: int) -> bool:
-        return any(one[0] == step for one in self.plan.kills)
+    def delay(self, step: int) -> None:
+        """Wait after `step` steps if the script would otherwise end before the faults. Call this on its own thread."""
+        stretch = self.plan.stretch
+        if stretch and (left := stretch.last_steps.get(self._model, 0) - step) > 0:
+            if not (self._directory / rehearsal.FULL_SPEED).exists():
+                time.sleep(min(_DELAY_S_MAX, stretch.seconds / left))
+
+    def needs_stored(self, step: int) -> bool:
+        """Return whether a `Run` must store the step just recorded, because a restart from step 0 reveals nothing."""
+        return self._written == 3 if self.plan.steps is None else any(one[0] == step for one in self.plan.kills)
 
     def reach(self, step: int, *, before_update: bool = False) -> None:
         """Kill this process once if the plan names this point, or an earlier point of the step."""

@@ -5,5 +5,6 @@
 - `futures`: the `Future` that an unfinished call returns.
 - `callbacks`, `user_threads`: run user code and slow functions outside the loop.
 - `tasks`, `within`: run coroutines together, or with a deadline.
+- `own_time`: measures the time between the calls, for `paramserver chaos run`.
 - `interpreter_exit`: closes clients when the interpreter exits.
 """

@@ -6,6 +6,7 @@ because gRPC does not survive a fork.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import weakref
 from collections.abc import Callable, Coroutine
@@ -15,6 +16,7 @@ from paramserver.common.errors import Refusal
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.event_loop import LoopThread
 from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.concurrency.own_time import own_time
 from paramserver.worker.concurrency.within import within
 from paramserver.worker.errors import Closed, Forked
 from paramserver.worker.transport.refusals import to_error
@@ -87,29 +89,44 @@ class Calls:
         return budget
 
     def start(
-        self, work: Coroutine[Any, Any, T], timeout_s: float | None, what: str, why: Callable[[], str] = lambda: ""
+        self,
+        work: Coroutine[Any, Any, T],
+        timeout_s: float | None,
+        what: str,
+        why: Callable[[], str] = lambda: "",
+        *,
+        is_checkpoint: bool = False,
     ) -> Future[T]:
         """Start `work` on the thread, and fail it with DeadlineExceeded after `timeout_s` or the default timeout.
 
-        The error message includes `what`, the name of the call, and `why()`, the cause of the delay.
+        The error message includes `what`, the name of the call, and `why()`, the cause of the delay. A checkpoint
+        counts as the script's own time.
         """
         try:
             budget = self.budget(timeout_s, what)
         except BaseException:
             work.close()
             raise
-        return self._submit(work, budget, what, why, ends=True)
+        return self._submit(work, budget, what, why, ends=True, is_checkpoint=is_checkpoint)
 
     def start_step(self, work: Coroutine[Any, Any, T], budget: Budget, what: str, why: Callable[[], str]) -> Future[T]:
         """Start a training step, which enforces `budget` itself. A step that times out is suspended, not cancelled."""
         return self._submit(work, budget, what, why, ends=False)
 
     def _submit(
-        self, work: Coroutine[Any, Any, T], budget: Budget, what: str, why: Callable[[], str], *, ends: bool
+        self,
+        work: Coroutine[Any, Any, T],
+        budget: Budget,
+        what: str,
+        why: Callable[[], str],
+        *,
+        ends: bool,
+        is_checkpoint: bool = False,
     ) -> Future[T]:
         async def with_our_errors() -> T:
             try:
-                return await (within(budget, work, why) if ends else work)
+                with contextlib.nullcontext() if is_checkpoint else own_time.call(is_step=not ends):
+                    return await (within(budget, work, why) if ends else work)
             except Refusal as refusal:
                 raise to_error(refusal) from None
 

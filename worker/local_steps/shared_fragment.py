@@ -98,7 +98,8 @@ class SharedFragment(Fragment):
             if self._probe is not None:
                 if self._probe.plan.steps:
                     raise cannot_rehearse()
-                self._probe.write(found["round"], 0, {})
+                self._probe.write(found["round"], found["round"], 0, {})
+                self._probe.delay(found["round"])
         return found
 
     def is_deserted(self) -> bool:

@@ -31,6 +31,7 @@ from paramserver.cli.launcher import guard, standby
 from paramserver.cli.launcher.memory import TAKEN_OVER, forbids_restart
 from paramserver.cli.launcher.plan import JobPlan
 from paramserver.cli.launcher.workers import READ_BYTES, Worker, how_it_ended
+from paramserver.common import rehearsal
 from paramserver.processes import tree
 
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -198,6 +199,8 @@ class Job:
     def _exited(self, local: int, worker: Worker, code: int) -> None:
         worker.code, now_s, plan = code, time.monotonic(), self._plan
         how = f"rank {worker.rank} {how_it_ended(code)} after {now_s - worker.started_s:.1f} s"
+        if self.code is None and local not in self._due:
+            self._record_exit(worker, code)
         if code == 0 or self.code is not None or local in self._due:
             self._retire(worker, code)
         elif forbids_restart(plan.memory):
@@ -216,6 +219,10 @@ class Job:
                 # still be saving a checkpoint. That happens if the worker was only a wrapper script.
                 if one.kill_at_s is None:
                     one.kill_at_s = now_s if one.warned_s is None else one.warned_s + plan.grace_s
+
+    def _record_exit(self, worker: Worker, code: int) -> None:
+        """Tell a rehearsal about an exit that the launcher has not caused."""
+        rehearsal.append(rehearsal.EXITS, rehearsal.Exit(worker.rank, code, how_it_ended(code)))
 
     def _retire(self, worker: Worker, code: int) -> None:
         """Note an exit that causes no restart, and stop the worker's descendants."""

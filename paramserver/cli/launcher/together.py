@@ -79,6 +79,8 @@ class JobTogether(Job):
         """Do not warn, because these workers train through their process group and need no session."""
 
     def _exited(self, local: int, worker: Worker, code: int) -> None:
+        if self.code is None and self._running and not self._reported:
+            self._record_exit(worker, code)
         if code == 0 or self.code is not None or not self._running:
             self._retire(worker, code)
             return

@@ -83,6 +83,10 @@ class Load:
             rank
         )
 
+    def next_to_kill(self) -> tuple[str, int] | None:
+        """Return the workload and the rank that `kill_worker` must choose, or None for a random one."""
+        return None
+
     def find(self, load: str, rank: int) -> _Rank:
         return next(one for one in self.ranks if (one.load, one.rank) == (load, rank))
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from paramserver.admin import status
+from paramserver.common.rehearsal import Stretch
 from paramserver.lab.chaos.growth import Sampler
 from paramserver.lab.chaos.kinds import During, Need
 from paramserver.lab.chaos.load import COUNTING, DIGITS, Load
@@ -24,11 +25,11 @@ from paramserver.lab.chaos.replication import Position, Replication
 from paramserver.lab.chaos.result import Growth
 from paramserver.lab.chaos.scene import Scene
 from paramserver.lab.chaos.schedule import Planned, StagePlan
-from paramserver.lab.chaos.script_load import ScriptError, ScriptLoad
+from paramserver.lab.chaos.script_load import ScriptEnded, ScriptError, ScriptLoad
 from paramserver.lab.chaos.verdict import DURING_STEPS_MIN, Struck
 from paramserver.lab.cluster import READY_TIMEOUT_S, Cluster, ServerOptions
 from paramserver.lab.hosts import Hosts
-from paramserver.lab.script import Script, Trace
+from paramserver.lab.script import Recording, Script, hang
 from paramserver.processes.errors import ProcessError
 
 SERVER_FLAGS = ("--snapshot-log-bytes-min", str(1 << 20), "--segment-bytes", str(8 << 20))
@@ -54,13 +55,18 @@ class StageRun:
     final: list[str] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
     growth: tuple[Growth, ...] = ()
-    trace: Trace = field(default_factory=dict)
+    recording: Recording = field(init=False)
     script_ended: bool = False
+    script_finished: bool = False
+    """Whether the script has ended normally, but before the faults."""
     interrupted: bool = False
     checked: bool = False
     elections: int = 0
     lag_ms: float = 0.0
     """`elections` and `lag_ms` cover only the periods without a fault."""
+
+    def __post_init__(self) -> None:
+        self.recording = Recording(self.folder)
 
     @property
     def proxied(self) -> bool:
@@ -93,6 +99,7 @@ def run_stage(
     server_flags: tuple[str, ...] = (),
     hosts: Hosts | None = None,
     script: Script | None = None,
+    stretch: Stretch | None = None,
 ) -> StageRun:
     """Run one stage and return its outcome.
 
@@ -120,15 +127,22 @@ def run_stage(
         ) as cluster:
             run.nodes = plan.nodes
             tell("starting the script" if script else "workers are training; faults begin in a few seconds")
-            load = ScriptLoad(cluster, plan, script, run.seen, run.trace) if script else Load(cluster, plan, seed)
+            load = ScriptLoad(cluster, plan, script, run.seen, stretch) if script else Load(cluster, plan, seed)
             run.seen = load.seen
+            if isinstance(load, ScriptLoad):
+                run.recording = load.recording
             nemesis = _Nemesis(plan, cluster, load, run, struck)
             sampler = Sampler(cluster, nemesis.sample)
             try:
                 load.start()
                 nemesis.go(faults)
+            except ScriptEnded:
+                assert isinstance(load, ScriptLoad)
+                run.script_ended = run.script_finished = True
+                for rank in load.idle_after_restart():
+                    run.failed.append(f"the script resumes wrongly: after a restart, rank {rank} exited without a step")
             except ScriptError as error:
-                run.failed.append(f"{nemesis.phase}, {error}")
+                run.failed.append(f"{nemesis.phase}, {error}" if run.recording.trace else str(error))
                 run.script_ended = True
             finally:
                 run.growth = sampler.stop()
@@ -166,7 +180,8 @@ class _Nemesis:
             time.sleep(self._plan.baseline_s)
             if self._plan.large and not self._load.await_steps(1, time.monotonic(), self._plan.hang_s):
                 raise ProcessError("training stopped before the first fault", f"logs are in {self._cluster.folder}")
-            self._load.await_steps(margin, self._since_s, self._plan.hang_s, large=3)
+            if not self._load.await_steps(margin, self._since_s, self._plan.hang_s, large=3) and self._script:
+                raise ScriptError(f"the script completed {hang(self._plan.hang_s)}")
             for planned in faults:
                 self.phase = f"at {planned.kind.name}"
                 if not self._strike(planned):
@@ -266,7 +281,8 @@ class _Nemesis:
     def _rest(self, one: Struck, rest_s: float) -> None:
         """Let the workloads run undisturbed after a fault. This period is also the baseline for the next fault."""
         time.sleep(max(0.0, one.healed_s + rest_s - time.monotonic()))
-        self._load.await_steps(self._plan.margin, one.healed_s, self._plan.hang_s)
+        if not self._load.await_steps(self._plan.margin, one.healed_s, self._plan.hang_s):
+            one.hang = self._script  # For a script, the limit applies to each step.
         self._load.await_reads(one.start_s, self._plan.hang_s)
 
     def _end(self) -> None:

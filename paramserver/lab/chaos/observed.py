@@ -113,11 +113,13 @@ class Observed:
     refusals: list[Refusal] = field(default_factory=list)
     digests: list[Digests] = field(default_factory=list)
     replicas: list[Counted] = field(default_factory=list)
-    """The checks of the counting model on individual replicas."""
+    """The checks of the counting model on individual replicas, or the steps that a script has lost at a restart."""
     differences: list[tuple[float, str]] = field(default_factory=list)
     """The time and description of each wrong result of the large model or the script."""
     compared_until_s: float = float("inf")
     """Later weights were not compared, or follow from weights that already differed."""
+    pauses: list[tuple[float, float]] = field(default_factory=list)
+    """The periods in which a worker of a script ran its own code."""
 
     def worker(self, load: str, rank: int) -> Worker:
         """Return the observations of a rank, and create them if they do not exist."""

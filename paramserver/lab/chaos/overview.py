@@ -2,14 +2,56 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from paramserver.common.listing import counted
 from paramserver.lab.chaos.figures import distribution
-from paramserver.lab.chaos.result import ChaosResult, Distribution, FaultResult, Stage
+from paramserver.lab.chaos.observed import SCRIPT
+from paramserver.lab.chaos.result import NO_ERROR, ChaosResult, Distribution, FaultResult, Stage
 
 EXPENSIVE_SHOWN = 3
 INCOMPLETE = "The run was interrupted, so its results are incomplete."
+SLOWED = "The script is short, so its steps were delayed. A stall can overlap such a delay, and then appears shorter."
+PAUSE_MS_MIN = 10.0
+
+
+def script_of(result: ChaosResult) -> str:
+    """Return the command of the user's script, or "" for the built-in workloads."""
+    return str(result.loads.get(SCRIPT, {}).get("command", ""))
+
+
+def title(result: ChaosResult) -> str:
+    return f"{script_of(result) or result.suite}, seed {result.seed}"
+
+
+def cause(result: ChaosResult) -> str:
+    """Return the main reason for the verdict, as the rest of a sentence that begins with the verdict."""
+    faults = counted(result.summary.faults, "fault")
+    if result.problems:
+        return result.problems[0]
+    if result.incomplete:
+        return f"the run was interrupted after {faults}"
+    if why := result.unchecked.get("weights"):
+        return f"training survived {faults}, but the weights were not compared, because {why}"
+    if not script_of(result):
+        return f"nothing was lost in {faults}"
+    restarts = sum(one.kind == "kill_worker" for one in result.faults)
+    among = f"with {counted(restarts, 'restart')} of a worker" if restarts else "without a restart of a worker"
+    steps = "" if result.compared_steps is None else f" at {counted(result.compared_steps, 'step')}"
+    return f"the weights were bit-identical{steps}, through {faults} {among}"
+
+
+def seen_as(faults: Sequence[FaultResult]) -> str:
+    """Return what the workers noticed of these faults."""
+    if not (valid := [one for one in faults if one.valid]):
+        return "invalid"
+    if hangs := sum(one.hang for one in valid):
+        return "hang" if hangs == len(valid) else f"hang ({hangs} of {len(valid)})"
+    if errors := sorted({one.error for one in valid if one.error != NO_ERROR}):
+        return ", ".join(errors)
+    longest_ms = max(max(one.stall_ms or 0.0, one.recovery_stall_ms or 0.0) for one in valid)
+    return "a pause" if longest_ms >= PAUSE_MS_MIN else "nothing"
 
 
 def stalls(values: Iterable[float | None]) -> Distribution:
@@ -40,7 +82,11 @@ def counts(result: ChaosResult) -> dict[str, int]:
 
 
 def unchecked(result: ChaosResult) -> list[str]:
-    return [f"Not checked: {what}, because {why}." for what, why in result.unchecked.items()]
+    """Return the limits of the result, without a reason that `cause` already gives."""
+    stated = result.verdict == "unverified"
+    limits = [(what, why) for what, why in result.unchecked.items() if not (stated and what == "weights")]
+    slowed = bool(result.loads.get(SCRIPT, {}).get("slowed"))
+    return [f"Not checked: {what}, because {why}." for what, why in limits] + [SLOWED] * slowed
 
 
 def most_expensive(result: ChaosResult) -> list[str]:

@@ -88,6 +88,8 @@ class FaultResult:
     """The largest lag of a running replica until `healed_ms` (see `replication`)."""
     redundancy_ms: float | None = None
     """The time from `end_ms` until all replicas had caught up."""
+    stalled_until_ms: float | None = None
+    """The end of the longest stall. A restarted worker may need longer than the replicas."""
 
     @property
     def valid(self) -> bool:
@@ -240,6 +242,8 @@ class ChaosResult:
     """Whether Ctrl-C ended the run early."""
     unchecked: Mapping[str, str] = field(default_factory=dict)
     """The checks that could not be made on a user's script, each with the reason. Their values are None."""
+    compared_steps: int | None = None
+    """The number of steps after which a script's weights were compared with those of a run without faults."""
     format: int = field(default=FORMAT)
 
     @property
@@ -248,7 +252,10 @@ class ChaosResult:
 
     @property
     def verdict(self) -> str:
-        return "failed" if self.problems else "incomplete" if self.incomplete else "passed"
+        """A run is "unverified" if no check has failed, but the script's weights could not be compared."""
+        if not self.passed:
+            return "failed" if self.problems else "incomplete"
+        return "unverified" if "weights" in self.unchecked else "passed"
 
 
 class ResultError(ValueError):

@@ -8,6 +8,7 @@ line through the `tell` callback.
 from __future__ import annotations
 
 import datetime
+import shlex
 import shutil
 import tempfile
 import time
@@ -15,8 +16,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from paramserver.common.listing import counted
 from paramserver.lab import machine
-from paramserver.lab.chaos import counting, reference, script_verdict, verdict
+from paramserver.lab.chaos import counting, reference, script_length, script_verdict, verdict
 from paramserver.lab.chaos.growth import unwatched
 from paramserver.lab.chaos.load import COUNTING, DIGITS, READS
 from paramserver.lab.chaos.nemesis import StageRun, flags_of, run_stage
@@ -31,12 +33,12 @@ from paramserver.lab.chaos.result import (
     Timeline,
     WorkerTimeline,
 )
-from paramserver.lab.chaos.schedule import Planned, drawn, skipped
+from paramserver.lab.chaos.schedule import Planned, StagePlan, drawn, skipped
 from paramserver.lab.chaos.script_load import ScriptLoad
 from paramserver.lab.chaos.verdict import Conditions, Struck
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.hosts import Hosts
-from paramserver.lab.script import Script, Trace
+from paramserver.lab.script import Recording, Script, Trace
 
 DURABILITY = "fsync"
 GENTLE_ROUNDS = 3
@@ -56,6 +58,7 @@ class ChaosOptions:
             With None, proxies emulate all network faults.
         script: A user's script, which replaces the built-in workloads.
         skipped: The kinds that were removed from the plan, each with the reason.
+        strict: Whether the run fails if the script's weights could not be compared.
     """
 
     plan: FaultPlan
@@ -70,6 +73,7 @@ class ChaosOptions:
     hosts: Hosts | None = None
     script: Script | None = None
     skipped: dict[str, str] | None = None
+    strict: bool = False
 
 
 def run_chaos(options: ChaosOptions, tell: Tell) -> ChaosResult:
@@ -102,41 +106,52 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
     plan = options.plan if options.minutes is None else replace(options.plan, together=True)
     stages = drawn(plan, options.seed, hosts=options.hosts is not None)
     total = 0 if options.minutes is not None else sum(len(stage.faults) for stage in stages)
-    counter = iter(range(1, 10**9))
+    runs: list[StageRun] = []
 
     def struck(one: Struck, run: StageRun) -> None:
-        tell(line_of(one, run, next(counter), total))
+        tell(line_of(one, run, sum(len(each.struck) for each in (*runs, run)), total))
 
     def repeat(number: int, wanted: Trace) -> Trace:
         assert options.script is not None
         tell(f"running the script without faults{' again' * (number > 1)}, to compare the weights")
         servers = ServerOptions(flags=(*flags_of(plan), *options.server_flags))
         with Cluster(plan.nodes, folder=folder / f"stage-undisturbed-{number}", options=servers) as cluster:
-            return script_verdict.undisturbed(ScriptLoad(cluster, plan, options.script, Observed(), {}), wanted)
+            return script_verdict.undisturbed(ScriptLoad(cluster, plan, options.script, Observed()), wanted)
 
-    runs = []
-    for number, stage in enumerate(stages):
+    def attempt(stage: StagePlan, name: str, finished: Recording | None) -> StageRun:
         faults: Iterable[Planned] = stage.faults
         if options.minutes is not None:
             faults = _endless(plan, options.seed, time.monotonic() + options.minutes * 60)
-        runs.append(
-            run_stage(
-                plan,
-                stage,
-                faults,
-                seed=options.seed,
-                folder=folder / f"stage-{number}",
-                tell=tell,
-                struck=struck,
-                environment=options.environment,
-                server_flags=options.server_flags,
-                hosts=options.hosts,
-                script=options.script,
-            )
+        return run_stage(
+            plan,
+            stage,
+            faults,
+            seed=options.seed,
+            folder=folder / name,
+            tell=tell,
+            struck=struck,
+            environment=options.environment,
+            server_flags=options.server_flags,
+            hosts=options.hosts,
+            script=options.script,
+            stretch=script_length.stretch_for(plan, stage, finished) if finished else None,
         )
-        if runs[-1].interrupted or runs[-1].script_ended:
+
+    finished = None  # The records of a script that has ended before the faults.
+    for number, stage in enumerate(stages):
+        run = attempt(stage, f"stage-{number}", finished)
+        if run.script_finished and not finished and run.recording.steps >= script_length.steps_needed(plan, stages):
+            finished = run.recording
+            tell(f"the script ended after {counted(finished.steps, 'step')}, so it starts again with slower steps")
+            run = attempt(stage, f"stage-{number}-slowed", finished)
+        if run.script_finished:
+            run.failed.append(script_length.too_short(plan, stages, run.recording))
+        runs.append(run)
+        if run.interrupted or run.script_ended:
             break
-    unchecked = script_verdict.unchecked(runs, repeat) if options.script else {}
+    judgment = script_verdict.Judgment()
+    if options.script:
+        judgment = script_verdict.judge(runs, options.script.workers, repeat)
     incomplete = any(run.interrupted for run in runs)
     if incomplete and not any(run.struck for run in runs):
         raise KeyboardInterrupt
@@ -149,18 +164,22 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
         judged = [_judge(one, plan, options.seed, origin_s) for one in runs]
     faults_found = tuple(fault for faults, _ in judged for fault in faults)
     judged_stages = tuple(stage for _, stage in judged)
+    stopped = runs[-1].script_ended  # The script's own failure then explains the missing faults.
     growth = tuple(one for run in runs for one in run.growth) if options.minutes is not None else ()
     problems = verdict.problems(
         faults_found,
         judged_stages,
-        planned=len(faults_found) if options.minutes is not None or incomplete else total,
+        planned=len(faults_found) if options.minutes is not None or incomplete or stopped else total,
         growth=growth,
         failed=[said for run in runs for said in run.failed],
+        hang_s=plan.hang_s,
     )
     if options.minutes is not None and not incomplete:
         problems = (*problems, *unwatched(growth, options.minutes))
-    if not faults_found:
+    if not faults_found and not stopped:
         problems = (*problems, "no fault was injected")
+    if options.strict and not (problems or incomplete) and (why := judgment.unchecked.get("weights")):
+        problems = (f"--strict needs a comparison of the weights, but {why}",)
     kept = str(folder) if problems or options.keep else ""
     return ChaosResult(
         mode="run" if options.minutes is None else "soak",
@@ -174,14 +193,15 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
         versions=machine.versions(),
         machine=machine.machine(),
         durability=DURABILITY,
-        loads=_loads(plan, options.server_flags, options.script),
+        loads=_loads(plan, options.server_flags, options.script, slowed=finished is not None),
         stages=judged_stages,
         faults=faults_found,
         timeline=_timeline(runs, faults_found, origin_s),
         summary=verdict.summary(faults_found, judged_stages),
         problems=problems,
         skipped=skipped(plan) | (options.skipped or {}),
-        unchecked=unchecked,
+        unchecked=judgment.unchecked,
+        compared_steps=judgment.compared_steps,
         growth=growth,
         kept=kept,
         incomplete=incomplete,
@@ -238,7 +258,9 @@ def _judge(run: StageRun, plan: FaultPlan, seed: int, origin_s: float) -> tuple[
     return faults, stage
 
 
-def _loads(plan: FaultPlan, server_flags: Sequence[str], script: Script | None) -> dict[str, dict[str, object]]:
+def _loads(
+    plan: FaultPlan, server_flags: Sequence[str], script: Script | None, *, slowed: bool
+) -> dict[str, dict[str, object]]:
     large = {"model_mb": plan.model_mb, "table_mb": plan.table_mb, "checked": "all weights and updated rows, per step"}
     built_in: dict[str, dict[str, object]] = {
         DIGITS: {
@@ -255,8 +277,11 @@ def _loads(plan: FaultPlan, server_flags: Sequence[str], script: Script | None) 
         },
         **({LARGE: large} if plan.large else {}),
     }  # fmt: skip
+    own: dict[str, dict[str, object]] = {}
+    if script:
+        own[SCRIPT] = {"ranks": script.workers, "command": shlex.join(script.command), "slowed": slowed}
     return {
-        **({SCRIPT: {"ranks": script.workers, "command": " ".join(script.command)}} if script else built_in),
+        **(own or built_in),
         **({"disks": {"mb_per_s": list(plan.disk_mb_per_s), "mb": plan.disk_mb}} if plan.limits_disks else {}),
         "servers": {"flags": " ".join((*flags_of(plan), *server_flags))},
     }  # fmt: skip
@@ -296,4 +321,4 @@ def line_of(one: Struck, run: StageRun, number: int, total: int) -> str:
         came = "HANG"
     else:
         came = f"training stalled for {stall:.0f} ms" if stall is not None else "no step completed since"
-    return f"{number}{f'/{total}' if total else ''} {one.kind} ({one.target}): {came}"
+    return f"{number}{f'/{total}' if total else ''} {verdict.named(one.kind, one.target)}: {came}"

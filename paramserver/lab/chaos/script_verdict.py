@@ -1,18 +1,34 @@
-"""Compares the weights of a user's script under faults with its weights in runs without faults."""
+"""Judges a user's script: checks its restarts, and compares its weights with those of runs without faults."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 
 from paramserver.common import rehearsal
+from paramserver.common.listing import counted, listed
 from paramserver.common.rehearsal import Observation
+from paramserver.lab import resuming
 from paramserver.lab.chaos.nemesis import StageRun
-from paramserver.lab.chaos.script_load import ScriptError, ScriptLoad
-from paramserver.lab.script import Trace
+from paramserver.lab.chaos.observed import Counted
+from paramserver.lab.chaos.script_load import ScriptEnded, ScriptError, ScriptLoad
+from paramserver.lab.script import RUN_DIRECTORY, Trace, hang
 from paramserver.processes.errors import ProcessError
 
 RESUME_HINT = "look for a counter, iterator or random generator that starts again, and try paramserver rehearse"
+FILES_HINT = f"if it reads files that an earlier run wrote, pass {RUN_DIRECTORY} as its output directory"
+COUNTS = "lost updates, duplicated updates and stale reads"
+
+Repeat = Callable[[int, Trace], Trace]
+"""`repeat(number, wanted)` runs the script without faults."""
+
+
+@dataclass(slots=True)
+class Judgment:
+    unchecked: dict[str, str] = field(default_factory=dict)
+    """The reason for each check that could not be made."""
+    compared_steps: int | None = None
 
 
 def undisturbed(load: ScriptLoad, wanted: Trace) -> Trace:
@@ -22,66 +38,108 @@ def undisturbed(load: ScriptLoad, wanted: Trace) -> Trace:
         load.start()
         while not wanted.keys() <= trace.keys() and len(trace) < 2 * len(wanted):
             if not load.await_steps(1, time.monotonic(), load.plan.hang_s):
-                raise ScriptError("the script stopped taking steps")
-    except ScriptError:
-        if load.launcher.code != 0 or not trace:
-            raise
+                raise ScriptError(f"the script completed {hang(load.plan.hang_s)}")
+    except ScriptEnded:
+        if not trace:
+            raise ScriptError(f"the script ended without a step; {FILES_HINT}") from None
     finally:
         load.stop()
     return trace
 
 
-def unchecked(runs: Sequence[StageRun], repeat: Callable[[int, Trace], Trace]) -> dict[str, str]:
-    """Add the results of the comparison to `runs`, and return the reason for each check that could not be made.
-
-    `repeat(number, wanted)` runs the script without faults.
-    """
-    found = {"lost updates, duplicated updates and stale reads": "only the built-in workloads count them"}
-    resumed = [_steps_after(run, one.start_s) for run in runs for one in run.struck if one.kind == "kill_worker"]
-    if resumed:
-        found["later effects of a restart"] = f"the script was stopped {max(resumed):,} steps after a restart"
-    elif not runs[-1].script_ended:
-        found["resuming"] = "no kill_worker fault was completed"
+def judge(runs: Sequence[StageRun], workers: int, repeat: Repeat) -> Judgment:
+    """Add the findings to `runs`, and return what was checked."""
+    judgment = Judgment()
     try:
-        why = "the run was interrupted" if runs[-1].interrupted else _compare([r for r in runs if r.struck], repeat)
+        if runs[-1].interrupted:
+            why = "the run was interrupted"
+        else:
+            why = _compare([run for run in runs if run.struck], repeat, judgment)
     except KeyboardInterrupt:
         runs[-1].interrupted, why = True, "the run was interrupted"
     except (ScriptError, ProcessError) as error:
         runs[-1].failed.append(f"in a run without faults, {error}")
         why = "a run without faults failed"
-    return {"weights": why, **found} if why else found
+    if why:
+        judgment.unchecked["weights"] = why
+    judgment.unchecked |= _unchecked_restarts(runs, workers)
+    if not any(run.seen.replicas for run in runs):
+        judgment.unchecked[COUNTS] = "only the built-in workloads count them"
+    return judgment
+
+
+def _unchecked_restarts(runs: Sequence[StageRun], workers: int) -> dict[str, str]:
+    resumed = [_steps_after(run, one.start_s) for run in runs for one in run.struck if one.kind == "kill_worker"]
+    if not resumed:
+        return {} if runs[-1].script_ended else {"resuming": "no kill_worker fault was completed"}
+    found = {"later effects of a restart": f"the test ended {counted(max(resumed), 'step')} after a restart"}
+    restarted = {rank for run in runs for rank in resuming.restarted_ranks(run.recording.history)}
+    if spared := [f"rank {rank}" for rank in range(workers) if rank not in restarted]:
+        found[f"resuming of {listed(spared, ', ')}"] = "each kill_worker fault restarts only one rank"
+    return found
 
 
 def _steps_after(run: StageRun, time_s: float) -> int:
-    return len({one.step for one in run.trace.values() if one.time_s > time_s})
+    return len({one.step for one in run.recording.trace.values() if one.time_s > time_s})
 
 
-def _compare(runs: Sequence[StageRun], repeat: Callable[[int, Trace], Trace]) -> str:
+def _compare(runs: Sequence[StageRun], repeat: Repeat, judgment: Judgment) -> str:
+    """Return why the weights could not be compared, or "" if they were."""
     if not runs:
         return "no fault was completed"
-    if (runs[0].folder / rehearsal.INEXACT).exists():
+    if _blame_setbacks(runs, [resuming.earlier_step(run.recording.history) for run in runs]):
+        return "the script lost its progress"
+    inexact = (runs[0].folder / rehearsal.INEXACT).exists()
+    if inexact and not any(resuming.other_model(run.recording.history) for run in runs):
         return rehearsal.WHY_INEXACT
-    wanted = {key: one for run in runs for key, one in run.trace.items()}
+    wanted = {key: one for run in runs for key, one in run.recording.trace.items()}
     expected = repeat(1, wanted)
-    different = [(run, one) for run in runs if (one := _first_difference(run.trace, expected))]
-    unsteady = next((one for run, one in different if one.time_s < run.struck[0].start_s), None)
-    if different and not unsteady:
+    names = {model for _, _, model in expected}
+    if _blame_setbacks(runs, [resuming.other_model(run.recording.history, names) for run in runs]):
+        return "the script lost its progress"
+    if inexact:
+        return rehearsal.WHY_INEXACT
+    if any(run.recording.history[0].model not in names for run in runs):
+        return "each run uses another model name"
+    different = [(run, one) for run in runs if (one := _first_difference(run.recording.trace, expected))]
+    if different:
         wanted = {key: one for key, one in expected.items() if key in wanted}
-        unsteady = _first_difference(wanted, repeat(2, wanted))
-    if unsteady:
-        return f"the script is not deterministic: runs without faults differ {unsteady.where}"
+        if unsteady := _first_difference(wanted, repeat(2, wanted)):
+            return f"the script is not deterministic: two runs without faults differ {unsteady.where}; {FILES_HINT}"
+    for run, one in different:
+        if one.time_s < run.struck[0].start_s:
+            return f"the script differs from two later runs {one.where}, before the first fault; {FILES_HINT}"
     for run in runs:
         run.seen.compared_until_s = float("inf")
     for run, one in different:
-        starts = {(at.rank, at.process_group) for at in run.trace.values() if at.step <= one.step}
-        finding = f"two runs without faults agree, but this run differs {one.where}"
-        if len(starts) > len(dict(starts)):
-            run.failed.append(f"the script resumes wrongly: {finding}; {RESUME_HINT}")
-        else:
-            run.failed.append(f"a fault changed the training: {finding}")
-        run.seen.differences.append((one.time_s, f"the weights differ {one.where}"))
-        run.seen.compared_until_s = one.time_s
+        _blame_difference(run, one, extra=one[:3] not in expected)
+    compared = ({(step, model) for step, _, model in run.recording.trace.keys() & expected.keys()} for run in runs)
+    judgment.compared_steps = sum(map(len, compared))
     return ""
+
+
+def _blame_setbacks(runs: Sequence[StageRun], setbacks: Sequence[resuming.Setback | None]) -> bool:
+    for run, one in zip(runs, setbacks, strict=True):
+        if one is not None:
+            run.failed.insert(0, f"the script resumes wrongly: {one.finding}; {one.hint}")
+            run.seen.replicas.append(Counted(_last_kill_s(run, one.time_s) or one.time_s, one.lost_steps, 0))
+    return any(setbacks)
+
+
+def _blame_difference(run: StageRun, one: Observation, *, extra: bool) -> None:
+    """A mistake in resuming may show much later, so blame the last restart, and not the fault that was active."""
+    finding, hint = f"two runs without faults agree, but this run differs {one.where}", RESUME_HINT
+    if extra:
+        finding, hint = f"it still trains {one.where}, when runs without faults have ended", "loop over steps()"
+    killed_s = _last_kill_s(run, one.time_s)
+    cause = f"the script resumes wrongly: {finding}; {hint}" if killed_s else f"a fault changed the training: {finding}"
+    run.failed.insert(0, cause)
+    run.seen.compared_until_s = killed_s or one.time_s
+    run.seen.differences.append((run.seen.compared_until_s, f"the weights differ {one.where}"))
+
+
+def _last_kill_s(run: StageRun, time_s: float) -> float | None:
+    return max((one.start_s for one in run.struck if one.kind == "kill_worker" and one.start_s < time_s), default=None)
 
 
 def _first_difference(found: Trace, expected: Trace) -> Observation | None:

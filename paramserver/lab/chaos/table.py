@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from paramserver.lab.chaos import overview
 from paramserver.lab.chaos.figures import distribution
-from paramserver.lab.chaos.result import NO_ERROR, ChaosResult, FaultResult
+from paramserver.lab.chaos.result import ChaosResult, FaultResult
 from paramserver.lab.chaos.targets import by_target
 from paramserver.lab.markup import markdown as text
 from paramserver.lab.markup import markdown_code as code
@@ -20,9 +20,10 @@ HEAD = (
 def markdown(result: ChaosResult) -> str:
     summary = result.summary
     lines = [
-        f"# Faults injected: {text(result.suite)}, seed {result.seed}",
+        f"# Faults injected: {text(overview.title(result))}",
         "",
-        f"Verdict: {result.verdict}." + f" {overview.INCOMPLETE}" * result.incomplete,
+        f"Verdict: {result.verdict}. Cause: {text(overview.cause(result))}."
+        + f" {overview.INCOMPLETE}" * result.incomplete,
         *map(text, overview.unchecked(result)),
         "",
         f"Most expensive faults: {text('; '.join(overview.most_expensive(result)) or 'none measured')}.",
@@ -51,7 +52,7 @@ def markdown(result: ChaosResult) -> str:
     lines += [part for line in network_lines(result) for part in ("", text(line))]
     if result.problems:
         lines += ["", "## What failed", "", *(f"- {text(problem)}" for problem in result.problems)]
-        lines += [f"- logs and data: {text(result.kept)}"] * bool(result.kept)
+        lines += [f"- logs and data: {code(result.kept)}"] * bool(result.kept)
     return "\n".join([*lines, ""])
 
 
@@ -71,15 +72,11 @@ def row(kind: str, some: Sequence[FaultResult]) -> list[str]:
     stalls = overview.stalls(one.stall_ms for one in some)
     reads = distribution(one.reads_unavailable_ms for one in some if one.reads_unavailable_ms is not None).p50
     writes = distribution(one.writes_unavailable_ms for one in some).p50
-    errors = sorted({one.error for one in some if one.error != NO_ERROR})
-    seen = "hang" if any(one.hang for one in some) else ", ".join(errors) or "a pause"
-    if seen == "a pause" and (stalls.max or 0.0) < 10.0:
-        seen = "nothing"
     counts = map(overview.total, zip(*((one.lost, one.duplicated, one.stale_reads) for one in some), strict=True))
     return [
         text(kind),
         str(len(some)),
-        text(seen),
+        text(overview.seen_as(some)),
         *("-" if value is None else _ms(value) for value in (stalls.p50, stalls.p99)),
         _ms(stalls.max),
         *("-" if value is None else _ms(value) for value in (reads, writes, *counts)),

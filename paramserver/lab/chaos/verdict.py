@@ -10,20 +10,25 @@ This module does no I/O, so a test can pass it a history that contains a lost up
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import Any
 
+from paramserver.common.listing import counted
 from paramserver.lab.chaos import figures
+from paramserver.lab.chaos.fault_clock import FaultClock
 from paramserver.lab.chaos.kinds import During
 from paramserver.lab.chaos.observed import LARGE, SCRIPT, Digests, Observed
 from paramserver.lab.chaos.overview import total
 from paramserver.lab.chaos.result import NO_ERROR, Around, Distribution, FaultResult, Growth, Stage, Summary
+from paramserver.lab.script import hang
 
 DURING_STEPS_MIN = 3
 """The number of steps that every worker must complete during a fault that should not stop training."""
 FLAT_MB_PER_MINUTE = 10.0
 FLAT_DESCRIPTORS_PER_MINUTE = 2.0
 PROBLEMS_SHOWN_MAX = 20
+_TIMES = ("before_s", "start_s", "end_s", "healed_s", "until_s")
 
 Reference = Mapping[int, Sequence[str]]
 """The expected digest of each block of the digits model, by version."""
@@ -91,8 +96,27 @@ def differing(looks: Iterable[Digests], reference: Reference) -> list[str]:
     return found
 
 
+def named(kind: str, target: str) -> str:
+    """A fault that could not be injected has no target."""
+    return f"{kind} ({target})" if target else kind
+
+
+def _without_pauses(struck: Sequence[Struck], observed: Observed, one: Struck) -> tuple[list[Struck], Observed]:
+    """Return the faults and the steps on a clock that stops during the script's own pauses, for measuring `one`."""
+    if not observed.pauses:
+        return list(struck), observed
+    clock = FaultClock(observed.pauses, (one.start_s, one.end_s) if one.kind == "pause_worker" else (0.0, 0.0))
+    faults = []
+    for fault in struck:
+        times: dict[str, Any] = {name: clock(getattr(fault, name)) for name in _TIMES}
+        faults.append(replace(fault, **times, acts=[clock(at_s) for at_s in fault.acts]))
+    workers = [replace(worker, times=[clock(at_s) for at_s in worker.times]) for worker in observed.workers]
+    return faults, Observed(workers)
+
+
 def stall_ms(one: Struck, observed: Observed) -> float | None:
     """Return a fault's stall. Later steps do not change it, so its progress line and the report agree."""
+    (one,), observed = _without_pauses([one], observed, one)
     workers = [*(worker.times for worker in observed.workers), *one.workers]
     return None if one.hang else _rounded(figures.stall_ms(workers, one.start_s, one.end_s, usual_until_s=one.start_s))
 
@@ -101,7 +125,9 @@ def checks(observed: Observed, since_s: float, counts: tuple[int, int, int], *, 
     """Return the fields of a result that hold the checks since `since_s`. A check that was not made is None."""
     found = dict(zip(("lost", "duplicated", "stale_reads"), counts, strict=True))
     weights = identical if since_s < observed.compared_until_s else None
-    return {**(dict.fromkeys(found) if SCRIPT in observed.loads() else found), "bit_identical": weights}
+    if SCRIPT in observed.loads():  # A script can prove that updates were lost, but not that none were.
+        return {**{name: count or None for name, count in found.items()}, "bit_identical": weights}
+    return {**found, "bit_identical": weights}
 
 
 def judge(
@@ -115,9 +141,12 @@ def judge(
     found = []
     known = _Known()
     since_s = float("-inf")
-    for one in struck:
+    for at, one in enumerate(struck):
         lost, duplicated = known.more(observed, one.until_s)
-        found.append(_judge(one, observed, reference, conditions, usual, lost, duplicated, since_s))
+        faults, steps = _without_pauses(struck, observed, one)
+        timing = _timing(faults[at], steps, undisturbed(faults, steps) if observed.pauses else usual)
+        timing["stalled_until_ms"] = _ms(_stalled_until_s(one, observed, steps), conditions)
+        found.append(_judge(one, observed, reference, conditions, timing, lost, duplicated, since_s))
         since_s = one.until_s
     return tuple(found)
 
@@ -186,13 +215,11 @@ def _judge(
     observed: Observed,
     reference: Reference,
     conditions: Conditions,
-    usual: Mapping[str, Distribution],
+    timing: Mapping[str, Any],
     lost: int,
     duplicated: int,
     since_s: float,
 ) -> FaultResult:
-    workers = [worker.times for worker in observed.workers]
-    ends = [(times, one.until_s) for times in workers] + [(times, times[-1]) for times in one.workers]
     reads = [read for read in observed.reads if one.start_s <= read.ended_s < one.until_s]
     looks = [look for look in observed.digests if one.start_s <= look.time_s < one.until_s]
     answered = [read.ended_s for read in observed.reads if read.node == 0]
@@ -207,12 +234,6 @@ def _judge(
         during=_slowest(observed, one.start_s, one.end_s),
         after=_slowest(observed, one.healed_s, one.until_s),
     )
-    p99_ms, ratio = _slower(one, observed, usual)
-    parameters = dict(one.parameters)
-    if one.acts:
-        limits = [*one.acts[1:], one.end_s]
-        stalls = [figures.stall_ms(workers, at, limit) for at, limit in zip(one.acts, limits, strict=True)]
-        parameters["stalls_ms"] = [round(stall, 2) for stall in stalls if stall is not None]
     different = differing((look for look in observed.digests if since_s <= look.time_s < one.until_s), reference)
     different += [what for time_s, what in observed.differences if since_s <= time_s < one.until_s]
     stale = sum(read.stale for read in observed.reads if since_s <= read.ended_s < one.until_s)
@@ -223,7 +244,6 @@ def _judge(
         repetition=one.repetition,
         stage=conditions.stage,
         target=one.target,
-        parameters=parameters,
         start_ms=_ms(one.start_s, conditions),
         end_ms=_ms(one.end_s, conditions),
         healed_ms=_ms(one.healed_s, conditions),
@@ -231,12 +251,9 @@ def _judge(
         invalid=_invalid(one, steps, reads=script or len(reads), looks=script or len(looks), margin=conditions.margin),
         error=errors[0] if errors else NO_ERROR,
         hang=one.hang,
-        stall_ms=stall_ms(one, observed),
+        **timing,
         lag_ms=one.lag_ms,
         redundancy_ms=None if one.hang or one.problem else _rounded((one.healed_s - one.end_s) * 1000),
-        recovery_stall_ms=_rounded(
-            figures.stall_ms(workers, one.end_s, one.until_s, until_s=one.until_s, usual_until_s=one.start_s)
-        ),
         steps=steps,
         commits=Around(
             before=one.commits[1] - one.commits[0],
@@ -244,20 +261,46 @@ def _judge(
             after=one.commits[3] - one.commits[2],
         ),
         reads_unavailable_ms=None if script else round(unread_ms, 1),
-        writes_unavailable_ms=round(
-            max(
-                (figures.without_answer_ms(times, one.start_s, end_s, figures.WRITES_LEAST_S) for times, end_s in ends),
-                default=0.0,
-            ),
-            1,
-        ),
         **checks(observed, since_s, (lost, duplicated, stale), identical=not different),
         leader_changes=one.terms[3] - one.terms[1],
-        step_p99_ms=_rounded(p99_ms),
-        step_p99_ratio=_rounded(ratio),
         proxied=conditions.proxied,
         notes=(*one.notes, *([one.problem] if one.problem else []), *different[:3]),
     )
+
+
+def _timing(one: Struck, observed: Observed, usual: Mapping[str, Distribution]) -> dict[str, Any]:
+    """Return the fields of a result that measure how much the fault has delayed the steps."""
+    workers = [worker.times for worker in observed.workers]
+    ends = [(times, one.until_s) for times in workers] + [(times, times[-1]) for times in one.workers]
+    unwritten = (figures.without_answer_ms(times, one.start_s, end_s, figures.WRITES_LEAST_S) for times, end_s in ends)
+    recovery = figures.stall_ms(workers, one.end_s, one.until_s, until_s=one.until_s, usual_until_s=one.start_s)
+    p99_ms, ratio = _slower(one, observed, usual)
+    parameters = dict(one.parameters)
+    if one.acts:
+        limits = [*one.acts[1:], one.end_s]
+        stalls = [figures.stall_ms(workers, at, limit) for at, limit in zip(one.acts, limits, strict=True)]
+        parameters["stalls_ms"] = [round(stall, 2) for stall in stalls if stall is not None]
+    return {
+        "parameters": parameters,
+        "stall_ms": stall_ms(one, observed),
+        "recovery_stall_ms": _rounded(recovery),
+        "writes_unavailable_ms": round(max(unwritten, default=0.0), 1),
+        "step_p99_ms": _rounded(p99_ms),
+        "step_p99_ratio": _rounded(ratio),
+    }
+
+
+def _stalled_until_s(one: Struck, observed: Observed, without_pauses: Observed) -> float:
+    """Return the time of the step that ended the longest gap during the fault or its recovery."""
+    gaps = [
+        (end_s - begin_s, real_end_s)
+        for real, worker in zip(observed.workers, without_pauses.workers, strict=True)
+        for (begin_s, end_s), (real_begin_s, real_end_s) in zip(
+            pairwise(worker.times), pairwise(real.times), strict=True
+        )
+        if real_end_s >= one.start_s and real_begin_s < one.until_s
+    ]
+    return one.until_s if one.hang or not gaps else min(one.until_s, max(gaps)[1])
 
 
 def _invalid(one: Struck, steps: Around, *, reads: int, looks: int, margin: int) -> str:
@@ -268,11 +311,11 @@ def _invalid(one: Struck, steps: Around, *, reads: int, looks: int, margin: int)
         return f"the fault could not be injected or removed: {one.problem.splitlines()[0]}"
     reasons = [f"not checked: {what}" for what in one.unseen]
     if steps.before < margin:
-        reasons.append(f"{steps.before} steps before it, not {margin}")
+        reasons.append(f"{counted(steps.before, 'step')} before it, not {margin}")
     if one.during is During.STEPS and steps.during < DURING_STEPS_MIN:
-        reasons.append(f"{steps.during} steps while it was active, not {DURING_STEPS_MIN}")
+        reasons.append(f"{counted(steps.during, 'step')} while it was active, not {DURING_STEPS_MIN}")
     if steps.after < margin:
-        reasons.append(f"{steps.after} steps after it, not {margin}")
+        reasons.append(f"{counted(steps.after, 'step')} after it, not {margin}")
     if not reads:
         reasons.append("no linearizable read succeeded")
     if not looks:
@@ -348,14 +391,15 @@ def problems(
     planned: int,
     growth: Sequence[Growth] = (),
     failed: Sequence[str] = (),
+    hang_s: float = 15.0,
 ) -> tuple[str, ...]:
     """Return all failed checks, including invalid faults. `failed` lists the errors that occurred during the stages."""
     found = list(failed)
     for number, one in enumerate(faults, start=1):
-        name = f"fault {number}, {one.kind} ({one.target})"
+        name = f"fault {number}, {named(one.kind, one.target)}"
         for wrong, said in (
             (one.invalid, f"invalid: {one.invalid}"),
-            (one.hang, "hang: no progress after the fault was removed"),
+            (one.hang, f"hang: a worker completed {hang(hang_s)}"),
             (one.lost, f"{one.lost} acknowledged updates are lost"),
             (one.duplicated, f"{one.duplicated} updates were applied twice"),
             (one.stale_reads, f"{one.stale_reads} linearizable reads were stale"),

@@ -50,9 +50,9 @@ WITH_RUN = {
 PORTS = {"Run": WITH_RUN, "DistributedOptimizer": {}}
 
 
-def test_rehearsal_rejects_a_script_that_connects_to_other_servers(one_server, servers, monkeypatch):
-    monkeypatch.setenv(VARIABLE, json.dumps(Plan("", 4, [])))
-    monkeypatch.setenv("PARAMSERVER_SERVERS", servers)
+def test_rehearsal_rejects_a_script_that_connects_to_other_servers(one_server, tmp_path, monkeypatch):
+    monkeypatch.setenv(VARIABLE, json.dumps(Plan(str(tmp_path), 4, [], "another cluster")))
+    monkeypatch.setenv("PARAMSERVER_SERVERS", one_server)
     for own in (one_server, [one_server]):
         with pytest.raises(paramserver.errors.FailedPrecondition, match="own servers"):
             paramserver.torch.Run("real", servers=own, values={})
@@ -83,14 +83,17 @@ def test_rehearsal_detects_untracked_state(one_server, monkeypatch, capsys, tmp_
 
     def launch(_values, _title, kills):
         directory = Path(tempfile.mkdtemp(dir=tmp_path))
-        monkeypatch.setenv(VARIABLE, json.dumps(Plan(str(directory), 100, kills)))
+        monkeypatch.setenv(VARIABLE, json.dumps(Plan(str(directory), 100, kills, cluster)))
         monkeypatch.setattr(sys, "argv", ["train.py", "--steps", "6", "--name", directory.name])
         for attempt in range(len(kills), -1, -1):
             run_identity._openings.first.clear()
             with pytest.raises(Killed) if attempt else contextlib.nullcontext():
                 exec(source, {"__name__": "__main__", "contextlib": contextlib})
-        observations = Recording(directory, {}).read()
-        return {(observation.step, observation.rank, "gpt"): observation for observation in observations}
+        observations = Recording(directory).read()
+        return SimpleNamespace(trace={(one.step, one.rank, "gpt"): one for one in observations[::-1]}, history=[])
+
+    with paramserver.connect(one_server) as client:
+        cluster = client.cluster
 
     monkeypatch.setenv("PARAMSERVER_SERVERS", one_server)
     monkeypatch.setenv("RANK", "0")

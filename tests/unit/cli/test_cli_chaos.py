@@ -59,13 +59,13 @@ def test_summary_shows_each_fault_kind_within_80_columns() -> None:
     """The summary marks each kind as passed, failed or inconclusive, and escapes control characters."""
     wiped = fault(kind="kill_catalogue_leader", stall_ms=15613.4, lost=2)
     shown = chaos_summary.lines(result(faults=(fault(), fault(stall_ms=90.0), wiped)))
-    assert shown[0] == "Nothing was lost: 1 fault in 10 s."
+    assert shown[0] == "Passed: nothing was lost in 1 fault"
     assert max(map(len, shown)) <= 80
     assert shown[-2].split() == ["kill_leader", "2", "42", "ms", "90", "ms", "passed"]
     assert shown[-1].split() == ["kill_catalogue_leader", "1", "-", "15613", "ms", "FAILED"]
     failed = chaos_summary.lines(result(problems=("2 updates are lost\x1b[2J",), skipped={"delay": "no links"}))
-    assert failed[0].startswith("1 check failed")
-    assert failed[-2:] == ["not run: delay: no links", "failed: 2 updates are lost\\x1b[2J"]
+    assert failed[0] == "Failed: 2 updates are lost\\x1b[2J"
+    assert failed[-1] == "not run: delay: no links"
     unproven = chaos_summary.lines(result(faults=(fault(invalid="no load", stall_ms=None),)))
     assert unproven[-1].split() == ["kill_leader", "1", "-", "-", "inconclusive"]
 

@@ -175,7 +175,10 @@ def test_hang_and_worker_exception_are_reported() -> None:
     first = judged(seen, injected_faults(hang=True))[0]
     assert first.hang
     assert first.stall_ms is None
-    assert "hang: no progress" in failures(seen, injected_faults(hang=True))[0]
+    assert (
+        "no step for 15 s; if a step may take longer, raise --hang-timeout"
+        in failures(seen, injected_faults(hang=True))[0]
+    )
     seen = history()
     seen.workers[3].errors.append(ErrorSeen(103.2, "DeadlineExceeded"))
     assert judged(seen)[0].error == "DeadlineExceeded"
@@ -189,7 +192,7 @@ def test_hang_and_worker_exception_are_reported() -> None:
             lambda seen: seen.workers[1].times.__setitem__(
                 slice(None), [time_s for time_s in seen.workers[1].times if not 103.0 <= time_s < 103.48]
             ),
-            "1 steps while it was active, not 3",
+            "1 step while it was active, not 3",
         ),
         (
             lambda seen: seen.workers[2].times.__setitem__(

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from urllib.parse import unquote
 
+from paramserver.common import rehearsal
 from paramserver.worker.environment import STORAGE
 from paramserver.worker.errors import CheckpointError, FailedPrecondition, InvalidArgument
 from paramserver.worker.publish.runs.history import History
@@ -123,7 +124,10 @@ def find_in(location: str, name: str, recorded: History | None = None) -> Histor
 
 
 def default_storage() -> str | None:
-    return None if (text := os.environ.get(STORAGE, "")) in ("", SERVERS) else normalized(text)
+    if (text := os.environ.get(STORAGE, "")) in ("", SERVERS):
+        return None
+    plan = rehearsal.current()  # A script may have set the variable to the storage of its real run.
+    return normalized(f"{plan.directory}/runs" if plan else text)
 
 
 def locate(name: str, storage: str | None, recorded: History | None, *, local: bool) -> History | None:

@@ -66,7 +66,7 @@ def pause_leader(scene: Scene, draw: Draw) -> Injection:
 
 @fault("kill_worker", rows=(27, 28), hold_s=(0.0, 0.3), during=During.WAITS)
 def kill_worker(scene: Scene, draw: Draw) -> Injection:
-    load, rank = _worker(scene, draw)
+    load, rank = scene.load.next_to_kill() or _worker(scene, draw)
     scene.begins()
     scene.load.find(load, rank).process.kill()
     yield f"{load} rank {rank}"

@@ -10,12 +10,12 @@ import base64
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from statistics import median
 from typing import Any
 
 from paramserver.lab.chaos import overview
-from paramserver.lab.chaos.report.look import FINE, INVALID, colour_of, outcome
-from paramserver.lab.chaos.result import NO_ERROR, ChaosResult, FaultResult, Stage
+from paramserver.lab.chaos.figures import percentile
+from paramserver.lab.chaos.report.look import colour_of
+from paramserver.lab.chaos.result import ChaosResult, FaultResult, Stage
 from paramserver.lab.chaos.targets import by_target
 from paramserver.lab.markup import html
 
@@ -31,6 +31,7 @@ body{font:15px/1.45 system-ui,sans-serif;margin:0 auto;padding:24px;max-width:14
 h1{font-size:24px;margin:0 0 12px}h2{font-size:18px;margin:32px 0 8px}
 .verdict{display:inline-block;font-weight:700;padding:4px 14px;border-radius:4px;margin:0 0 12px;color:#fff}
 .passed{background:#2a7d4f}.failed{background:#b3261e}.incomplete{background:#8a6500}
+.unverified{background:#5a6472}
 tbody th{background:#f3f5f8;border:0}ol{margin:0;padding-left:22px}
 .cards{display:flex;flex-wrap:wrap;gap:10px;margin-bottom:12px}
 .card{border:1px solid #d5dae1;border-radius:6px;padding:8px 16px;min-width:84px}
@@ -41,7 +42,7 @@ table{border-collapse:collapse;font-size:13px;font-variant-numeric:tabular-nums}
 th{text-align:left;vertical-align:bottom;
  font-weight:600;color:#3b4552;border-bottom:2px solid #c3cad4;padding:4px 8px}
 td{border-bottom:1px solid #e6e9ee;padding:3px 8px;vertical-align:top}
-.numbers tbody tr:hover{background:#f3f6fa}
+.numbers td:nth-child(3){min-width:52px}.numbers tbody tr:hover{background:#f3f6fa}
 .facts td:first-child{color:#5a6472;white-space:nowrap}
 .long td{font-size:12px}.long td:first-child{white-space:nowrap}
 code,pre{font:12.5px/1.4 ui-monospace,monospace;
@@ -93,7 +94,7 @@ def page(result: ChaosResult, pictures: Sequence[Picture]) -> str:
         "<details><summary>in the format of a plan file</summary>",
         f"<pre>{lines(json.dumps(result.plan, indent=1))}</pre></details>",
     ]
-    return document(f"Faults: {result.suite}, seed {result.seed}", parts)
+    return document(f"Faults: {overview.title(result)}", parts)
 
 
 def document(title: str, parts: Iterable[str]) -> str:
@@ -112,9 +113,14 @@ def document(title: str, parts: Iterable[str]) -> str:
 def verdict(result: ChaosResult) -> str:
     summary = result.summary
     failures = {"invalid": summary.invalid, **overview.counts(result), "hangs": summary.hangs}
+    compared = (
+        {"steps compared": f"{result.compared_steps or 0:,}"}
+        if result.compared_steps or "weights" in result.unchecked
+        else {}
+    )
     cards = "".join(
         f'<div class="card{" bad" if failures.get(name) else ""}"><b>{value}</b><span>{name}</span></div>'
-        for name, value in {"faults": summary.faults, **failures}.items()
+        for name, value in {"faults": summary.faults, **compared, **failures}.items()
     )
     found = f"{badge(result)}<div class=cards>{cards}</div>{problems(result)}"
     if result.kept:
@@ -123,7 +129,8 @@ def verdict(result: ChaosResult) -> str:
 
 
 def badge(result: ChaosResult) -> str:
-    return f'<p class="verdict {result.verdict}">{result.verdict}</p>' + f" {overview.INCOMPLETE}" * result.incomplete
+    cause = overview.INCOMPLETE if result.incomplete else "" if result.problems else overview.cause(result)
+    return f'<p class="verdict {result.verdict}">{result.verdict}</p> {html(cause)}'
 
 
 def problems(result: ChaosResult) -> str:
@@ -171,14 +178,14 @@ def kind_row(kind: str, all_of: Sequence[FaultResult]) -> list[object]:
         return [kind, f"0 of {len(all_of)}", "invalid", *[DASH] * (len(KIND_HEAD) - 3)]
     stall = overview.stalls(one.stall_ms for one in valid)
     recovery = overview.stalls(one.recovery_stall_ms for one in valid)
-    ratios = [one.step_p99_ratio for one in valid if one.step_p99_ratio is not None]
+    ratio = middle([one.step_p99_ratio for one in valid if one.step_p99_ratio is not None])
     return [
         kind, len(valid) if len(valid) == len(all_of) else f"{len(valid)} of {len(all_of)}", seen(valid),
         ms(stall.max), ms(stall.p50), ms(recovery.max), ms(recovery.p50),
         ms(middle([one.redundancy_ms for one in valid if one.redundancy_ms is not None])),
         ms(middle([one.reads_unavailable_ms for one in valid if one.reads_unavailable_ms is not None])),
         ms(middle([one.writes_unavailable_ms for one in valid])),
-        DASH if not ratios else f"{median(ratios):.1f}",
+        DASH if ratio is None else f"{ratio:.1f}",
         wrong(overview.total(one.lost for one in all_of)), wrong(overview.total(one.duplicated for one in all_of)),
         wrong(overview.total(one.stale_reads for one in all_of)),
         identical(all_of),
@@ -186,12 +193,8 @@ def kind_row(kind: str, all_of: Sequence[FaultResult]) -> list[object]:
     ]  # fmt: skip
 
 
-def seen(valid: Sequence[FaultResult]) -> object:
-    hangs = sum(one.hang for one in valid)
-    if hangs:
-        return bad(f"hang ({hangs} of {len(valid)})")
-    errors = sorted({one.error for one in valid if one.error != NO_ERROR})
-    return ", ".join(errors) if errors else "a pause" if any((one.stall_ms or 0) >= 10 for one in valid) else "nothing"
+def seen(some: Sequence[FaultResult]) -> object:
+    return bad(overview.seen_as(some)) if any(one.hang for one in some) else overview.seen_as(some)
 
 
 def picture(one: Picture) -> str:
@@ -210,14 +213,13 @@ def every_fault(result: ChaosResult) -> str:
     )  # fmt: skip
     rows: list[list[object]] = []
     for number, one in enumerate(result.faults, start=1):
-        what = outcome(one)
         mark = Raw(f'<span class=dot style="background:{colour_of(one)}"></span>')
         notes = [one.invalid] * bool(one.invalid) + list(one.notes[:NOTES_SHOWN_MAX])
         rows.append(
             [
                 Raw(f"{mark.html}{number}"), f"{one.start_ms / 1000:.1f}", one.kind, one.target, said(one.parameters),
                 f"{(one.end_ms - one.start_ms) / 1000:.2f}",
-                bad("hang") if one.hang else what if what not in (FINE, INVALID) else said_error(one),
+                seen([one]),
                 ms(one.stall_ms), ms(one.recovery_stall_ms),
                 f"{one.steps.before}, {one.steps.during}, {one.steps.after}",
                 f"{one.commits.before}, {one.commits.during}, {one.commits.after}",
@@ -226,10 +228,6 @@ def every_fault(result: ChaosResult) -> str:
             ]
         )  # fmt: skip
     return table(head, rows, "numbers long")
-
-
-def said_error(one: FaultResult) -> str:
-    return "nothing" if one.error == NO_ERROR else one.error
 
 
 def stages(result: ChaosResult) -> str:
@@ -361,4 +359,4 @@ def number(value: float | None) -> str:
 
 
 def middle(values: Sequence[float]) -> float | None:
-    return median(values) if values else None
+    return percentile(values, 0.5)

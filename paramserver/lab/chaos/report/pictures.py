@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import math
 from collections.abc import Iterable, Sequence
+from statistics import median_low
 from typing import Any
 
 import matplotlib as mpl
@@ -78,7 +79,8 @@ def timeline(result: ChaosResult) -> Picture:
             )
         reads = [at / 1000 for at in result.timeline.reads_ms if low <= at / 1000 < high]
         label = "linearizable reads" if result.timeline.reads_ms else None
-        axes.plot(reads, [0.0] * len(reads), "|", color=READS_COLOUR, ms=5, label=label, clip_on=False)
+        # An empty line that is not clipped would break the layout of the panels.
+        axes.plot(reads, [0.0] * len(reads), "|", color=READS_COLOUR, ms=5, label=label, clip_on=not reads)
         errors = [at / 1000 for one in result.timeline.workers for at in one.errors_ms if low <= at / 1000 < high]
         axes.plot(errors, [top * 0.04] * len(errors), "x", color=COLOURS["failed"], ms=4, label="a client's exception")
         axes.set(xlim=(low, high), ylim=(0, top), ylabel="steps/s")
@@ -88,15 +90,20 @@ def timeline(result: ChaosResult) -> Picture:
     figure.legend(handles, labels, loc="outside upper right", ncols=len(labels), frameon=False, fontsize=8)
     says = (
         "Steps per second of each workload. Dark shading marks an active fault, and light shading the recovery "
-        "after it. A line drops to zero where the benchmark stops its workload. The numbers refer to the table below. "
+        "after it, until the replicas have caught up and the stall has ended. "
+        "A line drops to zero where the benchmark stops its workload. The numbers refer to the table below. "
         f"Blue: fine, yellow: invalid, red: a check failed. One value every {bin_ms:g} ms."
     )
     return Picture("Throughput and faults over time", says, svg(figure))
 
 
+def recovered_ms(fault: FaultResult) -> float:
+    return max(fault.healed_ms, fault.stalled_until_ms or 0.0)
+
+
 def span_s(result: ChaosResult) -> tuple[float, float]:
     times: list[float] = [at for one in result.timeline.workers for at in (*one.steps_ms[:1], *one.steps_ms[-1:])]
-    times += [limit for one in result.faults for limit in (one.start_ms, one.healed_ms)]
+    times += [limit for one in result.faults for limit in (one.start_ms, recovered_ms(one))]
     return (math.floor(min(times) / 1000), math.ceil(max(times) / 1000)) if times else (0, 1)
 
 
@@ -128,12 +135,12 @@ def throughput(workers: Iterable[WorkerTimeline], bin_ms: int) -> dict[str, list
 
 
 def _faults(axes: Any, faults: Sequence[tuple[int, FaultResult]], low: float, high: float) -> None:
-    inside = [(at, one) for at, one in faults if one.start_ms / 1000 < high and one.healed_ms / 1000 >= low]
+    inside = [(at, one) for at, one in faults if one.start_ms / 1000 < high and recovered_ms(one) / 1000 >= low]
     begun = [(at, one) for at, one in inside if low <= one.start_ms / 1000 < high]
     for at, one in inside:
         colour = colour_of(one)
         axes.axvspan(one.start_ms / 1000, one.end_ms / 1000, color=colour, alpha=0.28, lw=0)
-        axes.axvspan(one.end_ms / 1000, one.healed_ms / 1000, color=colour, alpha=0.09, lw=0)
+        axes.axvspan(one.end_ms / 1000, recovered_ms(one) / 1000, color=colour, alpha=0.13, lw=0)
         if (at, one) in begun:
             axes.axvline(one.start_ms / 1000, color=colour, lw=0.8)
     for turn, (at, one) in enumerate(begun):
@@ -162,6 +169,7 @@ def stalls(result: ChaosResult) -> Picture:
         if len(valid) >= 5:
             axes.boxplot(
                 valid, positions=[row], orientation="horizontal", widths=0.6, showfliers=False, manage_ticks=False,
+                usermedians=[_middle(valid)],
                 whis=(0, 100), medianprops={"color": "#1d2430", "lw": 1.5}, boxprops={"color": "#9aa5b1"},
                 whiskerprops={"color": "#9aa5b1"}, capprops={"color": "#9aa5b1"},
             )  # fmt: skip
@@ -194,9 +202,8 @@ def _shown(fault: FaultResult) -> float:
 
 
 def _middle(values: Sequence[float]) -> float:
-    from statistics import median
-
-    return median(values)
+    """Return the same median as the tables, which is one of the values."""
+    return median_low(values)
 
 
 def svg(figure: Figure) -> bytes:

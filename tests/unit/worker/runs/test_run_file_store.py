@@ -7,19 +7,18 @@ import errno
 import json
 import os
 import shutil
-import subprocess
-from collections import defaultdict
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from paramserver import errors
-from paramserver.cli import codes, main, rehearse
-from paramserver.cli.flags import Values
+from paramserver.cli import codes, main
+from paramserver.common import rehearsal
 from paramserver.worker.publish.export import write_file
 from paramserver.worker.publish.runs import opening
 from paramserver.worker.publish.runs.history import History
+from paramserver.worker.publish.runs.lists import default_storage
 from paramserver.worker.publish.runs.storage import Storage, normalized
 from tests.unit.worker.runs import mocks
 from tests.unit.worker.runs.mocks import MockLink, Servers, contents, old_run, upload, version_of
@@ -262,15 +261,10 @@ def test_a_url_in_a_path_object_is_rejected():
         normalized(Path("s3://bucket") / "runs")
 
 
-def test_a_rehearsal_does_not_see_the_storage_of_the_real_run(place, monkeypatch):
-    def launch(_command, env, **_):
-        assert "PARAMSERVER_STORAGE" not in env
-        raise mocks.Killed
-
+def test_a_rehearsal_does_not_see_the_storage_of_the_real_run(place, monkeypatch, tmp_path):
     monkeypatch.setenv("PARAMSERVER_STORAGE", place)
-    monkeypatch.setattr(subprocess, "Popen", launch)
-    with pytest.raises(mocks.Killed):
-        rehearse._launch(Values(defaultdict(int), frozenset()), "", [])
+    monkeypatch.setenv(rehearsal.VARIABLE, json.dumps(rehearsal.Plan(str(tmp_path / "rehearsal"), 4, [], "")))
+    assert default_storage() == normalized(tmp_path / "rehearsal/runs")
 
 
 def test_commands_need_only_the_storage(place, capsys):

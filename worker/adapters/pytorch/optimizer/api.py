@@ -270,6 +270,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             return result
 
         timeout = self._timeout if timeout is None else timeout
+        repeated = participant.gradients.replaying
         try:
             if hasattr(self, "found_inf"):
                 scaling = Scaling(getattr(self, "grad_scale", None), bool(self.found_inf))
@@ -279,7 +280,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 evaluate()
                 if not participant.step(scaling, timeout):
                     return loss
-            self._after_step()
+            self._after_step(repeated=repeated)
         except BaseException:
             # A GradScaler removes these attributes only if `step` returns normally.
             for attribute in ("grad_scale", "found_inf"):
@@ -304,7 +305,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         # check rejects such a script if it resumes without `track`.
         return self._stock is None or "initial_lr" not in self.param_groups[0]
 
-    def _after_step(self) -> None:
+    def _after_step(self, *, repeated: bool) -> None:
         if self._stock is not None:
             internals.mark_stepped(self._stock)
         if (tracker := self._participant.tracker) is not None:
@@ -312,10 +313,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 # As under DDP, an overflow on any rank lowers the scale on all ranks.
                 internals.report_overflow(scaler, self)
             tracker.after_step()
-        if self._probe is not None:
+        if self._probe is not None and not repeated:  # A repeated step only restores the tracked objects.
             step, tracked = self._participant.model.step, {} if tracker is None else tracker.state.objects
             objects = {"the optimizer": self, **{name: one.target for name, one in tracked.items()}}
-            self._probe.record(step, 0 if tracker is None else tracker.epoch, objects, self._participant.tensors())
+            epoch, stored = 0 if tracker is None else tracker.epoch, step - 1  # The last upload may be in flight.
+            self._probe.record(step, stored, epoch, objects, self._participant.tensors())
             self._probe.reach(step)
 
     @internals.uncompiled

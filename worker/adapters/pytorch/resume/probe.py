@@ -30,8 +30,11 @@ class Probe(StepProbe):
         super().__init__(plan, model)
         adapted.add(model)
 
-    def record(self, step: int, epoch: int, objects: Mapping[str, Any], tensors: Mapping[str, Any]) -> None:
-        self.write(step, epoch, _digests(objects, dict(tensors), brief=self.plan.steps is None))
+    def record(
+        self, step: int, stored_step: int, epoch: int, objects: Mapping[str, Any], tensors: Mapping[str, Any]
+    ) -> None:
+        self.write(step, stored_step, epoch, _digests(objects, dict(tensors), brief=self.plan.steps is None))
+        self.delay(step)
 
 
 def _digests(objects: Mapping[str, Any], tensors: dict[str, Any], *, brief: bool) -> dict[str, dict[str, str]]:

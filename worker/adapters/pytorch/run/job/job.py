@@ -185,8 +185,8 @@ class Job:
             self._checks = False
             self._copier.check()
         if self._probe is not None and not self.ballots.largest(not ready):
-            self._probe.record(step, position.get("epoch") or 0, self._targets, {})
-            if self._probe.kills_in(step):  # A restart from step 0 would reveal nothing, so store this step first.
+            self._probe.record(step, self.durable_step, position.get("epoch") or 0, self._targets, {})
+            if self._probe.needs_stored(step):
                 self.ballots.count()
                 self._store_and_wait(step, position, Vote())
                 self._probe.reach(step)

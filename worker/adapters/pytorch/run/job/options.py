@@ -53,7 +53,7 @@ def separate(objects: Mapping[str, Any], **given: Any) -> tuple[Options, dict[st
     if without and source is None:
         raise InvalidArgument("without= applies only to the version that a run starts from", "also pass start_from=")
     if storage not in (None, SERVERS):  # A rehearsal must leave nothing in the script's own storage.
-        storage = None if os.environ.get(rehearsal.VARIABLE) else normalized(found["storage"])
+        storage = None if rehearsal.current() else normalized(found["storage"])
     if source is not None and (
         not isinstance(source, str) or "/" in source or source.endswith((".pt", ".pth", ".dcp"))
     ):
