@@ -41,10 +41,10 @@ def log_to_stderr() -> None:
 
 def end_process(error: BaseException) -> NoReturn:
     """Exit after a fatal error as the consensus runtime does, but begin the error line with a timestamp."""
-    from paramserver.consensus.runtime import threads
+    from paramserver.consensus.runtime.threads import fatal
 
     sys.stderr.write(f"{now()} ")
-    threads.end_process(error)
+    fatal.end_process(error)
 
 
 def now() -> str:

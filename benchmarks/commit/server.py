@@ -28,7 +28,10 @@ from paramserver.common.allocator import collect_seldom, keep_memory
 from paramserver.consensus.core.interface import Configuration, Entry, NodeId, ReplicaId
 from paramserver.consensus.runtime import GroupHandle, NodeRuntime
 from paramserver.consensus.runtime.interface import Applied, Committed, Outcome, Refused, TransferOutcome, Transferred
-from paramserver.consensus.runtime.threads import MonotonicClock, NamedThreads, ThreadLogWriter, Ticker, end_process
+from paramserver.consensus.runtime.threads.fatal import end_process
+from paramserver.consensus.runtime.threads.log_writer import ThreadLogWriter
+from paramserver.consensus.runtime.threads.ticker import MonotonicClock, Ticker
+from paramserver.consensus.runtime.threads.workers import NamedThreads
 from paramserver.consensus.storage.filesystem import DirectoryLock, OsFileSystem
 from paramserver.consensus.storage.identity import load_or_create
 from paramserver.consensus.storage.snapshots import SnapshotFiles

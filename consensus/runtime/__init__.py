@@ -7,21 +7,20 @@ Everything runs on the event loop thread, except for disk I/O and applying entri
 The modules, in reading order:
 
 * `interface` defines the protocols and the outcomes of requests, and `options` defines the limits.
-* `node` manages all groups of a node. It uses `event_scope`, `heartbeats`, `preference`, `disk` and `services`.
-* `pacing` limits the lag of followers. `disk_budget` and `disk_share` divide the disk's space and time.
-* `group` drives one replica. It uses `startup`, `machine`, `proposals`, `requests`, `admin_requests`, `members`,
-  `replica_timer`, `outbox`, `entry_loader`, `piggyback` and `status`.
+* `node` manages all groups of a node. It uses `event_scope`, `heartbeats` and `services`. `disk` watches the disk, and
+  `disk_share` divides the disk's time.
+* `group` drives one replica, and `machine` applies its entries.
 * `snapshots` writes, sends and receives snapshots.
-* `threads` provides the log writer and the worker threads. It uses `flush_queue`. `mailbox` and `doorbell` return the
-  results to the event loop.
+* `policies` decides on pacing, disk space and leadership.
+* `threads` provides the log writer and the worker threads.
 
 A label such as `C5 quiescence` refers to docs/invariants.md. A label such as `bug: sync_retried` names a mutation in
 tests/mutations, which breaks the rule on purpose to check that the tests notice.
 """
 
-from paramserver.consensus.runtime.group import GroupHandle
+from paramserver.consensus.runtime.group.handle import GroupHandle
+from paramserver.consensus.runtime.group.status import GroupStatus
 from paramserver.consensus.runtime.node import NodeRuntime
 from paramserver.consensus.runtime.options import RuntimeOptions
-from paramserver.consensus.runtime.status import GroupStatus
 
 __all__ = ["GroupHandle", "GroupStatus", "NodeRuntime", "RuntimeOptions"]

@@ -28,10 +28,10 @@ from paramserver.consensus.core.configuration import members_of, next_replica_of
 from paramserver.consensus.core.interface import Configuration, Core, GroupId, HardState, NodeId, Randomness, ReplicaId
 from paramserver.consensus.core.protocols import CORES
 from paramserver.consensus.runtime.disk import WatchedWriter, owner_unknown, problem_of_disk
-from paramserver.consensus.runtime.disk_budget import DiskBudget
 from paramserver.consensus.runtime.disk_share import DiskShare
 from paramserver.consensus.runtime.event_scope import EventScope
-from paramserver.consensus.runtime.group import GroupHandle
+from paramserver.consensus.runtime.group.handle import GroupHandle
+from paramserver.consensus.runtime.group.members import BOOTSTRAP_REPLICAS_MAX
 from paramserver.consensus.runtime.heartbeats import Heartbeats
 from paramserver.consensus.runtime.interface import (
     APPLY_THREAD,
@@ -47,10 +47,10 @@ from paramserver.consensus.runtime.interface import (
     StateMachine,
     WorkerThreads,
 )
-from paramserver.consensus.runtime.members import BOOTSTRAP_REPLICAS_MAX
 from paramserver.consensus.runtime.options import RuntimeOptions
-from paramserver.consensus.runtime.pacing import Pacing
-from paramserver.consensus.runtime.preference import Preference
+from paramserver.consensus.runtime.policies.disk_budget import DiskBudget
+from paramserver.consensus.runtime.policies.pacing import Pacing
+from paramserver.consensus.runtime.policies.preference import Preference
 from paramserver.consensus.runtime.services import FILES_THREAD, Services, Slots
 from paramserver.consensus.storage.interface import Creation, GroupAppend, RecoveredGroup, Recovery, SnapshotStore
 from paramserver.consensus.transport.interface import (

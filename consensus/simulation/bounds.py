@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from paramserver.consensus.core.replica.core import ReplicaCore
-from paramserver.consensus.runtime.group import GroupHandle
+from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.simulation.errors import Violated
 

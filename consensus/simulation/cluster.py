@@ -22,7 +22,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId, Role
 from paramserver.consensus.core.replica.config import RaftConfig
 from paramserver.consensus.core.replica.core import ReplicaCore
-from paramserver.consensus.runtime.group import GroupHandle
+from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.interface import GroupListener, StateMachine
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.simulation.administrator import Administrator

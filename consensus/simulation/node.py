@@ -13,8 +13,7 @@ from typing import Protocol
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, Randomness, ReplicaId
-from paramserver.consensus.runtime.flush_queue import DeferredSync
-from paramserver.consensus.runtime.group import GroupHandle
+from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.interface import (
     CreateOutcome,
     DeleteOutcome,
@@ -26,6 +25,7 @@ from paramserver.consensus.runtime.interface import (
 )
 from paramserver.consensus.runtime.node import NodeRuntime
 from paramserver.consensus.runtime.options import RuntimeOptions
+from paramserver.consensus.runtime.threads.flush_queue import DeferredSync
 from paramserver.consensus.simulation.claims import Claims
 from paramserver.consensus.simulation.disk import DiskLimits, DiskQueue
 from paramserver.consensus.simulation.network import Network, SimulatedTransport

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol, TypeVar
 
 from paramserver.consensus.core.interface import Entry, GroupId
-from paramserver.consensus.runtime.flush_queue import DeferredSync, FlushQueue, Waiting
+from paramserver.consensus.runtime.threads.flush_queue import DeferredSync, FlushQueue, Waiting
 from paramserver.consensus.simulation.disk import DiskQueue
 from paramserver.consensus.simulation.profile import Profile, between
 from paramserver.consensus.simulation.schedule import MS, Scheduler
@@ -123,7 +123,7 @@ class SimulatedLogWriter:
         self._busy = False
         self._last_work = 0
         self.batch_scope: Callable[[], AbstractContextManager[Any]] = nullcontext
-        """The context in which all callbacks of one flush run, as in `paramserver.consensus.runtime.mailbox`."""
+        """The context in which all callbacks of one flush run, as in `runtime/threads/mailbox.py`."""
 
     def submit(self, append: GroupAppend, done: Callable[[], None]) -> None:
         self._queue.put(append, done)

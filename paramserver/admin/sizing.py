@@ -6,7 +6,7 @@ import math
 from bisect import bisect_left
 
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.consensus.runtime.disk_budget import log_bytes_max, volume_bytes_min
+from paramserver.consensus.runtime.policies.disk_budget import log_bytes_max, volume_bytes_min
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import BLOCK_BYTES_MAX
 from paramserver.server import defaults

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 
-from paramserver.consensus.runtime.threads import ThreadLogWriter
+from paramserver.consensus.runtime.threads.log_writer import ThreadLogWriter
 from paramserver.consensus.transport.grpc.introduction import Introductions
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.config import NodeConfig

@@ -21,12 +21,14 @@ import grpc.aio
 
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime import NodeRuntime
-from paramserver.consensus.runtime.doorbell import Doorbell
-from paramserver.consensus.runtime.flush_queue import DeferredSync
 from paramserver.consensus.runtime.interface import APPLY_THREAD
-from paramserver.consensus.runtime.mailbox import Mailbox
 from paramserver.consensus.runtime.services import FILES_THREAD, LOADS_THREAD
-from paramserver.consensus.runtime.threads import MonotonicClock, NamedThreads, ThreadLogWriter, Ticker
+from paramserver.consensus.runtime.threads.doorbell import Doorbell
+from paramserver.consensus.runtime.threads.flush_queue import DeferredSync
+from paramserver.consensus.runtime.threads.log_writer import ThreadLogWriter
+from paramserver.consensus.runtime.threads.mailbox import Mailbox
+from paramserver.consensus.runtime.threads.ticker import MonotonicClock, Ticker
+from paramserver.consensus.runtime.threads.workers import NamedThreads
 from paramserver.consensus.storage import clean_shutdown
 from paramserver.consensus.transport.errors import FolderOutdated, FolderReplaced, IntroductionRefused
 from paramserver.consensus.transport.nodes import NodeTransport

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from paramserver.cli import codes
-from paramserver.consensus.runtime.threads import EXIT_INVARIANT_BROKEN
+from paramserver.consensus.runtime.threads.fatal import EXIT_INVARIANT_BROKEN
 from paramserver.consensus.storage.errors import EXIT_STORAGE_FAILED
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "operate" / "troubleshooting.md"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.runtime.group import GroupHandle
+from paramserver.consensus.runtime.group.handle import GroupHandle
 
 NAME = "apply_lag_unbounded"
 HAZARD = "27: the log grows without bound behind a slow state machine"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.runtime.pacing import Pacing
+from paramserver.consensus.runtime.policies.pacing import Pacing
 
 NAME = "lag_unbounded"
 HAZARD = "57: a slower follower falls behind without limit"

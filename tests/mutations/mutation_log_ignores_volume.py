@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.runtime.disk_budget import DiskBudget
+from paramserver.consensus.runtime.policies.disk_budget import DiskBudget
 
 NAME = "log_ignores_volume"
 HAZARD = "59: the log fills the volume before the first snapshot"

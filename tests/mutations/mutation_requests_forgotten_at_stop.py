@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.runtime.group import GroupHandle
+from paramserver.consensus.runtime.group.handle import GroupHandle
 
 NAME = "requests_forgotten_at_stop"
 HAZARD = "28: pending requests get no response when a replica stops"

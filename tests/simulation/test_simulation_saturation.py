@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from paramserver.consensus.core.interface import MembershipChange
-from paramserver.consensus.runtime.disk_budget import DiskBudget, volume_bytes_min
+from paramserver.consensus.runtime.policies.disk_budget import DiskBudget, volume_bytes_min
 from tests.simulation.saturation import MB, SECOND, Job
 
 both_protocols = pytest.mark.parametrize("protocol", ["raft", "paxos"])

@@ -28,7 +28,7 @@ import grpc.aio
 
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.consensus.runtime.mailbox import Mailbox, PostLetter
+from paramserver.consensus.runtime.threads.mailbox import Mailbox, PostLetter
 from paramserver.net.lanes import VERSION as LANE_VERSION
 from paramserver.net.lanes import Lane, decode_answer, encode_offer
 from paramserver.numerics.codecs import Codec

@@ -17,7 +17,7 @@ from functools import partial
 from itertools import cycle
 from typing import Protocol
 
-from paramserver.consensus.runtime.mailbox import Mailbox
+from paramserver.consensus.runtime.threads.mailbox import Mailbox
 from paramserver.net import lanes
 from paramserver.net.lane_threads import LaneCallbacks, LaneThreads, notify
 

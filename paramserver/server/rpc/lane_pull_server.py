@@ -14,7 +14,7 @@ from functools import partial
 from types import TracebackType
 
 from paramserver.common.errors import Reason, Refusal, invalid
-from paramserver.consensus.runtime.mailbox import PostLetter
+from paramserver.consensus.runtime.threads.mailbox import PostLetter
 from paramserver.net import lanes
 from paramserver.net.lane_threads import LaneCallbacks, notify
 from paramserver.server.rpc.calls import Context

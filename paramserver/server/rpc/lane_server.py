@@ -24,7 +24,7 @@ from typing import TypeVar
 
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.consensus.runtime.mailbox import PostLetter
+from paramserver.consensus.runtime.threads.mailbox import PostLetter
 from paramserver.consensus.transport.addresses import places
 from paramserver.consensus.transport.listening_socket import ListeningSocket
 from paramserver.net import lanes

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.consensus.runtime.disk_budget import volume_bytes_min
+from paramserver.consensus.runtime.policies.disk_budget import volume_bytes_min
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.numerics.types import FLOAT

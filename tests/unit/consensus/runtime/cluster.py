@@ -14,8 +14,8 @@ from typing import Any
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.interface import Configuration, Entry, NodeId, Payload, ReplicaId
 from paramserver.consensus.runtime import GroupHandle, NodeRuntime, RuntimeOptions
-from paramserver.consensus.runtime.flush_queue import FlushQueue
 from paramserver.consensus.runtime.interface import Applied, CreateOutcome, Outcome, ReplicaCreated
+from paramserver.consensus.runtime.threads.flush_queue import FlushQueue
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.interface import GroupAppend, Identity, LogStore
 from paramserver.consensus.storage.memory import MemoryFileSystem

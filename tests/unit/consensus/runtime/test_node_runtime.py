@@ -5,8 +5,8 @@ import pytest
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.interface import AppendRequest, Heartbeat, Role, VoteRequest
 from paramserver.consensus.runtime import NodeRuntime, RuntimeOptions
+from paramserver.consensus.runtime.group.outbox import channel_of
 from paramserver.consensus.runtime.interface import Committed, Refused, Unknown
-from paramserver.consensus.runtime.outbox import channel_of
 from paramserver.consensus.storage.interface import Recovery
 from paramserver.consensus.transport.interface import Channel, Envelope
 from tests.unit.consensus.runtime.cluster import Cluster, Journal, Listener

@@ -11,7 +11,7 @@ from paramserver.consensus.core.interface import AppendRequest, Configuration, E
 from paramserver.consensus.core.raft import RaftConfig
 from paramserver.consensus.core.replica.log import size_of
 from paramserver.consensus.runtime import RuntimeOptions
-from paramserver.consensus.runtime.entry_loader import WAITING_MAX, EntryLoader
+from paramserver.consensus.runtime.group.entry_loader import WAITING_MAX, EntryLoader
 from paramserver.consensus.runtime.machine import MachineHost
 from paramserver.consensus.runtime.services import LOADS_THREAD
 from paramserver.consensus.storage.memory import MemoryFileSystem

@@ -10,8 +10,8 @@ from functools import partial
 
 import pytest
 
-from paramserver.consensus.runtime.doorbell import Doorbell
-from paramserver.consensus.runtime.mailbox import Mailbox
+from paramserver.consensus.runtime.threads.doorbell import Doorbell
+from paramserver.consensus.runtime.threads.mailbox import Mailbox
 
 
 class Host:

@@ -9,6 +9,7 @@ import pytest
 
 from paramserver.consensus.core.interface import Configuration, Heartbeat, MembershipChange, Role
 from paramserver.consensus.runtime.disk import HUNG_MS
+from paramserver.consensus.runtime.group.members import PAST_MAX, STRANGERS_MAX, ReplicaLocations
 from paramserver.consensus.runtime.interface import (
     Committed,
     Outcome,
@@ -18,7 +19,6 @@ from paramserver.consensus.runtime.interface import (
     ReplicaDeleted,
     Unknown,
 )
-from paramserver.consensus.runtime.members import PAST_MAX, STRANGERS_MAX, ReplicaLocations
 from paramserver.consensus.storage.wal.records import Kind
 from paramserver.consensus.transport.interface import Envelope
 from tests.unit.consensus.runtime.cluster import Cluster, Journal, Listener

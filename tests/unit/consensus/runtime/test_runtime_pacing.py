@@ -5,7 +5,7 @@ import pytest
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.interface import APPLY_THREAD, Committed, Unknown
-from paramserver.consensus.runtime.pacing import STUCK_MS
+from paramserver.consensus.runtime.policies.pacing import STUCK_MS
 from tests.unit.consensus.runtime.cluster import Cluster
 
 

@@ -6,8 +6,8 @@ import pytest
 
 from paramserver.consensus.core.interface import Configuration, ReadResult, Role, Status
 from paramserver.consensus.runtime import RuntimeOptions
+from paramserver.consensus.runtime.group.requests import PendingReads, PendingTransfers
 from paramserver.consensus.runtime.interface import Committed, ReadIndex, Refused, Transferred
-from paramserver.consensus.runtime.requests import PendingReads, PendingTransfers
 from tests.unit.consensus.runtime.cluster import Cluster, Node
 
 

@@ -4,8 +4,8 @@ A tombstone records that a replica was deleted. It must never let another replic
 """
 
 from paramserver.consensus.core.interface import HardState
-from paramserver.consensus.runtime.flush_queue import DeferredSync
 from paramserver.consensus.runtime.interface import Refused, ReplicaCreated, ReplicaDeleted
+from paramserver.consensus.runtime.threads.flush_queue import DeferredSync
 from paramserver.consensus.storage.interface import Creation, GroupAppend
 from paramserver.consensus.storage.wal.records import Kind, find_headers
 from paramserver.consensus.storage.wal.segments import segment_numbers, segment_path

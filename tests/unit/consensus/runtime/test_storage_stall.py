@@ -8,7 +8,7 @@ from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.interface import Configuration, Status
 from paramserver.consensus.runtime import NodeRuntime, RuntimeOptions
 from paramserver.consensus.runtime.disk import HUNG_MS
-from paramserver.consensus.runtime.threads import ThreadLogWriter
+from paramserver.consensus.runtime.threads.log_writer import ThreadLogWriter
 from paramserver.consensus.storage.interface import Identity
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.options import WalOptions

@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 
 from paramserver.consensus.core.interface import Entry, EntryKind, HardState
-from paramserver.consensus.runtime.flush_queue import DeferredSync
-from paramserver.consensus.runtime.threads import EXIT_INVARIANT_BROKEN, NamedThreads, ThreadLogWriter, end_process
+from paramserver.consensus.runtime.threads.fatal import EXIT_INVARIANT_BROKEN, end_process
+from paramserver.consensus.runtime.threads.flush_queue import DeferredSync
+from paramserver.consensus.runtime.threads.log_writer import ThreadLogWriter
+from paramserver.consensus.runtime.threads.workers import NamedThreads
 from paramserver.consensus.storage.errors import EXIT_STORAGE_FAILED, StorageFailed, StorageFull
 from paramserver.consensus.storage.interface import GroupAppend
 

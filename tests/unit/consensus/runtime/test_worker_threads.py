@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from paramserver.consensus.runtime.threads import NamedThreads
+from paramserver.consensus.runtime.threads.workers import NamedThreads
 
 
 def test_a_job_without_a_result_is_reported_without_a_wake_up() -> None:
@@ -30,7 +30,7 @@ def test_a_job_without_a_result_is_reported_without_a_wake_up() -> None:
 @pytest.mark.parametrize(("batch_s", "wake_ups"), [(3600, 1), (0, 4)])
 def test_queued_jobs_share_a_wake_up_for_a_limited_time(monkeypatch, batch_s, wake_ups):
     """The last job has no result, but must still wake the event loop for those before it."""
-    monkeypatch.setattr("paramserver.consensus.runtime.threads.BATCH_S", batch_s)
+    monkeypatch.setattr("paramserver.consensus.runtime.threads.workers.BATCH_S", batch_s)
     letters, results, queued = [], [], threading.Event()
     threads = NamedThreads(lambda one: letters.append((one, True)), leave=lambda one: letters.append((one, False)))
     for work in (queued.wait, lambda: 2, lambda: 3, lambda: 4, lambda: None):

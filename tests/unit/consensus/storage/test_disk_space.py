@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.consensus.runtime.flush_queue import FlushQueue
+from paramserver.consensus.runtime.threads.flush_queue import FlushQueue
 from paramserver.consensus.storage.errors import StorageFailed, StorageFull
 from paramserver.consensus.storage.interface import Creation, GroupAppend
 from paramserver.consensus.storage.memory import MemoryFileSystem

@@ -2,7 +2,7 @@
 
 import threading
 
-from paramserver.consensus.runtime.threads import ThreadLogWriter
+from paramserver.consensus.runtime.threads.log_writer import ThreadLogWriter
 from paramserver.consensus.storage.interface import File
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from tests.unit.consensus.storage.logs import append, indexes, open_log, reopen, span

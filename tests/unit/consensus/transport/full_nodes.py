@@ -12,7 +12,9 @@ from paramserver.consensus.core.interface import Configuration, NodeId
 from paramserver.consensus.core.raft import RaftConfig
 from paramserver.consensus.runtime import NodeRuntime, RuntimeOptions
 from paramserver.consensus.runtime.interface import Outcome, Refused
-from paramserver.consensus.runtime.threads import MonotonicClock, NamedThreads, ThreadLogWriter, Ticker
+from paramserver.consensus.runtime.threads.log_writer import ThreadLogWriter
+from paramserver.consensus.runtime.threads.ticker import MonotonicClock, Ticker
+from paramserver.consensus.runtime.threads.workers import NamedThreads
 from paramserver.consensus.storage.filesystem import OsFileSystem
 from paramserver.consensus.storage.identity import load_or_create
 from paramserver.consensus.storage.options import WalOptions

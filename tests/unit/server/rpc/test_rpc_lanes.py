@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.consensus.runtime.mailbox import Mailbox
+from paramserver.consensus.runtime.threads.mailbox import Mailbox
 from paramserver.net.lanes import Lane, decode_answer, decode_offer
 from paramserver.server.observe.load import Load
 from paramserver.server.rpc.lane_pool import LaneThreadPool

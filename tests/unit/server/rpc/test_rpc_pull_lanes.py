@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.consensus.runtime.mailbox import Mailbox
+from paramserver.consensus.runtime.threads.mailbox import Mailbox
 from paramserver.net import lanes
 from paramserver.server.observe.counters import Counters
 from paramserver.server.rpc.lane_pool import LaneThreadPool

@@ -23,7 +23,7 @@ from dataclasses import field
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Core, GroupId, NodeId, ReplicaId
-from paramserver.consensus.runtime.group import GroupHandle
+from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.services import Services
 from paramserver.consensus.runtime.snapshots.manager import SnapshotManager
 

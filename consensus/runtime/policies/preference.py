@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.consensus.runtime.group import GroupHandle
+from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.interface import TransferOutcome, Transferred
 
 CHECKS = 10

@@ -1,6 +1,4 @@
-"""Provide the runtime's log writer, worker threads and ticker on real threads and an asyncio event loop.
-
-The simulator replaces these classes with deterministic versions.
+"""Write the log on a real thread.
 
 Invariants:
 
@@ -14,62 +12,19 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
-import math
-import os
 import queue
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Any, NoReturn, TypeVar
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Entry, GroupId
-from paramserver.consensus.runtime.flush_queue import DeferredSync, FlushQueue, Waiting
-from paramserver.consensus.runtime.node import NodeRuntime
-from paramserver.consensus.storage.errors import EXIT_STORAGE_FAILED, StorageError, StorageFull
+from paramserver.consensus.runtime.threads.fatal import end_process
+from paramserver.consensus.runtime.threads.flush_queue import DeferredSync, FlushQueue, Waiting
+from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.interface import GroupAppend, LogStore
 from paramserver.consensus.storage.space import LogSpace
 from paramserver.consensus.transport.interface import Post
-
-T = TypeVar("T")
-
-EXIT_INVARIANT_BROKEN = 70
-"""The process exit code after a broken invariant or another bug (EX_SOFTWARE)."""
-BATCH_S = 0.004
-"""How long a result may wait for those of the jobs behind it. The event loop then handles several groups at once,
-and their entries share a write, a frame and a response.
-"""
-
-
-def end_process(error: BaseException) -> NoReturn:
-    """Print the error and exit immediately. This is the default `fatal` handler.
-
-    No cleanup code runs, because it could write to the disk.
-    """
-    if isinstance(error, StorageError):
-        line, code = f"storage failed, so this server is exiting: {error}", EXIT_STORAGE_FAILED
-    else:
-        line, code = (
-            f"an invariant is broken, so this server is exiting: {type(error).__name__}: {error}",
-            (EXIT_INVARIANT_BROKEN),
-        )
-    sys.stderr.write(f"fatal: {line} (exit code {code})\n")
-    if code == EXIT_INVARIANT_BROKEN:
-        import traceback
-
-        traceback.print_exception(error, file=sys.stderr)
-    sys.stderr.flush()
-    os._exit(code)
-
-
-class MonotonicClock:
-    """A `Clock` that reads the system's monotonic clock."""
-
-    def now_ms(self) -> int:
-        return time.monotonic_ns() // 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -320,152 +275,3 @@ class ThreadLogWriter:
             except BaseException as error:
                 self._fatal(error)
                 return
-
-
-class NamedThreads:
-    """The `WorkerThreads` implementation, with one thread per name.
-
-    The threads listed in the constructor's `names` argument start immediately, because the system may be unable to
-    create threads later. Other threads start on first use.
-
-    Thread priorities and Python's switch interval keep their defaults. In measurements, a shorter switch interval or a
-    shorter time slice for the event loop made no difference. A lower priority for these threads increased the loop's
-    latency. Even small commands are applied on a worker thread, because applying them on the loop cost the leader just
-    as much CPU time.
-    """
-
-    def __init__(
-        self,
-        post: Post,
-        *,
-        fatal: Callable[[BaseException], None] = end_process,
-        at_start: Callable[[str], None] | None = None,
-        jobs_max: int = 100_000,
-        names: Sequence[str] = (),
-        leave: Post | None = None,
-    ) -> None:
-        """Start the threads in `names`.
-
-        Args:
-            fatal: Called with any exception that a job raises.
-            at_start: Called first on each new thread, with its name. The server uses it to check the thread's
-                floating-point results (S13 deterministic-arithmetic).
-            jobs_max: The number of queued jobs at which `run` raises. Reaching it is a bug, because callers limit their
-                jobs.
-            leave: Used instead of `post` for jobs that return None. Such a job has no result, so the event loop does
-                not need to be woken for it. It is also used for up to `BATCH_S` while more jobs are queued.
-        """
-        self._post = post
-        self._leave = leave or post
-        self._fatal = fatal
-        self._at_start = at_start
-        self._jobs_max = jobs_max
-        self._queues: dict[str, queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]] = {}
-        self._threads: dict[str, threading.Thread] = {}
-        self._closing = False
-        for name in names:
-            self._begin(name)
-
-    def _begin(self, name: str) -> queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]:
-        """Start a thread and return its job queue. Raises `RuntimeError` if the thread cannot be started."""
-        jobs: queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None] = queue.SimpleQueue()
-        thread = threading.Thread(target=self._serve, args=(name, jobs), name=f"work-{name}", daemon=True)
-        thread.start()
-        self._queues[name], self._threads[name] = jobs, thread
-        return jobs
-
-    def run(self, thread: str, work: Callable[[], T], done: Callable[[T], None]) -> None:
-        jobs = self._queues.get(thread)
-        if jobs is None:
-            if self._closing:
-                return
-            jobs = self._begin(thread)
-        if jobs.qsize() >= self._jobs_max:
-            raise RuntimeError(f"the queue of thread {thread} is full: {self._jobs_max} jobs are waiting")
-        jobs.put((work, done))
-
-    def close(self, timeout_s: float = 10.0) -> bool:
-        """Finish all submitted jobs and stop the threads. Return False on a timeout."""
-        self._closing = True
-        for jobs in self._queues.values():
-            jobs.put(None)
-        for thread in self._threads.values():
-            thread.join(timeout_s)
-        return not any(thread.is_alive() for thread in self._threads.values())
-
-    def _serve(
-        self, name: str, jobs: queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]
-    ) -> None:
-        try:
-            if self._at_start is not None:
-                self._at_start(name)
-            wake_at_s = math.inf
-            while (job := jobs.get()) is not None:
-                work, done = job
-                result, now_s = work(), time.monotonic()
-                if result is not None:
-                    wake_at_s = min(wake_at_s, now_s + BATCH_S)
-                if wake := wake_at_s <= (now_s + BATCH_S if jobs.empty() else now_s):
-                    wake_at_s = math.inf
-                self._report(partial(done, result), self._post if wake else self._leave)
-                del job, work, done, result  # Their payloads must not stay in memory until the next job arrives.
-        except BaseException as error:
-            self._fatal(error)
-
-    def _report(self, letter: Callable[[], None], post: Post) -> None:
-        try:
-            post(letter)
-        except RuntimeError:
-            if not self._closing:
-                raise
-
-
-class Ticker:
-    """A timer on the event loop that calls `NodeRuntime.tick` when it is due.
-
-    Before each tick it calls `Mailbox.read_rest`, which runs the callbacks that were posted without waking the loop.
-    """
-
-    def __init__(
-        self, runtime: NodeRuntime, *, tick_ms: int = 10, read_rest: Callable[[], None] = lambda: None
-    ) -> None:
-        self._runtime = runtime
-        self._read_rest = read_rest
-        self._tick_s = tick_ms / 1000
-        self._handle: asyncio.TimerHandle | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self.lag_ms_max = 0
-        """The longest delay of a tick so far, which shows how long the event loop has been blocked."""
-        self._due_s = math.inf
-
-    def start(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._runtime.tick_soon = self._tick_soon
-        self._tick_soon()
-
-    def _tick_soon(self) -> None:
-        if self._loop is not None:
-            self._arm(self._loop.time() + self._tick_s)
-
-    def _arm(self, due_s: float) -> None:
-        if self._loop is not None and due_s < self._due_s:
-            if self._handle is not None:
-                self._handle.cancel()
-            self._due_s, self._handle = due_s, self._loop.call_at(due_s, self._tick)
-
-    def _tick(self) -> None:
-        if self._loop is None:
-            return
-        self.lag_ms_max = max(self.lag_ms_max, int((self._loop.time() - self._due_s) * 1000))
-        began_s, delay_s = self._loop.time(), self._tick_s
-        try:
-            self._read_rest()
-            delay_s = self._runtime.tick() / 1000
-        finally:
-            self._due_s, self._handle = math.inf, None
-            self._arm(began_s + delay_s)
-
-    def stop(self) -> None:
-        if self._handle is not None:
-            self._handle.cancel()
-        self._loop = None

@@ -9,8 +9,8 @@ A message to a replica on an unknown node is dropped and counted. An oversized n
 from __future__ import annotations
 
 from paramserver.consensus.core.interface import AppendRequest, AppendResponse, GroupId, HeartbeatResponse
+from paramserver.consensus.runtime.group.members import ReplicaLocations
 from paramserver.consensus.runtime.interface import GroupListener
-from paramserver.consensus.runtime.members import ReplicaLocations
 from paramserver.consensus.runtime.services import Services
 from paramserver.consensus.transport.interface import Channel, Envelope, SnapshotChunk, TransportMessage
 

@@ -16,8 +16,8 @@ from collections import deque
 from paramserver.consensus.core.errors import Busy, NotLeader
 from paramserver.consensus.core.interface import Core, Payload, ReplicaId, Role
 from paramserver.consensus.core.replica.log import payload_bytes
+from paramserver.consensus.runtime.group.requests import Done, PendingProposals
 from paramserver.consensus.runtime.interface import Refused, Unknown
-from paramserver.consensus.runtime.requests import Done, PendingProposals
 from paramserver.consensus.runtime.services import Services
 
 

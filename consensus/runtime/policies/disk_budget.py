@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from paramserver.consensus.core.interface import GroupId
-from paramserver.consensus.runtime.group import GroupHandle
+from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.options import MIB, RuntimeOptions
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
 from paramserver.consensus.runtime.snapshots.manager import SnapshotManager

@@ -48,10 +48,24 @@ from paramserver.consensus.core.interface import (
     Status,
 )
 from paramserver.consensus.core.replica.log import payload_bytes
-from paramserver.consensus.runtime.admin_requests import AdminRequests
 from paramserver.consensus.runtime.disk import are_small, brings_commands
-from paramserver.consensus.runtime.entry_loader import EntryLoader
 from paramserver.consensus.runtime.event_scope import ReplicaEventScope
+from paramserver.consensus.runtime.group.admin_requests import AdminRequests
+from paramserver.consensus.runtime.group.entry_loader import EntryLoader
+from paramserver.consensus.runtime.group.members import Members, ReplicaLocations
+from paramserver.consensus.runtime.group.outbox import Outbox
+from paramserver.consensus.runtime.group.piggyback import PiggybackedNotes
+from paramserver.consensus.runtime.group.proposals import Admission
+from paramserver.consensus.runtime.group.replica_timer import ReplicaTimer
+from paramserver.consensus.runtime.group.requests import (
+    Done,
+    MembershipDone,
+    PendingReads,
+    ReadDone,
+    TransferDone,
+)
+from paramserver.consensus.runtime.group.startup import ReplicaStartup
+from paramserver.consensus.runtime.group.status import GroupStatus
 from paramserver.consensus.runtime.interface import (
     APPLY_THREAD,
     Applied,
@@ -61,22 +75,8 @@ from paramserver.consensus.runtime.interface import (
     StateMachine,
 )
 from paramserver.consensus.runtime.machine import AppliedBatch, Backlog, MachineHost
-from paramserver.consensus.runtime.members import Members, ReplicaLocations
-from paramserver.consensus.runtime.outbox import Outbox
-from paramserver.consensus.runtime.piggyback import PiggybackedNotes
-from paramserver.consensus.runtime.proposals import Admission
-from paramserver.consensus.runtime.replica_timer import ReplicaTimer
-from paramserver.consensus.runtime.requests import (
-    Done,
-    MembershipDone,
-    PendingReads,
-    ReadDone,
-    TransferDone,
-)
 from paramserver.consensus.runtime.services import Services
 from paramserver.consensus.runtime.snapshots.manager import SnapshotManager
-from paramserver.consensus.runtime.startup import ReplicaStartup
-from paramserver.consensus.runtime.status import GroupStatus
 from paramserver.consensus.storage.interface import GroupAppend, RecoveredGroup
 from paramserver.consensus.transport.interface import (
     Envelope,

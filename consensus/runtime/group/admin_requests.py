@@ -18,14 +18,14 @@ from __future__ import annotations
 
 from paramserver.consensus.core.errors import Busy, MembershipRefused, NotLeader, TransferRefused
 from paramserver.consensus.core.interface import Core, MembershipChange, ReplicaId, Role, Status
-from paramserver.consensus.runtime.interface import GroupListener, Refused, Transferred
-from paramserver.consensus.runtime.options import RuntimeOptions
-from paramserver.consensus.runtime.requests import (
+from paramserver.consensus.runtime.group.requests import (
     MembershipDone,
     PendingMembershipChanges,
     PendingTransfers,
     TransferDone,
 )
+from paramserver.consensus.runtime.interface import GroupListener, Refused, Transferred
+from paramserver.consensus.runtime.options import RuntimeOptions
 
 
 class PlannedTransfer:
