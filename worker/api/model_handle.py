@@ -22,6 +22,7 @@ from paramserver.worker.api.model_admin import ModelAdmin
 from paramserver.worker.api.rank_holders import claim_when_free
 from paramserver.worker.checkpoint.save import Saved
 from paramserver.worker.cluster.catalogue import Description
+from paramserver.worker.cluster.rank_lease import is_kept_by_this_process
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.calls import Calls
@@ -70,7 +71,8 @@ class Handle:
             probe.mark(rehearsal.INEXACT)
         self.parts = Parts(self.engine.layout)
         if isinstance(rank, int):
-            await claim_when_free(partial(self.engine.claim, rank), timeout_s)
+            kept_here = partial(is_kept_by_this_process, described, rank)
+            await claim_when_free(partial(self.engine.claim, rank), timeout_s, kept_here)
         elif rank is not None:
             self.takes_any_rank = True
             await self.engine.claim_any(before)

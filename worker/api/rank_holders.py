@@ -23,19 +23,27 @@ def default_name() -> str:
     return f"{host}-{os.getpid()}"
 
 
-async def claim_when_free(claim: Callable[[], Awaitable[None]], timeout_s: float) -> None:
-    """Call `claim`. If the holder ran on this machine and has exited, wait for its lease to end within `timeout_s`."""
+async def claim_when_free(
+    claim: Callable[[], Awaitable[None]], timeout_s: float, kept_here: Callable[[], bool]
+) -> None:
+    """Call `claim`. If the holder ran on this machine and has exited, wait for its lease to end within `timeout_s`.
+
+    `kept_here` returns whether another client of this process holds the rank. The holder's name cannot show that,
+    because a restarted container has the same host name and process id as before.
+    """
     now_s, deadline_s = asyncio.get_running_loop().time, None
     while True:
         try:
             return await claim()
         except RankTaken as taken:
             host, _, pid = taken.holder.partition(" (session ")[0].rpartition("-")
-            if f"{host}-{pid}" == default_name():
+            same_name = f"{host}-{pid}" == default_name()
+            if same_name and kept_here():
                 hint = "this process holds the rank through another client; reuse that client, or close() it first"
                 taken.hint, taken.args = hint, (f"{taken.cause}; {hint}",)
             wait_s = taken.lease_ends_ms / 1000 + EXPIRY_S
-            if deadline_s is None and wait_s < timeout_s and _has_exited(host, pid):
+            exited = not kept_here() if same_name else _has_exited(host, pid)
+            if deadline_s is None and wait_s < timeout_s and exited:
                 log.warning("%s; that process has exited, waiting for the lease to end", taken.cause)
                 deadline_s = now_s() + wait_s
             if deadline_s is None or now_s() > deadline_s:

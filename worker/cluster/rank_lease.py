@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import weakref
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
@@ -70,6 +72,16 @@ async def claim_free(catalogue: Catalogue, model: Description, claim: Callable[[
         finally:
             catalogue.chosen_ranks.discard((model.model, rank))
     raise ResourceExhausted(f"other workers claimed each of the {CLAIMS_MAX} ranks that this worker tried", "try again")
+
+
+_kept: weakref.WeakKeyDictionary[RankLease, int] = weakref.WeakKeyDictionary()
+"""The leases that clients have started to keep, each with its process. A forked child inherits its parent's entries."""
+
+
+def is_kept_by_this_process(model: Description, rank: int) -> bool:
+    """Return whether a client of this process renews a lease on that rank of a model with that name."""
+    leases = (reference() for reference in _kept.keyrefs())  # This iterates over a copy, because threads may add some.
+    return any(one and _kept.get(one) == os.getpid() and one.is_for(model, rank) for one in leases)
 
 
 class RankLease:
@@ -164,9 +176,14 @@ class RankLease:
         return True
 
     def start(self) -> None:
+        _kept[self] = os.getpid()
         self._task = asyncio.create_task(self._keep())
 
+    def is_for(self, model: Description, rank: int) -> bool:
+        return (self._model.spec.name, self.rank) == (model.spec.name, rank)
+
     async def close(self) -> None:
+        _kept.pop(self, None)
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):

@@ -2,6 +2,9 @@
 
 Progress counts only while a group is blocked, which means that it has no serving leader, or that its leader has entries
 and applies none of them. Another job's training therefore does not extend the wait for a missing rank.
+
+A group whose leader only this client cannot reach is not blocked. Its followers keep applying entries, but none of that
+brings this client's calls nearer to their end.
 """
 
 from __future__ import annotations
@@ -17,10 +20,13 @@ from paramserver.common.listing import listed
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.awaited import RECOVERED_BYTES
 from paramserver.worker.transport.network import Method, Network
+from paramserver.worker.transport.retry import CANNOT_REACH
 
 CALL_S = 2.0
 FORGET_S = 20.0
 """Responses that are older than this belong to an earlier wait, and are not compared with new ones."""
+CURRENT_S = 6.0
+"""How long a diagnosis describes the cluster."""
 RESTARTS_MAX = 3
 """A server that starts its recovery again more often than this during one wait no longer counts as progressing."""
 
@@ -37,8 +43,11 @@ class RecoveryWatch:
         self._task: asyncio.Task[None] | None = None
         self._before: dict[str, pb.NodeStatus] = {}
         self._restarts: Counter[str] = Counter()
-        self.progress_s = self._asked_s = -math.inf
-        self.text = ""
+        self.progress_s = self._asked_s = self._compared_s = -math.inf
+        self.text = self._diagnosis = ""
+
+    def diagnosis(self) -> str:
+        return self._diagnosis if self._clock() - self._compared_s < CURRENT_S else ""
 
     def ask(self, interval_s: float) -> None:
         age_s = self._clock() - self._asked_s
@@ -56,24 +65,67 @@ class RecoveryWatch:
         """Record any progress since the previous responses."""
         pairs = {address: (self._before.get(address, now), now) for address, now in statuses.items()}
         self._before.update(statuses)
-        blocked = set(groups) - {
-            new.group
-            for pair in pairs.values()
-            for old, new in _replicas(*pair)
-            if new.serving and not new.applied_index == old.applied_index < old.last_index
-        }
+        out_of_reach = _leaders_out_of_reach(statuses.values())
+        self._compared_s, self._diagnosis = self._clock(), _diagnosis(statuses.values(), groups, out_of_reach)
+        blocked = (
+            set(groups)
+            - out_of_reach.keys()
+            - {
+                new.group
+                for pair in pairs.values()
+                for old, new in _replicas(*pair)
+                if new.serving and not new.applied_index == old.applied_index < old.last_index
+            }
+        )
         found = []
         for address, (before, now) in pairs.items():
             self._restarts[address] += now.recovered_bytes < before.recovered_bytes
             if not blocked or self._restarts[address] > RESTARTS_MAX:
                 continue
-            if now.recovered_bytes != before.recovered_bytes:
+            if now.recovered_bytes != before.recovered_bytes and _recovers(now, blocked, statuses.values()):
                 work = "loading snapshots or replaying its log" if now.node else "reading its log"
                 found.append(f"{address} is {work} ({now.recovered_bytes / 1e6:,.0f} MB so far)")
             elif moved := [one[1].group for one in _replicas(before, now) if one[1].group in blocked and _moved(*one)]:
                 found.append(f"{address} is catching up in group {listed(moved, ', ')}")
         if found:
             self.progress_s, self.text = self._clock(), listed(found)
+
+
+def _leaders_out_of_reach(statuses: Collection[pb.NodeStatus]) -> dict[int, int]:
+    """Map each group to its leader's node, if the responding replicas follow a node that did not respond."""
+    responding = {status.node for status in statuses}
+    replicas = sorted(
+        (one for status in statuses for one in status.groups), key=lambda one: (one.term, one.leader_node)
+    )
+    leaders = {one.group: one.leader_node for one in replicas}
+    return {group: node for group, node in leaders.items() if node and node not in responding}
+
+
+def _diagnosis(statuses: Collection[pb.NodeStatus], groups: Collection[int], out_of_reach: Mapping[int, int]) -> str:
+    parts = []
+    for node in sorted(set(out_of_reach.values())):
+        led = sorted(group for group, leader in out_of_reach.items() if leader == node)
+        parts.append(f"node {node} leads {_named(led)}, {CANNOT_REACH}")
+    replicas = [one for status in statuses for one in status.groups if one.group in groups]
+    if leaderless := sorted({one.group for one in replicas} - {one.group for one in replicas if one.leader_node}):
+        parts.append(f"the servers report no leader in {_named(leaderless)}")
+    return "; ".join(parts)
+
+
+def _named(groups: Collection[int]) -> str:
+    return f"group{'s' if len(groups) > 1 else ''} {listed(groups, ', ')}"
+
+
+def _recovers(status: pb.NodeStatus, blocked: Collection[int], statuses: Collection[pb.NodeStatus]) -> bool:
+    """Return whether the server is starting, or has a replica of a blocked group that is not up to date."""
+    if not status.groups:
+        return True
+    for own in (one for one in status.groups if one.group in blocked):
+        others = [one for other in statuses for one in other.groups if one.group == own.group]
+        lacks = any(own.applied_index < one.commit_index or own.last_index < one.last_index for one in others)
+        if lacks or own.role == "stopped" or own.distrusted:
+            return True
+    return False
 
 
 def _replicas(before: pb.NodeStatus, now: pb.NodeStatus) -> Iterator[tuple[pb.GroupState, pb.GroupState]]:

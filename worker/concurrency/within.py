@@ -24,7 +24,7 @@ async def within(budget: Budget, work: Coroutine[Any, Any, T], why: Callable[[],
         else:
             limit.reschedule(loop.time())
 
-    timer = loop.call_later(budget.pause_s, look) if budget.renews else None
+    timer = loop.call_later(budget.pause_s, look) if budget.renews or budget.recovery else None
     try:
         async with asyncio.timeout(None if budget.renews else budget.remaining_s) as limit:
             return await work

@@ -743,7 +743,8 @@ class Engine:
         if leaderless:
             several = len(leaderless) > 1
             groups = listed(leaderless, ", ")
-            parts.append(f"group{'s' if several else ''} {groups} {'have' if several else 'has'} no leader")
+            whose = " that this worker can reach" if self._watchers.unreachable() else ""
+            parts.append(f"group{'s' if several else ''} {groups} {'have' if several else 'has'} no leader{whose}")
         return parts + (self._why_incomplete(flight, waiting) if waiting else [])
 
     def _why_incomplete(self, flight: StepInFlight, waiting: list[int]) -> list[str]:

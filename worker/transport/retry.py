@@ -45,6 +45,9 @@ CLOSE_TIMEOUT_S = 2.0
 LOOK_S, LOOKS_TO_LOG, LOOKS_BETWEEN_LOGS = 3.0, 3, 10
 """How often a waiting call checks for progress, and after how many checks it first logs and logs again."""
 
+CANNOT_REACH = "but this worker cannot reach it"
+"""The part of a diagnosis that blames the worker's connection, and not the servers."""
+
 TRANSFERRED: ContextVar[set[Hashable]] = ContextVar("transferred")
 """The blocks that the current call has transferred. A repeated transfer does not count as progress."""
 
@@ -58,6 +61,9 @@ class Recovery(Protocol):
 
     progress_s: float
     text: str
+
+    def diagnosis(self) -> str:
+        """Describe the groups that have no leader, or one that this client cannot reach, if that is known."""
 
     def ask(self, interval_s: float) -> None:
         """Query the servers in the background, at most once per interval."""
@@ -91,12 +97,17 @@ class Budget:
     @property
     def pause_s(self) -> float:
         """How long to wait before calling `continues`."""
-        return self.part(self._interval_s) if self.renews else self.remaining_s
+        if self.renews:
+            return self.part(self._interval_s)
+        return self.remaining_s if self.recovery is None else self.part(LOOK_S)
 
     def continues(self, done: int, why: Callable[[], str]) -> bool:
         """Check for progress, and return whether to keep waiting. `done` counts the call's own finished work."""
         if not self.renews:
-            return False
+            if self.recovery is None or self.expired:
+                return False
+            self.recovery.ask(LOOK_S)  # The response renews nothing, but explains the timeout.
+            return True
         now_s, text = self._clock(), ""
         waited_s = now_s - self._began_s
         if done != self._done:
@@ -124,6 +135,8 @@ class Budget:
         return min(longest_s, self.remaining_s)
 
     def exceeded(self, why: str = "") -> DeadlineExceeded:
+        if self.recovery is not None and (diagnosis := self.recovery.diagnosis()):
+            why = f"{why}; {diagnosis}" if why else diagnosis
         since = " of its last progress" * (self._deadline_s > self._began_s + self.timeout_s)
         return DeadlineExceeded(f"{self._what} was not done within {self.timeout_s:g} s{since}", _hint(why), why=why)
 
@@ -135,6 +148,8 @@ class Budget:
 
 def _hint(why: str) -> str:
     """Return the advice for a timeout. It points to the servers unless the call only waited for another worker."""
+    if CANNOT_REACH in why:
+        return "check the network and firewall between this worker and that server; you can retry the call"
     if not re.search("unreachable|no leader", why):
         if "has no values yet" in why:
             return "pass initial=, or start the worker that does"

@@ -30,7 +30,7 @@ def waited_s(statuses, timeout=TIMEOUT_S, done=lambda _: 0):
 
 PROGRESS = {
     "reading its log": lambda t: [pb.NodeStatus(recovered_bytes=t)],
-    "loading snapshots": lambda t: [node(t)],
+    "loading snapshots": lambda t: [node(t, role="stopped")],
     "a is catching up": lambda t: [node(applied_index=t)],
     "b is catching up": lambda t: [leader(5, 9000), node(flushed_index=t)],
 }
@@ -39,6 +39,8 @@ NO_PROGRESS = {
     "a hung start": lambda t: [pb.NodeStatus(recovered_bytes=7)],
     "another job and a slow follower": lambda t: [leader(t, t + 9), node(t, flushed_index=t)],
     "elections": lambda t: [node(term=t, flushed_index=t, applied_index=t)],
+    "a leader that only this worker cannot reach": lambda t: [node(leader_node=2, applied_index=t)],
+    "snapshots of other groups": lambda t: [node(t, role="follower")],
     "a leader without a quorum": lambda t: [leader(5, 9 + t)],
 }
 
@@ -63,3 +65,23 @@ def test_a_server_that_crashes_during_every_start_ends_the_wait():
 def test_the_blocks_of_a_step_renew_the_default_timeout(caplog):
     assert waited_s(lambda _: [], done=lambda t: min(t, 90)) == 120
     assert "slow, but progressing" in caplog.text
+
+
+@pytest.mark.parametrize("timeout", [TIMEOUT_S, 10.0])
+@pytest.mark.parametrize(
+    ("leader_node", "cause", "advice"),
+    [
+        (2, "node 2 leads group 0, but this worker cannot reach it", "firewall"),
+        (0, "the servers report no leader in group 0", "paramserver status"),
+    ],
+)
+def test_a_timeout_tells_an_unreachable_leader_from_a_missing_one(timeout, leader_node, cause, advice):
+    now_s = 0
+    watch, budget = RecoveryWatch(None, lambda: now_s), Budget(timeout, "step", lambda: now_s)
+    watch.ask = lambda _: watch.compare({"a": node(leader_node=leader_node)}, [0])
+    budget.recovery = watch
+    while budget.continues(0, str):
+        now_s += budget.pause_s
+    assert now_s == timeout
+    assert cause in str(budget.exceeded())
+    assert advice in budget.exceeded().hint

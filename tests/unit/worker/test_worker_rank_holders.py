@@ -1,0 +1,30 @@
+"""A rank whose holder has this process's host name and process id."""
+
+import asyncio
+
+import pytest
+
+from paramserver.worker.api import rank_holders
+from paramserver.worker.errors import RankTaken
+
+
+def claim(*, kept_here):
+    """The lease ends after two attempts."""
+    attempts = []
+
+    async def attempt():
+        attempts.append(None)
+        if len(attempts) < 3:
+            raise RankTaken("taken", holder=f"{rank_holders.default_name()} (session 4)", lease_ends_ms=20_000)
+
+    asyncio.run(rank_holders.claim_when_free(attempt, 30, lambda: kept_here))
+    return len(attempts)
+
+
+def test_a_restarted_container_waits_for_its_old_lease():
+    assert claim(kept_here=False) == 3
+
+
+def test_a_second_client_of_the_holding_process_does_not_wait():
+    with pytest.raises(RankTaken, match="this process holds the rank"):
+        claim(kept_here=True)
