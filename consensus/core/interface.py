@@ -553,6 +553,12 @@ class Core(Protocol):
 
     def applied(self, index: int) -> None: ...
 
+    def unload_flushed(self) -> None:
+        """Drop a follower's durable payloads from memory, even unapplied ones. The host reads them back."""
+
+    def unapplied_bytes(self) -> int:
+        """Return the payload size of the committed entries that have not been applied, in memory or not."""
+
     def installed(self, meta: SnapshotMeta) -> None: ...
 
     def snapshot_sent(self, replica: ReplicaId, meta: SnapshotMeta | None, *, ok: bool) -> None: ...

@@ -18,7 +18,7 @@ from dataclasses import replace
 
 from paramserver.consensus.core.interface import AppendRequest, Entry, EntryKind, GroupId
 from paramserver.consensus.core.replica.log import size_of
-from paramserver.consensus.runtime.interface import LogWriter
+from paramserver.consensus.runtime.interface import Clock, LogWriter
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.storage.interface import GroupAppend, RecoveredGroup
 from paramserver.consensus.storage.space import LogSpace
@@ -81,20 +81,31 @@ def are_small(entries: Sequence[Entry], options: RuntimeOptions) -> bool:
 class WatchedWriter:
     """A `LogWriter` that delegates to another writer and detects when that writer stalls."""
 
-    def __init__(self, writer: LogWriter, options: RuntimeOptions) -> None:
+    def __init__(self, writer: LogWriter, options: RuntimeOptions, clock: Clock) -> None:
         self._writer = writer
+        self._clock = clock
         self._options = options
         self._waiting = self._waiting_bytes = self._entries = self._entries_max = 0
         self._load_bytes = 0.0
         self._quiet_ms = self._outrun_ms = 0
         self.stalled = False
-        self.unfit = False
-        """Whether the disk has stalled, and the groups would do better with another leader."""
+        self.outrun = False
+        """Whether the disk has stalled while other nodes commit without it, or for so long that it has hung."""
         self.busy_share = 0.0
         """The share of the last seconds in which writes were pending."""
+        self.entry_bytes = self.squared_entry_bytes = 0
+        """The sums of the sizes of all submitted entries, and of their squares."""
+        self.typical_entry_bytes = 1.0
+        """The mean size of the recent entries, weighted by their sizes. `policies/usage.py` keeps this current."""
+        self.backlog_ms = 0.0
+        """The total time with pending entries. Less than a typical entry counts in proportion."""
+        self._counted_ms = clock.now_ms()
 
     def submit(self, append: GroupAppend, done: Callable[[], None]) -> None:
         size = sum(sizes := list(map(size_of, append.entries)))
+        self._count_backlog()
+        self.entry_bytes += size
+        self.squared_entry_bytes += sum(one * one for one in sizes)
         self._waiting += 1
         self._waiting_bytes += size
         self._entries += (entries := sum(one >= LARGE_ENTRY_BYTES for one in sizes))
@@ -102,6 +113,7 @@ class WatchedWriter:
         self.note_load(size)
 
         def durable() -> None:
+            self._count_backlog()
             self._waiting -= 1
             self._entries -= entries
             self._waiting_bytes -= size
@@ -109,6 +121,13 @@ class WatchedWriter:
             done()
 
         self._writer.submit(append, durable)
+
+    def _count_backlog(self) -> None:
+        now_ms = self._clock.now_ms()
+        elapsed_ms, self._counted_ms = now_ms - self._counted_ms, now_ms
+        # Every tick counts the time, so a longer gap is a pause of the process.
+        if self._waiting_bytes and elapsed_ms <= self._options.stall_ms:
+            self.backlog_ms += elapsed_ms * min(1.0, self._waiting_bytes / self.typical_entry_bytes)
 
     def release(self, group: GroupId, below_index: int) -> None:
         self._writer.release(group, below_index)
@@ -141,10 +160,11 @@ class WatchedWriter:
         self._load_bytes = min(self._load_bytes + size, self._options.burst_bytes)
 
     def tick(self, elapsed_ms: int, *, outrun: Callable[[], bool]) -> bool:
-        """Account for the elapsed time, and return whether `unfit` changed.
+        """Account for the elapsed time, and return whether `self.outrun` changed.
 
         `outrun` returns whether other nodes have committed entries that this node has not stored yet.
         """
+        self._count_backlog()
         waits = self.busy and not self._writer.full()
         self.busy_share += (waits - self.busy_share) * min(1, elapsed_ms / BUSY_SHARE_MS)
         if not self._quiet_ms:
@@ -155,8 +175,8 @@ class WatchedWriter:
         self._outrun_ms = self._outrun_ms + elapsed_ms if self._quiet_ms > limit_ms // 2 and outrun() else 0
         self.stalled = self._quiet_ms > limit_ms
         helps = self._outrun_ms >= limit_ms // 3 or self._quiet_ms > limit_ms + HUNG_MS
-        before, self.unfit = self.unfit, self.stalled and (helps or self.unfit)
-        return self.unfit != before
+        before, self.outrun = self.outrun, self.stalled and (helps or self.outrun)
+        return self.outrun != before
 
     def _limit_ms(self) -> int:
         options = self._options

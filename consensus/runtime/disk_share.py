@@ -34,7 +34,9 @@ class DiskShare:
         self._snapshotting = snapshotting
         self.log_per_snapshot_byte = LOG_PER_SNAPSHOT_BYTE_MAX
         """The budget lowers this value on a small volume."""
-        self.logged_bytes = 0
+        self.logged_bytes = self.snapshot_bytes = 0
+        self.held_ms = 0
+        """The total time for which appends have waited here."""
         self.waiting: deque[tuple[GroupAppend, Callable[[], None], int]] = deque()
         self._credit_bytes = options.burst_bytes
         self._waited_ms = 0
@@ -54,6 +56,7 @@ class DiskShare:
         self._write(append, done, size)
 
     def snapshot_grew(self, size: int) -> None:
+        self.snapshot_bytes += size
         earned = round(size * min(self.log_per_snapshot_byte, LOG_PER_SNAPSHOT_BYTE_MAX))
         self._credit_bytes = min(self._credit_bytes + earned, self._options.burst_bytes)
         self._serve()
@@ -61,6 +64,7 @@ class DiskShare:
     def tick(self, elapsed_ms: int) -> None:
         if self.waiting:
             self._waited_ms += elapsed_ms
+            self.held_ms += elapsed_ms
             self._serve()
 
     def _serve(self) -> None:

@@ -55,6 +55,8 @@ class AppliedBatch:
     state_bytes: int
     waits: bool = False
     """Whether applying has paused because the next entry would exceed the memory budget of the snapshot in progress."""
+    unfinished: bool = False
+    """Whether postponed entries remain that another batch could apply at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +92,7 @@ class MachineHost:
         incarnation: int,
         load: Load,
         budget_bytes: int = 64 << 20,
+        batch_bytes: int = 8 << 20,
     ) -> None:
         self._group = group
         self._machine = machine
@@ -98,6 +101,7 @@ class MachineHost:
         self._suffix = f"n{node}-i{incarnation}"
         self._load = load
         self._budget_bytes = budget_bytes
+        self._batch_bytes = batch_bytes
         self._index = 0
         self._term = 0
         self._waiting: deque[Entry] = deque()
@@ -111,21 +115,29 @@ class MachineHost:
         return self._index, self._term
 
     def apply(self, entries: Sequence[Entry]) -> AppliedBatch:
-        """Queue `entries`, which may be empty, and apply as many queued entries as possible."""
+        """Queue `entries`, which may be empty, and apply queued entries.
+
+        A result keeps its version of the weights in memory until the batch is over. A batch therefore takes at most
+        `batch_bytes` more than it was given, however many entries were postponed.
+        """
         waiting = self._waiting
         waiting.extend(entries)
         results: list[Applied] = []
         sizes: list[tuple[int, int]] = []
-        while waiting and not self._held and self._read_back() and self._has_room(waiting[0]):
+        left_bytes = self._batch_bytes + sum(map(log_bytes_of, entries))
+        while left_bytes > 0 and waiting and not self._held and self._read_back() and self._has_room(waiting[0]):
             entry = waiting.popleft()
             self._apply(entry, results)
             sizes.append((entry.index, log_bytes_of(entry)))
+            left_bytes -= sizes[-1][1]
+        remaining = bool(waiting) and not self._held
         return AppliedBatch(
             index=self._index,
             results=tuple(results),
             sizes=tuple(sizes),
             state_bytes=self._machine.size_bytes(),
-            waits=bool(waiting) and not self._held,
+            waits=remaining and left_bytes > 0,
+            unfinished=remaining and left_bytes <= 0,
         )
 
     def _read_back(self) -> bool:

@@ -32,7 +32,7 @@ from paramserver.consensus.runtime.disk_share import DiskShare
 from paramserver.consensus.runtime.event_scope import EventScope
 from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.group.members import BOOTSTRAP_REPLICAS_MAX
-from paramserver.consensus.runtime.heartbeats import Heartbeats
+from paramserver.consensus.runtime.heartbeats import PAIR_GROUP, Heartbeats
 from paramserver.consensus.runtime.interface import (
     APPLY_THREAD,
     Clock,
@@ -49,10 +49,15 @@ from paramserver.consensus.runtime.interface import (
 )
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.runtime.policies.disk_budget import DiskBudget
+from paramserver.consensus.runtime.policies.fitness import Fitness
+from paramserver.consensus.runtime.policies.followers import Followers
 from paramserver.consensus.runtime.policies.pacing import Pacing
+from paramserver.consensus.runtime.policies.periods import Periods
 from paramserver.consensus.runtime.policies.preference import Preference
+from paramserver.consensus.runtime.policies.usage import CpuTimes
 from paramserver.consensus.runtime.services import FILES_THREAD, Services, Slots
 from paramserver.consensus.storage.interface import Creation, GroupAppend, RecoveredGroup, Recovery, SnapshotStore
+from paramserver.consensus.transport.fitness import FitnessReport, Observation
 from paramserver.consensus.transport.interface import (
     AsleepRow,
     Channel,
@@ -79,11 +84,14 @@ class NodeRuntime:
         random: Callable[[GroupId], Randomness],
         options: RuntimeOptions | None = None,
         fatal: Callable[[BaseException], None] | None = None,
+        cpu_times: CpuTimes = lambda: (0.0, 0.0),
+        exchanges_reports: Callable[[NodeId], bool] = lambda _: True,
     ) -> None:
         """Create the runtime. Raises `ValueError` if the options are invalid.
 
         `fatal` receives any exception inside `event_scope`, such as a broken invariant or a bug in a listener, before
         the exception propagates. It should exit the process, because event loops swallow exceptions from callbacks.
+        `Fitness` describes the last two arguments.
         """
         options = options or RuntimeOptions()
         problems = options.validate()
@@ -102,7 +110,7 @@ class NodeRuntime:
         self._creating: dict[GroupId, tuple[ReplicaId, Callable[[CreateOutcome], None]]] = {}
         """The replicas whose creation is not yet durable, each with its completion callback."""
         self._deleting: dict[tuple[GroupId, ReplicaId], list[Callable[[DeleteOutcome], None]]] = {}
-        self._writer = WatchedWriter(writer, options)
+        self._writer = WatchedWriter(writer, options, clock)
         self._transport = transport
         self._clock = clock
         self._random = random
@@ -147,11 +155,22 @@ class NodeRuntime:
             writing=writing,
             sending=Slots(options.transfers_max),
         )
-        self.pacing = Pacing(self._services, self._awake)
-        self.budget = DiskBudget(self._services, self._groups)
-        self._preference = Preference(
-            self._groups, prefer_after_ms=options.prefer_after_ms, slower=self.pacing.is_slower
+        self._periods = Periods(options.judge_ms)
+        self._unsampled_ms = 0
+        self.followers = Followers(self._services, self._awake, self._periods)
+        self.fitness = Fitness(
+            self._services,
+            self._groups,
+            self.followers,
+            self._periods,
+            cpu_times=cpu_times,
+            has_room=lambda: self.budget.has_room,
+            exchanges_reports=exchanges_reports,
+            send=lambda peer, report: transport.send(peer, Channel.CONTROL, [Envelope(PAIR_GROUP, report)]),
         )
+        self._pacing = Pacing(self._services, self.followers, self.fitness.verdict_of)
+        self.budget: DiskBudget = DiskBudget(self._services, self._groups, self.fitness.verdict_of)
+        self._preference = Preference(self._services, self._groups, self.fitness.verdict_of)
         transport.bind(self)
 
     @property
@@ -159,9 +178,12 @@ class NodeRuntime:
         """The share of the last seconds in which writes to the log were pending."""
         return self._writer.busy_share
 
-    @property
-    def disk_stalled(self) -> bool:
-        return self._writer.stalled
+    def disk_full(self) -> bool:
+        return self._writer.full()
+
+    def observation(self, node: NodeId) -> Observation:
+        """Return how another node keeps up with the groups that this node leads."""
+        return self.followers.observation(node, self._clock.now_ms())
 
     def queued_entries_max(self) -> int:
         return self._writer.queued_entries_max()
@@ -242,7 +264,7 @@ class NodeRuntime:
             on_configuration=on_configuration,
         )
         self._groups[group] = self._awake[group] = handle
-        handle.storage(stalled=self._writer.unfit)
+        handle.storage(stalled=self.fitness.steps_down)
         if self._running:
             with self.event_scope():
                 handle.start()
@@ -475,6 +497,8 @@ class NodeRuntime:
                 message = envelope.message
                 if isinstance(message, NodeHeartbeat | NodeHeartbeatAnswer):
                     self._node_heartbeat_received(node, message)
+                elif isinstance(message, FitnessReport):
+                    self.fitness.received(node, message)
                 else:
                     self._group_received(node, envelope)
 
@@ -510,6 +534,7 @@ class NodeRuntime:
         with self.event_scope() as running:
             if not running:
                 return
+            self.fitness.connection(node, closed=closed)
             for handle in self._groups.values():
                 handle.connection(node, closed=closed)
 
@@ -531,8 +556,10 @@ class NodeRuntime:
         timeout_ms = self._options.raft.election_timeout_ms
         if self._writer.tick(min(elapsed_ms, timeout_ms), outrun=self._outrun):
             for handle in self._groups.values():
-                handle.storage(stalled=self._writer.unfit)
+                handle.storage(stalled=self.fitness.steps_down)
         owed_ms, self._owed_ms = self._owed_ms, 0
+        if elapsed_ms > self._options.stall_ms:
+            self.fitness.note_pause(elapsed_ms)
         if elapsed_ms > self._options.stall_ms and not owed_ms:
             # The process was paused, so messages may be waiting in the sockets. Postpone counting the lost time until
             # the next tick, so that the messages are read before any follower starts an election.
@@ -549,10 +576,21 @@ class NodeRuntime:
         if beat:
             self._process_ready_groups()  # A leader that has just stepped down must not claim its term.
             self.heartbeats.claim(one for handle in self._awake.values() for one in handle.leaderships())
-        self._preference.tick(now_ms)
-        self.pacing.tick(min(elapsed_ms, timeout_ms), now_ms)
-        self.budget.tick(now_ms)
+        self._apply_policies(elapsed_ms if elapsed_ms <= self._options.stall_ms else 0, now_ms)
         self._services.share.tick(elapsed_ms)
+        unapplied_bytes = sum(handle.core.unapplied_bytes() for handle in self._awake.values() if handle.core)
+        self._services.applying.congested = unapplied_bytes > self._options.applying_bytes_max
+
+    def _apply_policies(self, elapsed_ms: int, now_ms: int) -> None:
+        self._preference.tick(now_ms)
+        self._unsampled_ms += elapsed_ms
+        if self._unsampled_ms >= self._periods.sample_ms or self._pacing.active:
+            elapsed_ms, self._unsampled_ms = self._unsampled_ms, 0
+            sampled = self.followers.sample(elapsed_ms, now_ms)
+            self.fitness.update(elapsed_ms, now_ms)
+            if sampled:
+                self._pacing.update(now_ms)
+        self.budget.tick(now_ms)
 
     def _outrun(self) -> bool:
         """Return whether any group has committed entries without this node's disk."""

@@ -51,7 +51,8 @@ class RuntimeOptions:
     """The maximum total size of the committed entries that are waiting to be applied, measured as stored in the log.
 
     Above this limit, a leader rejects commands as busy and a follower drops them. That keeps the log from growing
-    without limit, because entries cannot be deleted from it until they are applied.
+    without limit, because entries cannot be deleted from it until they are applied. If all groups together
+    exceed the limit, followers keep further entries only on disk.
     """
     reads_max: int = 65536
     """The maximum number of pending reads per group, including those that are waiting for entries to be applied."""
@@ -85,6 +86,10 @@ class RuntimeOptions:
     """
     slowdown_max: int = 3
     """Leaders wait for a follower that is at most this many times slower than they are. With 1, they never wait."""
+    judge_ms: int = 30_000
+    """How long a node must exceed `slowdown_max` before it is unfit. The policies' other periods derive from this."""
+    volume_bytes: int = 0
+    """The most space that the log and the snapshots may use, or 0 for as much as the volume grants."""
     small_command_bytes: int = 2048
     """Commands up to this size wait neither for followers nor for snapshots, and may be urgent on a full disk."""
     note_bytes_max: int = 4096
@@ -209,7 +214,7 @@ class RuntimeOptions:
         for name in self.__slots__:
             value = getattr(self, name)
             may_be_none = name.startswith("keep_") or name.endswith(("_bytes_per_s", "_yield_ms"))
-            least = 0 if may_be_none or name in ("drain_ms", "prefer_after_ms") else 1
+            least = 0 if may_be_none or name in ("drain_ms", "prefer_after_ms", "volume_bytes") else 1
             if name not in ("protocol", "raft") and (
                 not isinstance(value, int) or isinstance(value, bool) or value < least
             ):

@@ -62,6 +62,16 @@ class Slots:
                 self._free += 1
 
 
+@dataclass(slots=True)
+class ApplyLoad:
+    """Whether the committed entries of all groups that wait for the apply thread exceed `applying_bytes_max`.
+
+    That happens while a node replays its log or loads a snapshot. Further entries then wait on disk, not in memory.
+    """
+
+    congested: bool = False
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Services:
     """The resources of a node. `send` only queues a message, which is sent when the outermost `event_scope` exits."""
@@ -85,6 +95,7 @@ class Services:
     sending: Slots
     log_busy: Callable[[], bool] = lambda: False
     """Returns whether log writes are pending. Snapshot writers give those writes priority."""
+    applying: ApplyLoad = field(default_factory=ApplyLoad)
     avoided: set[NodeId] = field(default_factory=set)
     """The nodes that should not lead a group if another voter can. `NodeRuntime.avoid` updates this set in place."""
 

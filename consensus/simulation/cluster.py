@@ -285,13 +285,21 @@ class Cluster:
 
     # --- the run ----------------------------------------------------------------------------------------------------
 
-    def run(self) -> Report:
-        """Run all phases and return the report. A failure is recorded in the report instead of being raised."""
+    @property
+    def terms(self) -> int:
+        """The number of terms that have had a leader, summed over all groups."""
+        return sum(map(len, self._monitor.leaders.values()))
+
+    def run(self, load_ended: Callable[[], bool] = lambda: False) -> Report:
+        """Run all phases and return the report. A failure is recorded in the report instead of being raised.
+
+        The first phase ends early once `load_ended` returns True.
+        """
         failure = ""
         healed_at_us = 0
         try:
             self._begin()
-            self._run_until(self._options.load_ms * MS, lambda: False)
+            self._run_until(self._options.load_ms * MS, load_ended)
             healed_at_us = self.scheduler.now_us
             core = self._draw_core()
             if len(core) < len(self.nodes):
@@ -318,7 +326,7 @@ class Cluster:
             events=self.scheduler.events,
             simulated_ms=self.scheduler.now_us // MS,
             healed_ms=(self.scheduler.now_us - healed_at_us) // MS,
-            terms=sum(map(len, self._monitor.leaders.values())),
+            terms=self.terms,
             acknowledged=self.application.acknowledged(),
             operations_checked=self.application.operations_checked(),
             faults=dict(self.faults),

@@ -15,6 +15,8 @@ class DiskLimits:
     bytes_per_s: int = 0
     """The write rate, or 0 for no limit."""
     volume_bytes: int = 1 << 62
+    quota_bytes: int = 1 << 62
+    """A limit that the file system does not report."""
 
 
 class DiskQueue:

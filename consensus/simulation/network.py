@@ -14,10 +14,13 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Protocol, TypeAlias
 
 from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.simulation.bandwidth import Bandwidth
 from paramserver.consensus.simulation.connections import Connections, Pair
 from paramserver.consensus.simulation.profile import Profile, between
 from paramserver.consensus.simulation.schedule import MS, Scheduler
 from paramserver.consensus.simulation.trace import Trace
+from paramserver.consensus.transport.codec import carried_bytes
+from paramserver.consensus.transport.fitness import FitnessReport
 from paramserver.consensus.transport.interface import (
     Channel,
     Envelope,
@@ -51,6 +54,7 @@ class Network:
         self._rough: frozenset[NodeId] = frozenset()
         self._rough_profile = profile
         self.connections = Connections(scheduler, source, self, self._broken)
+        self.bandwidth = Bandwidth(scheduler)
         self._scheduler = scheduler
         self._random = source
         self._trace = trace
@@ -76,6 +80,7 @@ class Network:
 
     def gone(self, node: NodeId, *, silent: bool) -> None:
         self._receivers.pop(node, None)
+        self.bandwidth.forget(node)
         self.connections.gone(node, self._peers(node), silent=silent)
 
     def _peers(self, node: NodeId) -> list[NodeId]:
@@ -131,6 +136,9 @@ class Network:
     def send(self, source: NodeId, target: NodeId, channel: Channel, envelopes: Sequence[Envelope]) -> None:
         if self._wire is not None:
             envelopes = self._wire(source, envelopes)
+        if isinstance(envelopes[0].message, FitnessReport):
+            self._report(source, target, envelopes)
+            return
         if self.profile.ordered:
             self._stream(source, target, channel, envelopes)
             return
@@ -143,11 +151,23 @@ class Network:
                 elif self.passes(source, target):
                     self._arrive(self._delay(source, target), source, target, 0, channel, (envelope,))
 
+    def _report(self, source: NodeId, target: NodeId, envelopes: Sequence[Envelope]) -> None:
+        """Send a fitness report with the link's longest usual delay.
+
+        Reports draw no random numbers. A seed that never changes a verdict therefore does not depend on their timing.
+        """
+        epoch = self.connections.epoch(source, target) if self.profile.ordered else 0
+        if epoch or (not self.profile.ordered and self.passes(source, target)):
+            delay_us = self.profile_of(source, target).delay_us[1] + self._lag_us[source, target]
+            self._arrive(delay_us, source, target, epoch, Channel.CONTROL, envelopes)
+
     def _stream(self, source: NodeId, target: NodeId, channel: Channel, envelopes: Sequence[Envelope]) -> None:
         epoch = self.connections.epoch(source, target)
         if not epoch:
             return
         at = self._scheduler.now_us + self._delay(source, target)
+        if channel is Channel.BULK and self.bandwidth.bytes_per_s:
+            at += self.bandwidth.wait_us(source, target, sum(carried_bytes(one.message) for one in envelopes))
         key = ((source, target), channel)
         at = self._last_arrival_us[key] = max(at, self._last_arrival_us.get(key, 0))
         self._arrive(at - self._scheduler.now_us, source, target, epoch, channel, envelopes)
@@ -215,6 +235,8 @@ def describe(envelope: Envelope) -> str:
     message = envelope.message
     if isinstance(message, NodeHeartbeat | NodeHeartbeatAnswer):
         return _describe_pair(message)
+    if isinstance(message, FitnessReport):
+        return f"FitnessReport {message.verdict.state.name} {message.verdict.cause.name}"
     words = [f"g{envelope.group} {type(message).__name__} t{message.term}"]
     for name in ("pre", "granted", "rejected", "last", "refused", "installed"):
         if getattr(message, name, False):

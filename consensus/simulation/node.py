@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Protocol
 
 from paramserver.consensus.core.dataclass import dataclass
@@ -28,6 +29,7 @@ from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.runtime.threads.flush_queue import DeferredSync
 from paramserver.consensus.simulation.claims import Claims
 from paramserver.consensus.simulation.disk import DiskLimits, DiskQueue
+from paramserver.consensus.simulation.errors import Misused
 from paramserver.consensus.simulation.network import Network, SimulatedTransport
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.roster import GroupSpec, Roster
@@ -89,7 +91,9 @@ class SimulatedNode:
     def __init__(self, node: NodeId, context: SimulationContext, owner: Owner, disk: DiskLimits) -> None:
         self.node = node
         self._disk_limits = disk
-        self.filesystem = MemoryFileSystem(disk.volume_bytes)
+        self.filesystem = self._empty_disk()
+        self.cpu_running_ms = self.cpu_waiting_ms = 0.0
+        """The times that the event loop reports. A workload that models the CPU adds to them."""
         self.handles: dict[GroupId, GroupHandle] = {}
         self.machines: dict[GroupId, WitnessedMachine] = {}
         self._creating: set[GroupId] = set()
@@ -121,6 +125,17 @@ class SimulatedNode:
             origin_ms=self._random.randrange(10**6),
             drift_ppm=self._random.randrange(-drift_max, drift_max + 1),
         )
+
+    def _empty_disk(self) -> MemoryFileSystem:
+        filesystem = MemoryFileSystem(self._disk_limits.volume_bytes)
+        filesystem.quota_bytes = self._disk_limits.quota_bytes
+        return filesystem
+
+    def limit_disk_rate(self, bytes_per_s: int) -> None:
+        """Change the disk's rate, for this process and later ones."""
+        self._disk_limits = replace(self._disk_limits, bytes_per_s=bytes_per_s)
+        if self.running:
+            self.disk.bytes_per_s = bytes_per_s
 
     def look_whole(self) -> None:
         """Mark corrupted replicas as recovered once they run and are no longer forgetful.
@@ -159,6 +174,18 @@ class SimulatedNode:
     @property
     def running(self) -> bool:
         return self._runtime is not None
+
+    @property
+    def runtime(self) -> NodeRuntime:
+        """The runtime of the running process."""
+        if self._runtime is None:
+            raise Misused(f"node {self.node} is not running")
+        return self._runtime
+
+    @property
+    def frozen(self) -> bool:
+        """Whether all threads of the process are paused."""
+        return self._paused
 
     @property
     def life(self) -> int:
@@ -282,6 +309,7 @@ class SimulatedNode:
             clock=self.clock,
             random=self._raft_random,
             options=context.runtime_options,
+            cpu_times=lambda: (self.cpu_running_ms, self.cpu_waiting_ms),
         )
         writer.batch_scope = runtime.event_scope
         self._runtime = runtime
@@ -428,7 +456,7 @@ class SimulatedNode:
         self._gone(reason, silent=True)
         self.wipes += 1
         self.damaged = ""
-        self.filesystem = MemoryFileSystem(self._disk_limits.volume_bytes)
+        self.filesystem = self._empty_disk()
 
     def _gone(self, reason: str, *, silent: bool) -> None:
         was_running = self._runtime is not None

@@ -161,6 +161,12 @@ class OsFileSystem:
                 return volume.f_bavail * volume.f_frsize
         return sys.maxsize  # Some file systems report no size.
 
+    def total_bytes(self, path: str) -> int:
+        with contextlib.suppress(OSError):
+            volume = os.statvfs(path)
+            return volume.f_blocks * volume.f_frsize
+        return 0
+
     def tree_bytes(self, path: str) -> int:
         total = 0
         for directory, _, names in os.walk(path):

@@ -251,6 +251,15 @@ class SnapshotStore(Protocol):
     def available_bytes(self) -> int:
         """Return the free space of the volume plus the size of all snapshot files."""
 
+    def file_bytes(self) -> int:
+        """Return the size of all snapshot files."""
+
+    def volume_bytes(self) -> int:
+        """Return the size of the whole volume, or 0 if it is unknown."""
+
+    def allocatable_bytes(self, wanted_bytes: int, precision_bytes: int) -> int | None:
+        """Try to allocate `wanted_bytes`, and return how much of that fits, or None if the trial is impossible."""
+
     def delete_older(self, group: GroupId, keep_snapshot_id: str) -> None: ...
 
     def distrust(self, group: GroupId, reason: str) -> None:
@@ -307,6 +316,9 @@ class FileSystem(Protocol):
 
     def free_bytes(self, path: str) -> int:
         """Return the space that this process may still use on the directory's volume."""
+
+    def total_bytes(self, path: str) -> int:
+        """Return the size of the volume that holds `path`, or 0 if it is unknown."""
 
     def tree_bytes(self, path: str) -> int:
         """Return the total size of the files below the directory, skipping those that cannot be examined."""

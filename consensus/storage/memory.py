@@ -179,6 +179,10 @@ class MemoryFileSystem:
     def __init__(self, volume_bytes: int = 1 << 62) -> None:
         """`volume_bytes` is the permanent capacity. A `FaultPlan` can lower it temporarily."""
         self.volume_bytes = volume_bytes
+        self.other_bytes = 0
+        """The space that other programs' files take."""
+        self.quota_bytes = 1 << 62
+        """A limit that `free_bytes` does not show."""
         self.written_bytes = 0
         self.faults = FaultPlan()
         self.life = 0
@@ -249,7 +253,10 @@ class MemoryFileSystem:
         self._unsynced = [entry for entry in self._unsynced if entry[0] != path]
 
     def free_bytes(self, path: str) -> int:
-        return max(0, min(self.volume_bytes, self.faults.capacity_bytes) - self.used_bytes())
+        return max(0, min(self.volume_bytes - self.other_bytes, self.faults.capacity_bytes) - self.used_bytes())
+
+    def total_bytes(self, path: str) -> int:
+        return self.volume_bytes
 
     def tree_bytes(self, path: str) -> int:
         prefix = posixpath.normpath(path) + "/"
@@ -355,6 +362,8 @@ class MemoryFileSystem:
         if more_bytes and more_bytes > self.free_bytes(path):
             self.faults.fired = True
             raise OSError(errno.ENOSPC, "no space left", path)
+        if more_bytes and self.used_bytes() + more_bytes > self.quota_bytes:
+            raise OSError(errno.EDQUOT, "disk quota exceeded", path)
 
     def _make_durable(self, change: dict[str, _Inode | None]) -> None:
         for name, inode in change.items():

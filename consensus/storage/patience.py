@@ -51,6 +51,9 @@ class PatientFileSystem:
     def free_bytes(self, path: str) -> int:
         return self._filesystem.free_bytes(path)
 
+    def total_bytes(self, path: str) -> int:
+        return self._filesystem.total_bytes(path)
+
     def tree_bytes(self, path: str) -> int:
         return self._filesystem.tree_bytes(path)
 

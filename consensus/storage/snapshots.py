@@ -27,6 +27,7 @@ from dataclasses import replace
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Payload, SnapshotMeta
+from paramserver.consensus.storage.allocation import allocatable_bytes
 from paramserver.consensus.storage.errors import SnapshotDamaged, StorageFailed, StorageFull, UnknownFormat
 from paramserver.consensus.storage.interface import File, FileSystem
 from paramserver.consensus.storage.patience import patient
@@ -254,6 +255,8 @@ class SnapshotFiles:
         Set `read_only` to read a directory that a server may be using. Simulations reduce `chunk_bytes` because their
         states are small. All nodes must use the same `chunk_bytes`.
         """
+        self._impatient_filesystem = filesystem
+        """A trial allocation is optional, so it must not wait for a file descriptor."""
         self._filesystem = filesystem = patient(filesystem)
         self._chunk_bytes = chunk_bytes
         self._directory = directory
@@ -271,7 +274,16 @@ class SnapshotFiles:
             raise StorageFailed(f"opening the snapshots in {directory}: {error}") from error
 
     def available_bytes(self) -> int:
-        return self._filesystem.free_bytes(self._directory) + self._filesystem.tree_bytes(self._directory)
+        return self._filesystem.free_bytes(self._directory) + self.file_bytes()
+
+    def file_bytes(self) -> int:
+        return self._filesystem.tree_bytes(self._directory)
+
+    def volume_bytes(self) -> int:
+        return self._filesystem.total_bytes(self._directory)
+
+    def allocatable_bytes(self, wanted_bytes: int, precision_bytes: int) -> int | None:
+        return allocatable_bytes(self._impatient_filesystem, f"{self._directory}/trial", wanted_bytes, precision_bytes)
 
     def create(self, group: GroupId, meta: SnapshotMeta) -> SnapshotFile:
         return SnapshotFile(self._filesystem, self._directory, group, meta, chunk_bytes=self._chunk_bytes)

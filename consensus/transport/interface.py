@@ -13,6 +13,7 @@ from typing import Protocol, TypeAlias
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import AnyMessage, GroupId, Message, NodeId, Payload, ReplicaId, SnapshotMeta
+from paramserver.consensus.transport.fitness import FitnessReport
 
 Post: TypeAlias = Callable[[Callable[[], None]], object]
 """Schedules a function to run soon and in order on the host's thread, like `loop.call_soon_threadsafe`."""
@@ -136,7 +137,14 @@ class NodeHeartbeatAnswer(Message):
 
 
 TransportMessage: TypeAlias = (
-    AnyMessage | SnapshotChunk | SnapshotAnswer | SnapshotRequest | Report | NodeHeartbeat | NodeHeartbeatAnswer
+    AnyMessage
+    | SnapshotChunk
+    | SnapshotAnswer
+    | SnapshotRequest
+    | Report
+    | NodeHeartbeat
+    | NodeHeartbeatAnswer
+    | FitnessReport
 )
 
 
@@ -157,7 +165,7 @@ def unpacked(envelopes: Iterable[Envelope]) -> Iterator[Envelope]:
     for envelope in envelopes:
         if isinstance(envelope.message, NodeHeartbeat | NodeHeartbeatAnswer):
             yield from envelope.message.rows
-        else:
+        elif not isinstance(envelope.message, FitnessReport):
             yield envelope
 
 

@@ -34,8 +34,9 @@ from paramserver.consensus.core.interface import (
     VoteRequest,
     VoteResponse,
 )
-from paramserver.consensus.transport import paxos_messages
+from paramserver.consensus.transport import fitness_messages, paxos_messages
 from paramserver.consensus.transport.errors import BadFrame
+from paramserver.consensus.transport.fitness import FitnessReport
 from paramserver.consensus.transport.interface import (
     NOTE_BYTES_MAX,
     ROWS_MAX,
@@ -128,6 +129,8 @@ def encode_envelope(out: pb.Envelope, envelope: Envelope, payloads: list[Payload
 
 def _encode_rare(out: pb.Envelope, message: TransportMessage) -> None:
     match message:
+        case FitnessReport():
+            out.fitness_report.CopyFrom(fitness_messages.encode(message))
         case VoteRequest():
             out.vote_request.CopyFrom(
                 pb.VoteRequest(
@@ -359,6 +362,8 @@ def _decode_body(envelope: pb.Envelope, incarnation: int, cursor: Cursor) -> Tra
 def _decode_rare(body: str | None, envelope: pb.Envelope, incarnation: int) -> TransportMessage:
     sender, to, term = envelope.from_replica, envelope.to_replica, envelope.term
     match body:
+        case "fitness_report":
+            return fitness_messages.decode(envelope.fitness_report, incarnation)
         case "vote_request":
             vote = envelope.vote_request
             return VoteRequest(

@@ -200,6 +200,7 @@ class Envelope(google.protobuf.message.Message):
     REJOIN_RESPONSE_FIELD_NUMBER: builtins.int
     NODE_HEARTBEAT_FIELD_NUMBER: builtins.int
     NODE_HEARTBEAT_ANSWER_FIELD_NUMBER: builtins.int
+    FITNESS_REPORT_FIELD_NUMBER: builtins.int
     SNAPSHOT_REQUEST_FIELD_NUMBER: builtins.int
     REPORT_FIELD_NUMBER: builtins.int
     PREPARE_FIELD_NUMBER: builtins.int
@@ -242,10 +243,14 @@ class Envelope(google.protobuf.message.Message):
     def rejoin_response(self) -> global___RejoinResponse: ...
     @property
     def node_heartbeat(self) -> global___NodeHeartbeat:
-        """These two belong to no group, so the envelope's group, replicas, term and note are empty."""
+        """These three belong to no group, so the envelope's group, replicas, term and note are empty."""
 
     @property
     def node_heartbeat_answer(self) -> global___NodeHeartbeatAnswer: ...
+    @property
+    def fitness_report(self) -> global___FitnessReport:
+        """Only to nodes that announce the feature "verdicts"."""
+
     @property
     def snapshot_request(self) -> global___SnapshotRequest: ...
     @property
@@ -286,6 +291,7 @@ class Envelope(google.protobuf.message.Message):
         rejoin_response: global___RejoinResponse | None = ...,
         node_heartbeat: global___NodeHeartbeat | None = ...,
         node_heartbeat_answer: global___NodeHeartbeatAnswer | None = ...,
+        fitness_report: global___FitnessReport | None = ...,
         snapshot_request: global___SnapshotRequest | None = ...,
         report: global___Report | None = ...,
         prepare: global___Prepare | None = ...,
@@ -293,9 +299,9 @@ class Envelope(google.protobuf.message.Message):
         fetch: global___Fetch | None = ...,
         suffix: global___AppendRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["append_request", b"append_request", "append_response", b"append_response", "body", b"body", "campaign_now", b"campaign_now", "fetch", b"fetch", "heartbeat", b"heartbeat", "heartbeat_response", b"heartbeat_response", "node_heartbeat", b"node_heartbeat", "node_heartbeat_answer", b"node_heartbeat_answer", "prepare", b"prepare", "promise", b"promise", "read_request", b"read_request", "read_response", b"read_response", "rejoin_request", b"rejoin_request", "rejoin_response", b"rejoin_response", "removed", b"removed", "report", b"report", "snapshot_answer", b"snapshot_answer", "snapshot_chunk", b"snapshot_chunk", "snapshot_request", b"snapshot_request", "suffix", b"suffix", "vote_request", b"vote_request", "vote_response", b"vote_response"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["append_request", b"append_request", "append_response", b"append_response", "body", b"body", "campaign_now", b"campaign_now", "fetch", b"fetch", "from_replica", b"from_replica", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_response", b"heartbeat_response", "node_heartbeat", b"node_heartbeat", "node_heartbeat_answer", b"node_heartbeat_answer", "note", b"note", "prepare", b"prepare", "promise", b"promise", "read_request", b"read_request", "read_response", b"read_response", "rejoin_request", b"rejoin_request", "rejoin_response", b"rejoin_response", "removed", b"removed", "report", b"report", "snapshot_answer", b"snapshot_answer", "snapshot_chunk", b"snapshot_chunk", "snapshot_request", b"snapshot_request", "suffix", b"suffix", "term", b"term", "to_replica", b"to_replica", "vote_request", b"vote_request", "vote_response", b"vote_response"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["body", b"body"]) -> typing.Literal["vote_request", "vote_response", "append_request", "append_response", "heartbeat", "heartbeat_response", "snapshot_chunk", "snapshot_answer", "campaign_now", "read_request", "read_response", "removed", "rejoin_request", "rejoin_response", "node_heartbeat", "node_heartbeat_answer", "snapshot_request", "report", "prepare", "promise", "fetch", "suffix"] | None: ...
+    def HasField(self, field_name: typing.Literal["append_request", b"append_request", "append_response", b"append_response", "body", b"body", "campaign_now", b"campaign_now", "fetch", b"fetch", "fitness_report", b"fitness_report", "heartbeat", b"heartbeat", "heartbeat_response", b"heartbeat_response", "node_heartbeat", b"node_heartbeat", "node_heartbeat_answer", b"node_heartbeat_answer", "prepare", b"prepare", "promise", b"promise", "read_request", b"read_request", "read_response", b"read_response", "rejoin_request", b"rejoin_request", "rejoin_response", b"rejoin_response", "removed", b"removed", "report", b"report", "snapshot_answer", b"snapshot_answer", "snapshot_chunk", b"snapshot_chunk", "snapshot_request", b"snapshot_request", "suffix", b"suffix", "vote_request", b"vote_request", "vote_response", b"vote_response"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["append_request", b"append_request", "append_response", b"append_response", "body", b"body", "campaign_now", b"campaign_now", "fetch", b"fetch", "fitness_report", b"fitness_report", "from_replica", b"from_replica", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_response", b"heartbeat_response", "node_heartbeat", b"node_heartbeat", "node_heartbeat_answer", b"node_heartbeat_answer", "note", b"note", "prepare", b"prepare", "promise", b"promise", "read_request", b"read_request", "read_response", b"read_response", "rejoin_request", b"rejoin_request", "rejoin_response", b"rejoin_response", "removed", b"removed", "report", b"report", "snapshot_answer", b"snapshot_answer", "snapshot_chunk", b"snapshot_chunk", "snapshot_request", b"snapshot_request", "suffix", b"suffix", "term", b"term", "to_replica", b"to_replica", "vote_request", b"vote_request", "vote_response", b"vote_response"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["body", b"body"]) -> typing.Literal["vote_request", "vote_response", "append_request", "append_response", "heartbeat", "heartbeat_response", "snapshot_chunk", "snapshot_answer", "campaign_now", "read_request", "read_response", "removed", "rejoin_request", "rejoin_response", "node_heartbeat", "node_heartbeat_answer", "fitness_report", "snapshot_request", "report", "prepare", "promise", "fetch", "suffix"] | None: ...
 
 global___Envelope = Envelope
 
@@ -791,6 +797,113 @@ class HeartbeatAnswerRow(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["answer", b"answer", "from_replica", b"from_replica", "group", b"group", "note", b"note", "term", b"term", "to_replica", b"to_replica"]) -> None: ...
 
 global___HeartbeatAnswerRow = HeartbeatAnswerRow
+
+@typing.final
+class FitnessReport(google.protobuf.message.Message):
+    """consensus/transport/fitness.py describes the fields of the next three messages, and the states and causes."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: builtins.int
+    CAUSE_FIELD_NUMBER: builtins.int
+    SLOWDOWN_FIELD_NUMBER: builtins.int
+    PERFORMANCE_FIELD_NUMBER: builtins.int
+    OBSERVATION_FIELD_NUMBER: builtins.int
+    state: builtins.int
+    """The sender's verdict."""
+    cause: builtins.int
+    slowdown: builtins.float
+    @property
+    def performance(self) -> global___Performance: ...
+    @property
+    def observation(self) -> global___Observation:
+        """What the sender has measured of the receiver."""
+
+    def __init__(
+        self,
+        *,
+        state: builtins.int = ...,
+        cause: builtins.int = ...,
+        slowdown: builtins.float = ...,
+        performance: global___Performance | None = ...,
+        observation: global___Observation | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["observation", b"observation", "performance", b"performance"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cause", b"cause", "observation", b"observation", "performance", b"performance", "slowdown", b"slowdown", "state", b"state"]) -> None: ...
+
+global___FitnessReport = FitnessReport
+
+@typing.final
+class Performance(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STORED_BYTES_PER_S_FIELD_NUMBER: builtins.int
+    CAPACITY_BYTES_PER_S_FIELD_NUMBER: builtins.int
+    CPU_RUNNING_FIELD_NUMBER: builtins.int
+    CPU_WAITING_FIELD_NUMBER: builtins.int
+    PAUSED_FIELD_NUMBER: builtins.int
+    stored_bytes_per_s: builtins.float
+    capacity_bytes_per_s: builtins.float
+    cpu_running: builtins.float
+    cpu_waiting: builtins.float
+    paused: builtins.float
+    def __init__(
+        self,
+        *,
+        stored_bytes_per_s: builtins.float = ...,
+        capacity_bytes_per_s: builtins.float = ...,
+        cpu_running: builtins.float = ...,
+        cpu_waiting: builtins.float = ...,
+        paused: builtins.float = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["capacity_bytes_per_s", b"capacity_bytes_per_s", "cpu_running", b"cpu_running", "cpu_waiting", b"cpu_waiting", "paused", b"paused", "stored_bytes_per_s", b"stored_bytes_per_s"]) -> None: ...
+
+global___Performance = Performance
+
+@typing.final
+class Observation(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    COMPLETE_FIELD_NUMBER: builtins.int
+    LAG_BYTES_FIELD_NUMBER: builtins.int
+    LAG_MS_FIELD_NUMBER: builtins.int
+    NEEDS_SNAPSHOT_FIELD_NUMBER: builtins.int
+    STUCK_FIELD_NUMBER: builtins.int
+    LIMITING_FIELD_NUMBER: builtins.int
+    PACED_FIELD_NUMBER: builtins.int
+    ADMITTED_BYTES_PER_S_FIELD_NUMBER: builtins.int
+    STORED_BYTES_PER_S_FIELD_NUMBER: builtins.int
+    BUSY_FIELD_NUMBER: builtins.int
+    OTHERS_BUSY_FIELD_NUMBER: builtins.int
+    complete: builtins.bool
+    lag_bytes: builtins.int
+    lag_ms: builtins.int
+    needs_snapshot: builtins.bool
+    stuck: builtins.bool
+    limiting: builtins.bool
+    paced: builtins.bool
+    admitted_bytes_per_s: builtins.float
+    stored_bytes_per_s: builtins.float
+    busy: builtins.float
+    others_busy: builtins.float
+    def __init__(
+        self,
+        *,
+        complete: builtins.bool = ...,
+        lag_bytes: builtins.int = ...,
+        lag_ms: builtins.int = ...,
+        needs_snapshot: builtins.bool = ...,
+        stuck: builtins.bool = ...,
+        limiting: builtins.bool = ...,
+        paced: builtins.bool = ...,
+        admitted_bytes_per_s: builtins.float = ...,
+        stored_bytes_per_s: builtins.float = ...,
+        busy: builtins.float = ...,
+        others_busy: builtins.float = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["admitted_bytes_per_s", b"admitted_bytes_per_s", "busy", b"busy", "complete", b"complete", "lag_bytes", b"lag_bytes", "lag_ms", b"lag_ms", "limiting", b"limiting", "needs_snapshot", b"needs_snapshot", "others_busy", b"others_busy", "paced", b"paced", "stored_bytes_per_s", b"stored_bytes_per_s", "stuck", b"stuck"]) -> None: ...
+
+global___Observation = Observation
 
 @typing.final
 class SnapshotMeta(google.protobuf.message.Message):

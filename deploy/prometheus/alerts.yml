@@ -44,7 +44,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The disk of {{ $labels.instance }} is full
-          description: Leaders on this node reject writes until you free space in its data directory.
+          description: Other nodes take over its groups if they have space. Free space in its data directory.
       - alert: ParamserverDiskStalled
         expr: paramserver_disk_stalled == 1
         for: 30s
@@ -75,7 +75,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.node }} is far behind or disconnected
-          description: Its groups may stop if another server fails. `paramserver status` shows its lag, disk and CPU.
+          description: Its groups may stop if another server fails. `paramserver status` shows its verdict and the cause.
       - alert: ParamserverDiskFills
         expr: paramserver_disk_free_bytes < 0.1 * paramserver_disk_size_bytes
         for: 5m

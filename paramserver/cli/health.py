@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from paramserver.cli import codes, flags
@@ -19,7 +19,7 @@ from paramserver.cli.text import SENTENCE_MAX, escape
 
 if TYPE_CHECKING:
     from paramserver.admin.requests import ClusterView
-    from paramserver.admin.status import Answer, GroupSnapshot
+    from paramserver.admin.status import Answer
     from paramserver.server.observe.verdict import Verdict
 
 DESCRIPTION = """\
@@ -56,7 +56,7 @@ PAUSE_S = 0.25
 def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "health")
     from paramserver.admin import status
-    from paramserver.server.observe import zones
+    from paramserver.server.observe import redundancy, zones
     from paramserver.server.observe.verdict import OK, UNAVAILABLE
 
     until = time.monotonic() + values["wait"]
@@ -67,8 +67,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
         silent = [answer for answer in answers if isinstance(answer, status.UnreachableNode)]
         # Under load, followers always trail the leader slightly. So a follower counts as caught up if it has all
         # entries that were committed at the previous poll.
-        before, committed = committed, commits(answers)
-        bound = bound_to(answers, values["without"], before if before is not None else committed)
+        before, committed = committed, redundancy.commit_indexes(answers)
+        bound = redundancy.groups_needing(answers, values["without"], before if before is not None else committed)
         healthy = (verdict.level == OK if values["strict"] else verdict.level != UNAVAILABLE) and not bound
         if healthy or (time.monotonic() >= until and (before is not None or not bound)):
             break
@@ -122,36 +122,3 @@ def verdict_of(answers: Sequence[Answer], view: ClusterView | None) -> Verdict:
     removed -= {one.address for one in view.nodes if one.state != "removed"}
     expected = [one for one in answers if isinstance(one, NodeSnapshot) or one.address not in removed]
     return judge(expected, [one.group for one in view.groups])
-
-
-def commits(answers: Sequence[Answer]) -> dict[int, int]:
-    """Map each group to the commit index of its leader."""
-    return {state.group: state.commit_index for state in leading(answers)}
-
-
-def bound_to(answers: Sequence[Answer], node: int | None, committed: Mapping[int, int]) -> list[int]:
-    """Return the groups that could lose their majority if `node` stopped.
-
-    `committed` maps each group to the index that a voter must have reached to count as caught up. A group is at risk if
-    `node` is one of its voters and the other caught-up voters do not form a majority. For example, a group with voters
-    1, 2 and 3 needs node 2 while node 3 is down or behind. During a membership change (joint consensus), a group is
-    assumed to need all of its voters.
-    """
-    from paramserver.admin import status
-
-    up = {one.node for one in status.reached(answers) if not one.disk_problem} - {node}
-    found = []
-    for state in leading(answers):
-        voters = [member for member in state.members if member.role != "learner"]
-        ready = [one for one in voters if one.node in up and one.match_index >= committed.get(state.group, 0)]
-        if any(one.node == node for one in voters) and (state.joint or len(ready) <= len(voters) // 2):
-            found.append(state.group)
-    return found
-
-
-def leading(answers: Sequence[Answer]) -> list[GroupSnapshot]:
-    """Return the state of each group as its leader reports it."""
-    from paramserver.admin import status
-
-    leaders = status.leaders(answers)
-    return [state for one in status.reached(answers) for state in one.groups if leaders.get(state.group) == one.node]

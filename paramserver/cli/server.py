@@ -124,6 +124,8 @@ TUNING = _section(
     _ms("--lease-ms", "how long an unresponsive worker keeps its rank"),
     _ms("--reader-timeout-ms", "disconnect a client that reads no pending response for this long"),
     _bytes("--segment-bytes", "size of a write-ahead log segment"),
+    _bytes("--volume-bytes", "space that the data directory may use, for a limit that the server cannot see, such as "
+           "the sizeLimit of a Kubernetes volume; 0 means all that the volume grants", 0),
     _bytes("--snapshot-log-bytes-min", "minimum log growth between snapshots", 0),
     _bytes("--snapshot-log-bytes-max", "log growth that forces a snapshot, but at least three times the state; "
            "with a value below the default, at least the state"),

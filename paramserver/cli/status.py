@@ -145,11 +145,14 @@ def lines(
 
 
 def _paces(nodes: Sequence[NodeSnapshot], verdict: Verdict, width: int | None) -> list[str]:
-    """Format how far each node is behind its leaders, and how busy its disk and CPU are."""
+    """Format each node's verdict, how far it is behind its leaders, and how busy its disk and CPU are."""
     lags = {node: "unknown" if lag is None else f"{lag:.1f} s" for node, lag in verdict.lag_seconds.items()}
-    paces = {node.node: node.pace for node in nodes if node.pace}
-    rows = [(str(node), lags[node], f"{pace.disk_busy:.0%}", f"{pace.cpu_cores:.1f}") for node, pace in paces.items()]
-    return ["", *table(("node", "behind", "disk busy", "CPU cores"), rows, width)] if rows else []
+    rows = [
+        (str(node.node), lags[node.node], f"{pace.disk_busy:.0%}", f"{pace.cpu_cores:.1f}", escape(pace.summary))
+        for node in nodes
+        if (pace := node.pace)
+    ]
+    return ["", *table(("node", "behind", "disk busy", "CPU cores", "verdict"), rows, width)] if rows else []
 
 
 def _loads(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:

@@ -122,6 +122,8 @@ class NodeConfig:
     """
     segment_bytes: int = defaults.SEGMENT_BYTES
     """The size of one segment of the write-ahead log."""
+    volume_bytes: int = 0
+    """The space that the log and the snapshots may use, if it is less than the volume reports. 0 means no limit."""
     snapshot_log_bytes_min: int = defaults.SNAPSHOT_LOG_BYTES_MIN
     """No snapshot is taken until the log has grown by this much since the last snapshot."""
     snapshot_log_bytes_max: int = defaults.SNAPSHOT_LOG_BYTES_MAX
@@ -229,6 +231,7 @@ class NodeConfig:
             snapshot_log_bytes_max=self.snapshot_log_bytes_max,
             snapshot_log_multiple_min=1 if short_log else usual.snapshot_log_multiple_min,
             slowdown_max=self.slowdown_max,
+            volume_bytes=self.volume_bytes,
             applying_bytes_max=4 * self.uncommitted_bytes_max,
         )
 

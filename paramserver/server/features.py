@@ -65,6 +65,8 @@ NAMED_TABLES = "named tables"
 """Tables with members, the command `EditRows`, and loads that change a model's spec."""
 HISTORY = "recorded changes"
 """The history of a model's changes, and the optimizer state of layers and tables that a change added or reset."""
+VERDICTS = "verdicts"
+"""The message `FitnessReport`. Nodes send it only to peers that have this feature, so it is never required."""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 
@@ -72,6 +74,7 @@ COMMAND_FEATURES = (
     *(PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, MANY_RANKS, SHIFTED_TABLES),
     NAMED_TABLES,
     HISTORY,
+    VERDICTS,
     *ASYNCHRONOUS,
 )
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Mapping, Set
 
 from paramserver.consensus.core.interface import GroupId, NodeId, Role
 from paramserver.consensus.runtime import GroupHandle
+from paramserver.consensus.transport.fitness import Verdict
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 log = logging.getLogger("paramserver")
@@ -24,6 +25,7 @@ async def hand_over(
     connected: Set[NodeId],
     nodes: Mapping[NodeId, NodeRecord],
     patience: float = 1.0,
+    verdict_of: Callable[[NodeId], Verdict] = lambda _: Verdict(),
 ) -> None:
     """Transfer every group that this node leads to its best connected voter.
 
@@ -32,6 +34,7 @@ async def hand_over(
         connected: The nodes that this node can reach.
         nodes: The known records of nodes, used to prefer nodes that may lead.
         patience: The factor for the timeout (`NodeConfig.patience`).
+        verdict_of: Returns a node's verdict.
     """
     waiting: set[GroupId] = set()
     over = asyncio.Event()
@@ -40,7 +43,7 @@ async def hand_over(
     def fit(number: NodeId) -> bool:
         """Return whether the node is allowed to lead."""
         known = nodes.get(number)
-        return known is None or known.state is NodeState.ACTIVE
+        return (known is None or known.state is NodeState.ACTIVE) and not verdict_of(number).gives_up_leadership
 
     def ended(group: GroupId) -> None:
         waiting.discard(group)

@@ -17,7 +17,7 @@ from pathlib import Path
 from paramserver.common.allocator import give_back_free_memory
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.consensus.transport.sockets.threads import AHEAD
-from paramserver.server.catalogue.models.footprint import PROCESS_BYTES
+from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, gigabytes
 from paramserver.server.config import FOLLOWER_BEHIND_BYTES, NodeConfig
 
 MIB = 1 << 20
@@ -61,6 +61,27 @@ def capacity(root: Path = Path("/")) -> int:
                 with contextlib.suppress(OSError, ValueError):  # "max" means no limit
                     limits.append(int((root / "sys/fs/cgroup" / mount / group / name).read_text()))
     return min(limits)
+
+
+def recovery_bytes(config: NodeConfig, states: Sequence[int]) -> int:
+    """Estimate the most memory that a server needs to restart and catch up. `states` are its replicas' sizes."""
+    runtime, state = config.runtime_options(), sum(states)
+    # A received snapshot replaces a group's state atomically, so both exist for a moment.
+    replaced = max(states, default=0)
+    unapplied = min(runtime.applying_bytes_max, runtime.snapshot_due_bytes(state))
+    return BASE_BYTES + state + replaced + unapplied
+
+
+def recovery_alarms(config: NodeConfig, states: Sequence[int], capacity_bytes: int) -> list[str]:
+    """Return an alarm if the server runs within its memory limit, but could not recover within it."""
+    needed = recovery_bytes(config, states)
+    if needed <= capacity_bytes:
+        return []
+    alarm = (
+        f"node {config.node} may use {gigabytes(capacity_bytes)} of memory, but needs up to {gigabytes(needed)} to "
+        "recover after a restart: raise its memory limit, or add nodes and run paramserver rebalance"
+    )
+    return [alarm]
 
 
 def bound(

@@ -46,7 +46,16 @@ from paramserver.server.config import REPLICATED, NodeConfig
 from paramserver.server.directory import save as save_directory
 from paramserver.server.disk import Disk
 from paramserver.server.fault_injection.control import Injection
-from paramserver.server.features import GROUPS, LOCKS, NAMED_TABLES, REVISED_TABLES, STRIPES, announcement, needed
+from paramserver.server.features import (
+    GROUPS,
+    LOCKS,
+    NAMED_TABLES,
+    REVISED_TABLES,
+    STRIPES,
+    VERDICTS,
+    announcement,
+    needed,
+)
 from paramserver.server.graceful_stop import hand_over
 from paramserver.server.growth import met_existing_cluster
 from paramserver.server.idle_connections import IdleConnections
@@ -54,11 +63,12 @@ from paramserver.server.known_answers import check_arithmetic, known_answers
 from paramserver.server.observe.contribution import Contribution
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.disk_space import DiskSpace
+from paramserver.server.observe.fault_alarms import FaultAlarms
 from paramserver.server.observe.incidents import Incidents
 from paramserver.server.observe.lag import LoopLag
 from paramserver.server.observe.metrics import Metrics
-from paramserver.server.observe.pace import Pace
-from paramserver.server.observe.process import resident_bytes, version
+from paramserver.server.observe.process import LoopTimes, resident_bytes, version
+from paramserver.server.observe.resource_usage import ResourceUsage
 from paramserver.server.observe.steps import StepFigures
 from paramserver.server.observe.watchers import Watchers
 from paramserver.server.preemption import follow_load
@@ -160,6 +170,8 @@ class Node:
             post=mailbox.post,
         )
         options = config.runtime_options()
+        self._loop_times = LoopTimes()
+        self._memory_capacity = memory.capacity()
         self._runtime = NodeRuntime(
             node=config.node,
             recovery=disk.recovery,
@@ -171,6 +183,8 @@ class Node:
             random=lambda _: random.Random(os.urandom(16)),
             options=options,
             fatal=end_process,
+            cpu_times=self._loop_times.read_ms,
+            exchanges_reports=lambda node: self._transport.introductions.supports(node, VERDICTS),
         )
         mailbox.batch_scope = self._runtime.event_scope
         self._ticker = Ticker(self._runtime, tick_ms=options.tick_ms, read_rest=mailbox.read_rest)
@@ -185,7 +199,8 @@ class Node:
         )
         self._unary = UnaryClient(config.dial, named=disk.named, patience=config.patience, open_channel=open_channel)
         introductions = self._transport.introductions
-        self._pace = Pace(
+        self._fault_alarms = FaultAlarms(config.data_dir, self._runtime.fitness.formed_here)
+        self._usage = ResourceUsage(
             self._runtime, lambda: self._groups.addresses.keys() - {config.node}, lambda: self._transport.connected
         )
         self._parts = assembly.Assembly(
@@ -199,7 +214,7 @@ class Node:
                 durability=config.durability,
                 zone=config.zone,
                 protocol=config.protocol,
-                memory_capacity=memory.capacity(),
+                memory_capacity=self._memory_capacity,
             ),
             catalogue=CatalogueMachine(data_groups(config.members, config.groups)),
             execution=assembly.Execution(
@@ -237,7 +252,7 @@ class Node:
                     gauges=self._gauges,
                     disk_full=self._writer.full,
                     recovered_bytes=recovery.total,
-                    pace=self._pace.now,
+                    pace=self._usage.now,
                     add_page_fields=lambda status: self._contribution.add(status),
                 ),
             ),
@@ -265,9 +280,7 @@ class Node:
         self._alarms = Alarms(
             config=config,
             groups=self._groups,
-            writer=self._writer,
             introductions=introductions,
-            pace=self._pace.now,
             removed=lambda: self._hosting.removed,
             others=self._complaints,
         )
@@ -295,7 +308,7 @@ class Node:
             self._transport.start()
         self._tasks.append(asyncio.create_task(self._lag.run(), name="loop lag"))
         self._tasks.append(asyncio.create_task(self._compare_states(), name="comparing states"))
-        self._tasks.append(asyncio.create_task(self._pace.measure_volume(self._writer.full), name="volume size"))
+        self._tasks.append(asyncio.create_task(self._usage.follow_volume(), name="volume size"))
         self._tasks.append(asyncio.create_task(self._files.run(), name="open files"))
         self._tasks.append(asyncio.create_task(self._idle_connections.run(), name="idle connections"))
         self._tasks.append(asyncio.create_task(memory.return_after(self._deleted), name="returning memory"))
@@ -335,8 +348,8 @@ class Node:
             await asyncio.sleep(COMPARE_S)
             self._parts.load.sample(self._clock.now_ms() / 1000)
             self._contribution.sample()
-            self._pace.sample()
-            self._alarms.log_changes()
+            self._usage.sample()
+            self._fault_alarms.log_changes()
             self._incidents.look(self._transport.connected, self._parts.board.leaderships)
             for leader in tuple(self._parts.shards.values()):
                 leader.tick(self._clock.now_ms())
@@ -373,7 +386,13 @@ class Node:
         log.info("stopping")
         supervisor.tell("STOPPING=1")
         self._state = "is stopping"
-        await hand_over(self._runtime.groups, self._transport.connected, self._groups.nodes, self._config.patience)
+        await hand_over(
+            self._runtime.groups,
+            self._transport.connected,
+            self._groups.nodes,
+            self._config.patience,
+            self._runtime.fitness.verdict_of,
+        )
         self._runtime.stop()
         for task in self._tasks:
             task.cancel()
@@ -384,6 +403,7 @@ class Node:
         # Stop the ticker only after the gRPC server. A stream that is closing may be waiting for an item in the
         # mailbox, and some items are delivered only by a tick.
         self._ticker.stop()
+        self._loop_times.close()
         await self._transport.close()
         await self._unary.close()
         loop = asyncio.get_running_loop()
@@ -438,13 +458,15 @@ class Node:
         self._incidents.add(line)
 
     def _alarm_lines(self) -> list[str]:
-        return self._alarms.lines()
+        return [*self._fault_alarms.lines(), *self._alarms.lines()]
 
     def _complaints(self) -> Iterator[str]:
         """Yield the alarms of the components that `Alarms` does not inspect itself."""
         if self._injection is not None:
             yield self._injection.alarm()
         yield from self._files.alarms()
+        states = [one.machine.size_bytes() for one in self._groups.hosted.values()]
+        yield from memory.recovery_alarms(self._config, states, self._memory_capacity)
         yield from expiry.alarms(self._certificates)
         yield from self._wall.alarms()
         for leader in self._parts.shards.values():

@@ -24,7 +24,7 @@ QUIET_PERIODS = 5
 
 async def follow_load(queued_entries_max: Callable[[], int]) -> None:
     """Choose the policy until cancelled. The callback returns the log's longest queue since its previous call."""
-    if not hasattr(os, "SCHED_BATCH") or os.sched_getscheduler(0) != os.SCHED_OTHER:
+    if not _has_default_policy():
         return  # The operator's choice of a policy stays.
     quiet = QUIET_PERIODS
     while True:
@@ -32,6 +32,13 @@ async def follow_load(queued_entries_max: Callable[[], int]) -> None:
         quiet = 0 if queued_entries_max() >= QUEUED_ENTRIES_MIN else quiet + 1
         if quiet in (0, QUIET_PERIODS):
             _set_policy(os.SCHED_OTHER if quiet else os.SCHED_BATCH)
+
+
+def _has_default_policy() -> bool:
+    try:
+        return hasattr(os, "SCHED_BATCH") and os.sched_getscheduler(0) == os.SCHED_OTHER
+    except OSError:  # musl does not implement the call.
+        return False
 
 
 def _set_policy(policy: int) -> None:

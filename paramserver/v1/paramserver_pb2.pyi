@@ -4529,6 +4529,9 @@ class NodePace(google.protobuf.message.Message):
     DISK_STALLED_FIELD_NUMBER: builtins.int
     CPU_CORES_FIELD_NUMBER: builtins.int
     VOLUME_BYTES_FIELD_NUMBER: builtins.int
+    VERDICT_FIELD_NUMBER: builtins.int
+    VOLUME_SIZE_BYTES_FIELD_NUMBER: builtins.int
+    CPU_WAITING_FIELD_NUMBER: builtins.int
     disk_busy: builtins.float
     """The share of the last seconds in which log writes were pending."""
     disk_stalled: builtins.bool
@@ -4536,8 +4539,16 @@ class NodePace(google.protobuf.message.Message):
     """The process's CPU use in the last seconds."""
     volume_bytes: builtins.int
     """The free space plus the size of the data directory, or 0 if it is unknown."""
+    volume_size_bytes: builtins.int
+    """The size of the whole volume, or 0 if it is unknown."""
+    cpu_waiting: builtins.float
+    """The share of the last seconds in which the event loop waited for a core."""
     @property
     def peers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PeerPace]: ...
+    @property
+    def verdict(self) -> global___NodeVerdict:
+        """Servers before 0.9.0 omit this."""
+
     def __init__(
         self,
         *,
@@ -4546,10 +4557,40 @@ class NodePace(google.protobuf.message.Message):
         disk_stalled: builtins.bool = ...,
         cpu_cores: builtins.float = ...,
         volume_bytes: builtins.int = ...,
+        verdict: global___NodeVerdict | None = ...,
+        volume_size_bytes: builtins.int = ...,
+        cpu_waiting: builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cpu_cores", b"cpu_cores", "disk_busy", b"disk_busy", "disk_stalled", b"disk_stalled", "peers", b"peers", "volume_bytes", b"volume_bytes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["verdict", b"verdict"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cpu_cores", b"cpu_cores", "cpu_waiting", b"cpu_waiting", "disk_busy", b"disk_busy", "disk_stalled", b"disk_stalled", "peers", b"peers", "verdict", b"verdict", "volume_bytes", b"volume_bytes", "volume_size_bytes", b"volume_size_bytes"]) -> None: ...
 
 global___NodePace = NodePace
+
+@typing.final
+class NodeVerdict(google.protobuf.message.Message):
+    """What a node can currently do for its groups (docs/operate/disks.md)."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: builtins.int
+    CAUSE_FIELD_NUMBER: builtins.int
+    SLOWDOWN_FIELD_NUMBER: builtins.int
+    state: builtins.str
+    """"unknown", "fit", "slower", "following", "catching up", "stuck", "unfit" or "empty"."""
+    cause: builtins.str
+    """"unknown", "full disk", "stalled disk", "slow disk", "small volume", "cpu" or "pauses"."""
+    slowdown: builtins.float
+    """How many times slower than its peers the node is, or 0 if that is unknown."""
+    def __init__(
+        self,
+        *,
+        state: builtins.str = ...,
+        cause: builtins.str = ...,
+        slowdown: builtins.float = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cause", b"cause", "slowdown", b"slowdown", "state", b"state"]) -> None: ...
+
+global___NodeVerdict = NodeVerdict
 
 @typing.final
 class PeerPace(google.protobuf.message.Message):

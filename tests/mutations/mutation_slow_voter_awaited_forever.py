@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.runtime.policies import pacing
+from paramserver.consensus.runtime.policies.verdict import Judge
 
 NAME = "slow_voter_awaited_forever"
 HAZARD = "57: a far slower server sets the pace of training"
@@ -12,4 +12,4 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pacing, "_strikes", lambda before, excess: 0)
+    monkeypatch.setattr(Judge, "_note_too_slow", lambda self, evidence, elapsed_ms: None)

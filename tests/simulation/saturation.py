@@ -157,5 +157,6 @@ class Job:
         return sum(map(len, self.cluster._monitor.leaders.values())) - len(self.groups)
 
     def left_behind(self):
-        paces = [node._runtime.pacing.peers() for node in self.nodes.values() if node.running]
-        return {peer for pace in paces for peer, one in pace.items() if one.left_behind}
+        """Return the running nodes that no other node waits for."""
+        running = {number: node.runtime.fitness for number, node in self.nodes.items() if node.running}
+        return {one for one in running if not any(other.verdict_of(one).awaited for other in running.values())}

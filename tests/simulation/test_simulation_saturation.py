@@ -63,7 +63,7 @@ def test_far_slower_leader_is_replaced_and_left_behind(protocol, caplog):
     assert job.cluster.leader_of(3) == 3
     job.nodes[3].disk.bytes_per_s = 8 * MB
     job.until(lambda: job.left_behind() == {3} and job.cluster.leader_of(3) != 3, within_s=50)
-    job.steps(8, within_s=60)  # The new leaders need several periods to judge the disk for themselves.
+    job.steps(6, within_s=30)
     job.steps(4, within_s=8)
     assert "no longer leads group 3: its disk is far slower" in caplog.text
 

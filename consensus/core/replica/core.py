@@ -468,6 +468,10 @@ class ReplicaCore(ABC, Generic[E]):
             up_to = min(up_to, max(self._replication.held_by_all(), kept_above))
         log.unload(up_to)
 
+    def unload_flushed(self) -> None:
+        if self._state.role is not Role.LEADER:
+            self._log.unload(self._log.flushed)
+
     def installed(self, meta: SnapshotMeta) -> None:
         self._commit.installed(meta)
 
@@ -578,6 +582,9 @@ class ReplicaCore(ABC, Generic[E]):
     def uncommitted_bytes(self) -> int:
         """Return the payload size of the entries above the commit index."""
         return self._log.bytes_above(self._commit.index)
+
+    def unapplied_bytes(self) -> int:
+        return self._log.bytes_above(self._commit.applied) - self._log.bytes_above(self._commit.index)
 
     def applied_bytes(self) -> int:
         """Return the payload size of the applied commands that are still in memory."""

@@ -55,7 +55,7 @@ from paramserver.consensus.runtime.group.entry_loader import EntryLoader
 from paramserver.consensus.runtime.group.members import Members, ReplicaLocations
 from paramserver.consensus.runtime.group.outbox import Outbox
 from paramserver.consensus.runtime.group.piggyback import PiggybackedNotes
-from paramserver.consensus.runtime.group.proposals import Admission
+from paramserver.consensus.runtime.group.proposals import ProposalQueue
 from paramserver.consensus.runtime.group.replica_timer import ReplicaTimer
 from paramserver.consensus.runtime.group.requests import (
     Done,
@@ -78,6 +78,7 @@ from paramserver.consensus.runtime.machine import AppliedBatch, Backlog, Machine
 from paramserver.consensus.runtime.services import Services
 from paramserver.consensus.runtime.snapshots.manager import SnapshotManager
 from paramserver.consensus.storage.interface import GroupAppend, RecoveredGroup
+from paramserver.consensus.transport.fitness import FitnessReport
 from paramserver.consensus.transport.interface import (
     Envelope,
     Leadership,
@@ -129,6 +130,7 @@ class GroupHandle:
             incarnation=services.incarnation,
             load=lambda entries: services.writer.load(group, entries),
             budget_bytes=services.options.snapshot_budget_bytes,
+            batch_bytes=services.options.raft.committed_bytes_max,
         )
         self._startup = ReplicaStartup(
             self._services,
@@ -144,7 +146,7 @@ class GroupHandle:
         self._snapshots: SnapshotManager | None = None
         """The snapshot manager, which is created together with the core."""
         self._disk_stalled = False
-        self.admission = Admission(self._services, replica)
+        self.queue = ProposalQueue(self._services, replica)
         self._reads = PendingReads()
         self._admin_requests = AdminRequests(replica, listener, services.options)
         self._send = Outbox(self._services, group=group, locations=self._locations, listener=listener).send
@@ -183,12 +185,12 @@ class GroupHandle:
                 return
             leaving = self._admin_requests.handover.has_drained_for(self._services.options.drain_ms)
             busy = leaving or self._applies_too_much()
-            if refused := self.admission.rejection(core, payload_bytes(payload), urgent=urgent, busy=busy):
+            if refused := self.queue.rejection(core, payload_bytes(payload), urgent=urgent, busy=busy):
                 done(refused)
             elif self.distrusted:
                 done(self._refused_distrusted(core))
             else:
-                self.admission.propose(core, payload, crc, done, urgent=urgent)
+                self.queue.propose(core, payload, crc, done, urgent=urgent)
 
     def want_snapshot(self) -> None:
         """Write a snapshot as soon as possible, even if the log is short."""
@@ -254,7 +256,7 @@ class GroupHandle:
             self._admin_requests.transfer(core, replica, done)
             if self.transferring:
                 self._transfer_cause = cause
-                self.admission.admit_all(core)
+                self.queue.admit_all(core)
 
     @property
     def transferring(self) -> bool:
@@ -263,6 +265,11 @@ class GroupHandle:
     @property
     def leads(self) -> bool:
         return self._leads_term != 0
+
+    @property
+    def loading(self) -> bool:
+        """Whether the state machine is waiting for a snapshot to be loaded."""
+        return self._snapshots.installing if self._snapshots is not None else not self.problem
 
     def node_of(self, replica: ReplicaId) -> NodeId:
         return self._locations.node_of(replica)
@@ -331,7 +338,7 @@ class GroupHandle:
         with self._services.event_scope() as running:
             if self._snapshots is not None and running and not self.distrusted:
                 self._snapshots.distrust(reason)
-                self.admission.forget(self._leads_term)
+                self.queue.forget(self._leads_term)
                 self._reads.stop(Refused(0, 0, reason=self._not_to_be_trusted()))
 
     def _not_to_be_trusted(self) -> str:
@@ -430,9 +437,9 @@ class GroupHandle:
             snapshots.handle_chunk(message)
         elif isinstance(message, SnapshotAnswer):
             snapshots.handle_answer(message)
-        elif isinstance(message, SnapshotOffer | NodeHeartbeat | NodeHeartbeatAnswer):
+        elif isinstance(message, SnapshotOffer | NodeHeartbeat | NodeHeartbeatAnswer | FitnessReport):
             # A peer must not send these messages to a group. A snapshot offer passes only from a node to its own core,
-            # and node heartbeats are addressed to the node as a whole.
+            # and the other messages are addressed to the node as a whole.
             self._services.dropped["not_for_a_group"] += 1
         elif isinstance(message, SnapshotRequest):
             snapshots.handle_request(message)
@@ -482,7 +489,7 @@ class GroupHandle:
             self._core.tick(elapsed_ms, beat=False)
 
     def _is_steady(self, core: Core, snapshots: SnapshotManager) -> bool:
-        waiting = self._admin_requests.transfers or self.admission.paced or self.admission.delayed
+        waiting = self._admin_requests.transfers or self.queue.paced or self.queue.delayed
         return not waiting and not snapshots.active and core.steady()
 
     def tick(self, now_ms: int, *, paused_ms: int, beat: bool) -> None:
@@ -510,7 +517,7 @@ class GroupHandle:
     @property
     def needs_ticks(self) -> bool:
         """Whether this replica has a running timer. A quiescent replica usually has none."""
-        if self.asleep is None or self._admin_requests.transfers or self.admission.paced or self.admission.delayed:
+        if self.asleep is None or self._admin_requests.transfers or self.queue.paced or self.queue.delayed:
             return True
         return self._snapshots is not None and self._snapshots.active
 
@@ -589,11 +596,11 @@ class GroupHandle:
         return f"another replica began term {status.term}"
 
     def _depose(self) -> None:
-        term, self._leads_term, self.admission.paced = self._leads_term, 0, False
+        term, self._leads_term, self.queue.paced = self._leads_term, 0, False
         if self._snapshots is not None:
             self._snapshots.sender.stop()
         self._listener.deposed(term)
-        self.admission.forget(term)
+        self.queue.forget(term)
 
     def _execute(self, core: Core, snapshots: SnapshotManager, ready: Ready) -> None:
         if ready.persist_number:
@@ -630,6 +637,8 @@ class GroupHandle:
             with self._services.event_scope() as running:
                 if running:
                     core.persisted(ready.persist_number)
+                    if self._services.applying.congested:
+                        core.unload_flushed()
                     if ready.install is not None:
                         snapshots.load(ready.install)
 
@@ -663,9 +672,11 @@ class GroupHandle:
         results: tuple[Applied, ...] = batch.results
         if results:
             self._listener.applied(results)
-            self.admission.proposals.applied(results)
+            self.queue.proposals.applied(results)
         self._reads.applied(batch.index)
         snapshots.writer.applied(batch)
+        if batch.unfinished:
+            self._apply()
 
     def _restored(self, index: int) -> None:
         """Handle the replacement of the state machine's state by a snapshot at that index."""

@@ -21,7 +21,7 @@ from paramserver.consensus.runtime.interface import Refused, Unknown
 from paramserver.consensus.runtime.services import Services
 
 
-class Admission:
+class ProposalQueue:
     """The commands that one replica has accepted and not yet applied."""
 
     def __init__(self, services: Services, replica: ReplicaId) -> None:

@@ -1,6 +1,10 @@
 """Decide how a node's groups share its followers, its volume and their leadership. Safety depends on none of this.
 
+One verdict says what a node can do for its groups. The other policies only read it.
+
+* `followers` and `usage` measure, over the `periods`, and `speed` compares the measurements of all nodes.
+* `verdict` judges a node, and `fitness` collects the evidence and exchanges the verdicts.
 * `pacing` limits the lag of followers.
-* `disk_budget` divides the volume between the log and the snapshots.
-* `preference` chooses the leaders.
+* `preference` moves leadership to the preferred nodes, and away from unfit ones.
+* `disk_budget` divides the volume between the log and the snapshots, and `volume` measures it.
 """

@@ -13,14 +13,16 @@ With ample space, each group's own threshold (`RuntimeOptions.snapshot_due`) is 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
-from paramserver.consensus.core.interface import GroupId
+from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.group.handle import GroupHandle
-from paramserver.consensus.runtime.options import MIB, RuntimeOptions
+from paramserver.consensus.runtime.options import RuntimeOptions
+from paramserver.consensus.runtime.policies.volume import Volume
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
 from paramserver.consensus.runtime.snapshots.manager import SnapshotManager
 from paramserver.consensus.storage.options import WalOptions
+from paramserver.consensus.transport.fitness import Cause, Verdict
 
 SEGMENT_BYTES = WalOptions().segment_bytes
 SEGMENTS_MIN = 3
@@ -29,11 +31,13 @@ EXTRA_SPARES_MAX = 16
 COMPACT_MS = 100
 MEASURE_MS = 250
 """The interval between measurements of a full disk. Otherwise, the growth of the log triggers them."""
+DENIED_TRIAL_MS, QUOTA_TRIAL_MS = 1000, 60_000
+"""The intervals between trial allocations on a full disk, and under a quota, which the operator may have raised."""
 
 
-def volume_bytes_min(state_bytes: int) -> int:
+def volume_bytes_min(state_bytes: int, segment_bytes: int = SEGMENT_BYTES) -> int:
     """Return the smallest volume on which a node with that state can train and recover indefinitely."""
-    return 3 * state_bytes + 200 * MIB
+    return 3 * state_bytes + SEGMENTS_MIN * segment_bytes + segment_bytes // 8
 
 
 def log_bytes_max(state_bytes: int, volume_bytes: int) -> int:
@@ -68,15 +72,21 @@ def _extra_spares(state_bytes: int, volume_bytes: int, segment_bytes: int) -> in
 class DiskBudget:
     """The budget of one node. `groups` is the node's own mapping, so it always shows the current groups."""
 
-    def __init__(self, services: Services, groups: Mapping[GroupId, GroupHandle]) -> None:
+    def __init__(
+        self, services: Services, groups: Mapping[GroupId, GroupHandle], verdict_of: Callable[[NodeId], Verdict]
+    ) -> None:
+        self._verdict_of = verdict_of
         self._services = services
         self._groups = groups
+        self.volume = Volume(services)
         self.volume_bytes = 0
         """The latest measurement, or 0 before the first."""
+        self.has_room = True
+        """Whether that measurement reaches `volume_bytes_min`."""
         self._workable_volume_bytes = 0
         """The latest measurement that left room for the live log and the next snapshots."""
         self._measuring = False
-        self._measured_at_bytes = self._measured_ms = self._compacted_ms = 0
+        self._measured_at_bytes = self._measured_ms = self._compacted_ms = self._tried_ms = 0
 
     def tick(self, now_ms: int) -> None:
         if now_ms - self._compacted_ms < COMPACT_MS:
@@ -86,18 +96,35 @@ class DiskBudget:
         grown_bytes = services.share.logged_bytes - self._measured_at_bytes
         if not self.volume_bytes:
             grown_bytes += len(space.closed) * space.segment_bytes
-        stuck = services.writer.full() and now_ms - self._measured_ms >= MEASURE_MS
+        stuck = self._is_short() and now_ms - self._measured_ms >= MEASURE_MS
         if not self._measuring and (stuck or grown_bytes >= services.options.burst_bytes):
             self._measuring, self._measured_ms, self._measured_at_bytes = True, now_ms, services.share.logged_bytes
-            services.run(FILES_THREAD, self.measure, self._measured)
+            self._measure(now_ms)
         if self.volume_bytes:
             replicas = {group: handle.snapshots for group, handle in self._groups.items() if handle.snapshots}
             self._limit(replicas)
             self._compact(replicas)
 
-    def measure(self) -> int:
-        """Return the size of the volume. This blocks on the disk, and any thread may call it."""
-        return self._services.store.available_bytes() + self._services.writer.space.file_bytes()
+    def _is_short(self) -> bool:
+        """Return whether the log or a snapshot lacks space, or recently did."""
+        return self._services.writer.full() or self._verdict_of(self._services.node).cause is Cause.FULL_DISK
+
+    def _measure(self, now_ms: int) -> None:
+        services, space = self._services, self._services.writer.space
+        state_bytes = sum(one.snapshots.writer.state_bytes for one in self._groups.values() if one.snapshots)
+        log_bytes = (len(space.closed) + SEGMENTS_MIN + space.extra_spares) * space.segment_bytes
+        needed_bytes = log_bytes + _on_disk(2 * state_bytes, space.segment_bytes)
+        since_ms = now_ms - self._tried_ms
+        denied = self._is_short() and since_ms >= DENIED_TRIAL_MS
+        again = denied or (self.volume.quota_bytes > 0 and since_ms >= QUOTA_TRIAL_MS)
+        if again:
+            self._tried_ms = now_ms
+
+        def measure() -> int:
+            self.volume.look_for_quota(needed_bytes, again=again)
+            return self.volume.usable_bytes()
+
+        services.run(FILES_THREAD, measure, self._measured)
 
     def _measured(self, volume_bytes: int) -> None:
         self._measuring, self.volume_bytes = False, volume_bytes
@@ -105,15 +132,23 @@ class DiskBudget:
     def _limit(self, replicas: Mapping[GroupId, SnapshotManager]) -> None:
         """Keep the room that is needed to replace all snapshots, one at a time."""
         space = self._services.writer.space
-        sizes = [(one.writer.state_bytes, one.newest.size_bytes if one.newest else 0) for one in replicas.values()]
-        needed = sum(max(pair) for pair in sizes) + max((min(pair) for pair in sizes), default=0)
+        sizes = {one: (one.writer.state_bytes, one.newest.size_bytes if one.newest else 0) for one in replicas.values()}
+        # A transfer keeps a second snapshot on disk, on both of its ends, however long it takes.
+        second = [min(pair) for one, pair in sizes.items() if one.transferring]
+        second.append(max((min(pair) for one, pair in sizes.items() if not one.transferring), default=0))
+        needed = sum(map(max, sizes.values())) + sum(second)
         bytes_max = self.volume_bytes - _on_disk(needed, space.segment_bytes)
         if bytes_max > (len(space.closed) + 2) * space.segment_bytes:
             self._workable_volume_bytes = self.volume_bytes
         # The spares exist for the moment when other files fill the volume, so they must outlast that.
-        spares = _extra_spares(sum(state for state, _ in sizes), self._workable_volume_bytes, space.segment_bytes)
+        spares = _extra_spares(
+            sum(state for state, _ in sizes.values()), self._workable_volume_bytes, space.segment_bytes
+        )
         if (bytes_max, spares) != (space.bytes_max, space.extra_spares):
             space.bytes_max, space.extra_spares, space.changed = bytes_max, spares, True
+            if any(one.transferring for one in sizes):
+                # The log of a node that receives a snapshot is idle. Releasing nothing makes it adapt its files.
+                self._services.writer.release(next(iter(replicas)), 0)
 
     def _compact(self, replicas: Mapping[GroupId, SnapshotManager]) -> None:
         services, space = self._services, self._services.writer.space
@@ -122,6 +157,7 @@ class DiskBudget:
         # The bursts at the start and at the end of a snapshot are not held back, and can fill a segment.
         growth_bytes = max(0, min(at_bytes // 2, at_bytes - space.segment_bytes)) + space.segment_bytes // 16
         services.share.log_per_snapshot_byte = growth_bytes / max(1, state_bytes)
+        self.has_room = self.volume_bytes >= volume_bytes_min(state_bytes, space.segment_bytes)
         closed = space.closed
         # The log also reports a full disk when it lacks file descriptors, and snapshots do not help with that.
         wanted_bytes = (len(closed) + SEGMENTS_MIN + space.extra_spares) * space.segment_bytes
@@ -132,4 +168,11 @@ class DiskBudget:
                 return
             for group, index in last_indexes.items():
                 if group in replicas:
-                    replicas[group].compact(index, urgent=full or age_bytes > 2 * at_bytes)
+                    urgent = full or age_bytes > 2 * at_bytes or self._kept_in_vain(self._groups[group], index)
+                    replicas[group].compact(index, urgent=urgent)
+
+    def _kept_in_vain(self, handle: GroupHandle, index: int) -> bool:
+        """Return whether only followers that were left behind lack that entry. They must not fill this volume."""
+        positions = handle.core.positions() if handle.core is not None and handle.leads else {}
+        lacking = [handle.node_of(replica) for replica, stored in positions.items() if stored < index]
+        return bool(lacking) and not any(self._verdict_of(node).awaited for node in lacking)

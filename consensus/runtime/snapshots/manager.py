@@ -130,6 +130,15 @@ class SnapshotManager:
         """Whether any snapshot operation is in progress and needs ticks."""
         return self.sender.active or self.receiver.active or self.writer.active or self.rebuild.active
 
+    @property
+    def installing(self) -> bool:
+        return self._installing > 0
+
+    @property
+    def transferring(self) -> bool:
+        """Whether a snapshot is being sent, received or installed."""
+        return self.sender.active or self.receiver.active or self.installing
+
     def tick(self, now_ms: int) -> None:
         self.sender.tick(now_ms)
         self.receiver.tick(now_ms)

@@ -153,9 +153,9 @@ class SnapshotReceiver:
         try:
             self._services.store.sweep(self._group, receipt.meta.snapshot_id)
             receipt.writer = self._services.store.receive(self._group, receipt.meta)
-        except (StorageFull, ValueError):
+        except (StorageFull, ValueError) as error:
             receipt.closed = True
-            return "snapshot_not_stored"
+            return _reason_of(error)
         receipt.written = receipt.writer.held_bytes
         return ""
 
@@ -173,9 +173,9 @@ class SnapshotReceiver:
             if message.last:
                 receipt.closed = True
                 receipt.writer.commit()
-        except (StorageFull, SnapshotDamaged, ValueError):
+        except (StorageFull, SnapshotDamaged, ValueError) as error:
             receipt.closed = True
-            return "snapshot_not_stored"
+            return _reason_of(error)
         return ""
 
     # --- on the event loop thread -----------------------------------------------------------------------------------
@@ -265,3 +265,8 @@ class SnapshotReceiver:
             receipt.closed = True
 
         self._services.threads.run(FILES_THREAD, close, lambda _: None)
+
+
+def _reason_of(error: Exception) -> str:
+    """Return the name under which a failure is counted. A lack of space is evidence for the node's verdict."""
+    return "snapshot_no_space" if isinstance(error, StorageFull) else "snapshot_not_stored"

@@ -121,7 +121,7 @@ class SnapshotSender:
         self._refresh = refresh
         self._idle = idle
         self.acknowledged_bytes: Counter[ReplicaId] = Counter()
-        """Each peer's progress since `Pacing` last collected it."""
+        """Each peer's progress since `Followers` last collected it."""
         self._transfers: dict[ReplicaId, _Transfer] = {}
         self._broken_off: dict[ReplicaId, _BrokenOff] = {}
         self._retries: dict[ReplicaId, int] = {}
@@ -136,6 +136,11 @@ class SnapshotSender:
     def active(self) -> bool:
         """Whether any transfer is in progress or may still be resumed."""
         return bool(self._transfers or self._broken_off)
+
+    def is_sending(self, replica: ReplicaId) -> bool:
+        """Return whether the peer has chunks to store."""
+        transfer = self._transfers.get(replica)
+        return transfer is not None and bool(transfer.window)
 
     def kept_for(self) -> int | None:
         """Return the lowest log index that any peer will need after its snapshot, or None if there is no transfer."""

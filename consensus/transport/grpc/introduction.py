@@ -164,6 +164,10 @@ class Introductions:
         """Return the members that have not confirmed this node since the process started."""
         return sorted(set(self._members) - {self._folder.node} - self.confirmed)
 
+    def supports(self, node: NodeId, name: str) -> bool:
+        """Return whether the node reported a feature in its latest handshake."""
+        return name in self._known_to.get(node, ())
+
     def lacking(self, name: str) -> list[NodeId]:
         """Return the members that may lack a feature, because they did not report it or have never connected.
 

@@ -3,7 +3,7 @@
 Each request and each response is a JSON object on one line. A fault is in effect by the time its response arrives,
 except that a stall begins right after its response. These are the requests:
 
-    {"op": "disk", "slow_ms": 1000, "full": true, "sync_errors": 1}    (each setting is optional)
+    {"op": "disk", "slow_ms": 1000, "full": true, "sync_errors": 1, "bytes_per_s": 8e6}    (each setting is optional)
     {"op": "clock", "jump_s": 3600, "drift": 0.1}
     {"op": "stall", "seconds": 2, "what": "interpreter" | "loop"}
     {"op": "lanes", "how": "cut" | "dead" | "trickle", "direction": "to_server" | "to_worker", "bytes_per_s": 20000}
@@ -125,6 +125,7 @@ class Injection:
             case "disk":
                 _check("slow_ms", what.get("slow_ms", 0), 0, SLOW_MS_MAX)
                 _check("sync_errors", what.get("sync_errors", 0), 0, 1)
+                _check("bytes_per_s", what.get("bytes_per_s", 0), 0, 1e12)
                 if not isinstance(what.get("full", False), bool):
                     raise ValueError(f"full is {what['full']!r}; expected true or false")
                 self.disk.set(**what)
@@ -146,7 +147,7 @@ class Injection:
                 return {"chosen": self.lanes.set(**what)}
             case "heal":
                 self.lanes.heal()
-                self.disk.set(slow_ms=0.0, full=False, sync_errors=0)
+                self.disk.set(slow_ms=0.0, full=False, sync_errors=0, bytes_per_s=self.disk.usual_bytes_per_s)
                 self.clock.heal()
             case "state":
                 return self.state()

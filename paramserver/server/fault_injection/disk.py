@@ -24,6 +24,8 @@ class DiskFaults:
 
     def __init__(self, volume: Volume | None = None) -> None:
         self.volume = volume or Volume()
+        self.usual_bytes_per_s = self.volume.bytes_per_s
+        """The volume's rate without a fault, or 0 for no limit."""
         self.slow_ms = 0.0
         """The delay before each write, preallocation and sync."""
         self.full = False
@@ -35,12 +37,20 @@ class DiskFaults:
         self._lock = threading.Lock()
         self._changed = threading.Event()
 
-    def set(self, *, slow_ms: float | None = None, full: bool | None = None, sync_errors: int | None = None) -> None:
+    def set(
+        self,
+        *,
+        slow_ms: float | None = None,
+        full: bool | None = None,
+        sync_errors: int | None = None,
+        bytes_per_s: float | None = None,
+    ) -> None:
         """Change the settings that are not None, and wake all threads that `slow_ms` is delaying."""
         with self._lock:
             self.slow_ms = self.slow_ms if slow_ms is None else slow_ms
             self.full = self.full if full is None else full
             self.sync_errors = self.sync_errors if sync_errors is None else sync_errors
+            self.volume.bytes_per_s = self.volume.bytes_per_s if bytes_per_s is None else bytes_per_s
             self._changed.set()
             self._changed = threading.Event()
 
@@ -104,8 +114,7 @@ class FaultyFileSystem:
     """A `FileSystem` whose writes are subject to `faults`."""
 
     def __init__(self, filesystem: FileSystem, faults: DiskFaults) -> None:
-        if faults.volume.bytes_per_s:
-            assert isinstance(filesystem, OsFileSystem)
+        if isinstance(filesystem, OsFileSystem):
             filesystem.file_type = rate_limited(filesystem.file_type, faults.volume)
         self._filesystem: FileSystem = filesystem
         self._faults = faults
@@ -141,6 +150,9 @@ class FaultyFileSystem:
             return 0
         volume = self._faults.volume
         return volume.free_bytes() if volume.capacity_bytes else self._filesystem.free_bytes(path)
+
+    def total_bytes(self, path: str) -> int:
+        return self._faults.volume.capacity_bytes or self._filesystem.total_bytes(path)
 
     def tree_bytes(self, path: str) -> int:
         return self._filesystem.tree_bytes(path)

@@ -42,8 +42,10 @@ class Volume:
 
     def await_write(self, count: int, began_s: float) -> None:
         """Wait until the volume would have completed this write and all earlier ones."""
+        if not (bytes_per_s := self.bytes_per_s):
+            return
         with self._lock:
-            done_s = self._idle_at_s = max(self._idle_at_s, began_s) + count / self.bytes_per_s
+            done_s = self._idle_at_s = max(self._idle_at_s, began_s) + count / bytes_per_s
         time.sleep(max(0.0, done_s - time.monotonic()))
 
 

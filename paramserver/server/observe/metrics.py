@@ -223,6 +223,8 @@ def _node(status: pb.NodeStatus, gauges: Mapping[str, float]) -> Iterator[Metric
 def _pace(pace: pb.NodePace) -> Iterator[Metric]:
     yield _gauge("disk_busy_ratio", "Share of the last seconds in which log writes were pending.", pace.disk_busy)
     yield _gauge("disk_stalled", "1 if log writes have not completed for several seconds.", pace.disk_stalled)
+    text = "1 for this node's current verdict. The labels give its state, and the cause if the node is slow or unfit."
+    yield _gauge("node_verdict", text, {(pace.verdict.state, pace.verdict.cause): 1}, ["state", "cause"])
     for name, text in PEER_GAUGES.items():
         yield _gauge(f"peer_{name}", text, {str(one.node): getattr(one, name) for one in pace.peers}, ["node"])
 

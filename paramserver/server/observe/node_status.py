@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import field
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.transport.fitness import Cause, State, Verdict
 from paramserver.v1 import paramserver_pb2
 from paramserver.wire.messages import read
 from paramserver.wire.table_usage import TableUsage
@@ -137,6 +138,24 @@ class PeerSnapshot:
     limiting: bool = False
 
 
+def name_of(member: State | Cause) -> str:
+    """Return the name of a state or cause in a status, such as "catching up"."""
+    return member.name.lower().replace("_", " ")
+
+
+_STATES = {name_of(state): state for state in State}
+_CAUSES = {name_of(cause): cause for cause in Cause}
+
+
+@dataclass(frozen=True, slots=True)
+class VerdictReport:
+    """A node's `Verdict`, with the names that `status --json` prints."""
+
+    state: str = name_of(State.UNKNOWN)
+    cause: str = name_of(Cause.UNKNOWN)
+    slowdown: float = 0.0
+
+
 @dataclass(frozen=True, slots=True)
 class PaceSnapshot:
     """How busy a node is, and how well the followers of its leaders keep up. The protobuf file describes the fields."""
@@ -146,6 +165,21 @@ class PaceSnapshot:
     disk_stalled: bool = False
     cpu_cores: float = 0.0
     volume_bytes: int = 0
+    verdict: VerdictReport | None = None
+    volume_size_bytes: int = 0
+    cpu_waiting: float = 0.0
+
+    @property
+    def summary(self) -> str:
+        """The verdict in a few words, such as "unfit (slow disk)", or "-" for a server that reports none."""
+        if self.verdict is None:
+            return "-"
+        state, cause = self.verdict.state, self.verdict.cause
+        if state == name_of(State.UNKNOWN):
+            return "not measured yet"
+        if _STATES.get(state) not in (State.SLOWER, State.FOLLOWING, State.UNFIT):
+            return state
+        return f"{state} ({'cause unknown' if cause == name_of(Cause.UNKNOWN) else cause})"
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +211,14 @@ class NodeSnapshot:
     def peer(self, node: int) -> PeerSnapshot:
         """Return what this node reports about another one. Without a report, that node is assumed to keep up."""
         return next((one for one in (self.pace.peers if self.pace else ()) if one.node == node), PeerSnapshot(node))
+
+    @property
+    def verdict(self) -> Verdict | None:
+        """The node's verdict on itself, or None for servers before 0.9.0."""
+        if self.pace is None or (report := self.pace.verdict) is None:
+            return None
+        state, cause = _STATES.get(report.state, State.UNKNOWN), _CAUSES.get(report.cause, Cause.UNKNOWN)
+        return Verdict(state, cause, report.slowdown)
 
     @property
     def disk_problem(self) -> str:

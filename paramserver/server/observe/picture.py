@@ -15,12 +15,13 @@ from paramserver.common.errors import Refusal
 from paramserver.server.catalogue.state import NodeState
 from paramserver.server.observe.history import INTERVAL_S, INTERVALS, add_commits
 from paramserver.server.observe.model_summary import summaries
-from paramserver.server.observe.node_status import UnreachableNode, read_node
+from paramserver.server.observe.node_status import PaceSnapshot, UnreachableNode, read_node
 from paramserver.server.observe.verdict import judge
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.node_client import STATUS
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.messages import read
 
 ASK_TIMEOUT_S = 1.0
 FRESH_S = 0.9
@@ -98,6 +99,8 @@ class Picture:
             return {**told, "state": "silent"}
         if answer.HasField("pace"):
             told |= {"disk_busy": answer.pace.disk_busy, "cpu_cores": answer.pace.cpu_cores}
+        if answer.pace.HasField("verdict"):
+            told["verdict"] = read(PaceSnapshot, answer.pace).summary
         return {
             **told,
             "state": placed if answer.state == "serving" else answer.state,

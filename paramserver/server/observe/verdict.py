@@ -10,29 +10,28 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.transport.fitness import Cause, State
+from paramserver.consensus.transport.fitness import Verdict as NodeVerdict
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, DATA_REPLICAS
 from paramserver.server.observe.node_status import (
     Answer,
     BlockSnapshot,
-    GroupSnapshot,
-    MemberSnapshot,
     NodeSnapshot,
+    PaceSnapshot,
     PeerSnapshot,
     UnreachableNode,
     leader_of,
     reached,
 )
+from paramserver.server.observe.redundancy import why_fragile, why_unwritable
 from paramserver.server.observe.zones import zone_warnings
 
 OK, WARNING, UNAVAILABLE = "OK", "WARNING", "UNAVAILABLE"
-LAG_S_MAX = 15
-"""Followers always trail under load. Beyond this lag, a failover would take much of a client's default timeout."""
-LAG_ENTRIES_MAX = 1000
-"""The corresponding limit if the leader reports no seconds, because it is older than 0.8.0 or gets no responses."""
 SERVER_CORES = 2
 """About the most cores that a server can use."""
 BUSY = 0.5
 """A disk or CPU that is busier than this takes most of a step's time."""
+UNKNOWN_CAUSE = "; the cause is unknown"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,10 +60,10 @@ def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> Verdict:
         if leader is None or (state := leader.group(group)) is None or not state.serving:
             continue
         serving[group] = leader.node
-        if cause := _why_unwritable(leader, state, nodes):
+        if cause := why_unwritable(leader, state, nodes):
             unwritable.append(group)
             findings[f"cannot commit writes: {cause}"].append(group)
-        elif len(members - {0}) >= DATA_REPLICAS and (cause := _why_fragile(leader, state, nodes)):
+        elif len(members - {0}) >= DATA_REPLICAS and (cause := why_fragile(leader, state, nodes)):
             findings[f"may stop if one more server fails: {cause}"].append(group)
     problems = [f"group{'s' * (len(some) > 1)} {_listed(some)} {text}" for text, some in findings.items()]
     problems += [*zone_warnings(answers), *_reported(list(nodes.values()))]
@@ -84,53 +83,6 @@ def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> Verdict:
 def _lag_seconds(leaders: Sequence[NodeSnapshot], node: int) -> float | None:
     known = leaders and all(one.pace and one.peer(node).connected for one in leaders)
     return max(one.peer(node).lag_seconds for one in leaders) if known else None
-
-
-def _quorums(state: GroupSnapshot) -> list[list[MemberSnapshot]]:
-    """Return the new and the old voters. A commit needs a majority of both, which differ only in a joint change."""
-    sides = ([one for one in state.members if one.role in ("voter", side)] for side in ("incoming", "outgoing"))
-    return [voters for voters in sides if voters]
-
-
-def _why_unwritable(leader: NodeSnapshot, state: GroupSnapshot, nodes: Mapping[int, NodeSnapshot]) -> str:
-    if state.group in leader.suspended:
-        return "the replicas have diverged"
-    for voters in _quorums(state):
-        causes = [cause for one in voters if (cause := _why_blocked(leader, one.node, nodes))]
-        if 2 * len(causes) >= len(voters):
-            return ", ".join(sorted(causes))
-    return f"the leader, node {leader.node}, has a full disk" if leader.disk_full else ""
-
-
-def _why_fragile(leader: NodeSnapshot, state: GroupSnapshot, nodes: Mapping[int, NodeSnapshot]) -> str:
-    for voters in _quorums(state):
-        if len(voters) < DATA_REPLICAS:
-            return f"only {len(voters)} of {DATA_REPLICAS} replicas; run paramserver rebalance"
-        causes = [cause for one in voters if (cause := _why_unfit(leader, state, one, nodes))]
-        if 2 * (len(causes) + 1) >= len(voters):
-            return ", ".join(sorted(causes))
-    return ""
-
-
-def _why_blocked(leader: NodeSnapshot, number: int, nodes: Mapping[int, NodeSnapshot]) -> str:
-    """Return why a node cannot store the leader's entries. A node that only the caller cannot reach may store them."""
-    if (node := nodes.get(number)) is not None and node.disk_problem:
-        return f"node {number} has a {node.disk_problem} disk"
-    return "" if leader.peer(number).connected else f"node {number} is not connected to the leader"
-
-
-def _why_unfit(
-    leader: NodeSnapshot, state: GroupSnapshot, voter: MemberSnapshot, nodes: Mapping[int, NodeSnapshot]
-) -> str:
-    """Return why a voter could not promptly take part in a commit."""
-    if voter.node not in nodes:
-        return f"node {voter.node} does not respond"
-    own, peer = nodes[voter.node].group(state.group), leader.peer(voter.node)
-    if own is None or own.replica != voter.replica or own.problem or own.forgetful or own.distrusted:
-        return f"node {voter.node} has no intact replica"
-    entries = 0 if peer.lag_seconds else state.commit_index - max(voter.match_index, own.flushed_index)
-    behind = peer.left_behind or peer.lag_seconds > LAG_S_MAX or entries > LAG_ENTRIES_MAX
-    return _why_blocked(leader, voter.node, nodes) or (f"node {voter.node} is far behind" if behind else "")
 
 
 def _reported(nodes: Sequence[NodeSnapshot]) -> Iterator[str]:
@@ -161,22 +113,51 @@ def compare_digests(blocks: Sequence[BlockSnapshot]) -> str:
 
 
 def _bottleneck(nodes: Mapping[int, NodeSnapshot], peers: Sequence[PeerSnapshot]) -> str:
-    """Name the busiest resource of the followers that training waits for, or else of all nodes that keep up."""
+    """Name the node that sets the pace and its cause, or else the busiest resource of the nodes that keep up."""
     if not any(node.gauges.get("push_streams") for node in nodes.values()):
         return ""
+    verdicts = {number: node.verdict for number, node in nodes.items() if node.verdict is not None}
     behind = {peer.node for peer in peers if peer.left_behind}
-    awaited = {peer.node for peer in peers if peer.limiting and not peer.left_behind}
-    uses = []
-    for number in awaited or nodes.keys() - behind:
-        if number in nodes and (pace := nodes[number].pace):
-            uses.append((pace.disk_busy, f"the disk of node {number} ({pace.disk_busy:.0%} busy)"))
-            uses.append((pace.cpu_cores / SERVER_CORES, f"the CPU of node {number} ({pace.cpu_cores:.1f} cores)"))
+    slower = [number for number, verdict in verdicts.items() if _sets_pace(verdict)]
+    if slower:
+        slowest = max(slower, key=lambda number: verdicts[number].slowdown)
+        return f"training is limited by {_slow_part(nodes[slowest], verdicts[slowest].cause)}"
+    if awaited := {peer.node for peer in peers if peer.limiting and not peer.left_behind}:
+        number = min(awaited)
+        catching_up = number in verdicts and verdicts[number].state is State.CATCHING_UP
+        return f"training is limited by node {number}{', which is catching up' if catching_up else UNKNOWN_CAUSE}"
+    uses = [use for number, node in nodes.items() if number not in behind for use in _uses(node)]
     share, resource = max(uses, default=(0, ""))
     if share > BUSY:
         return f"training is limited by {resource}"
-    if awaited:
-        return f"training is limited by node {min(awaited)}, which reports no busy disk or CPU: check its network"
     return resource and f"no server is saturated; the busiest resource is {resource}"
+
+
+def _sets_pace(verdict: NodeVerdict) -> bool:
+    return verdict.state is State.SLOWER or (verdict.state is State.CATCHING_UP and verdict.slowdown > 0)
+
+
+def _slow_part(node: NodeSnapshot, cause: Cause) -> str:
+    pace = node.pace or PaceSnapshot()
+    parts = {
+        Cause.SLOW_DISK: f"the disk of node {node.node} ({pace.disk_busy:.0%} busy)",
+        Cause.CPU: f"the CPU of node {node.node} (throttled or overloaded {pace.cpu_waiting:.0%} of the time)",
+        Cause.SMALL_VOLUME: f"the small volume of node {node.node}",
+        Cause.PAUSES: f"the pauses of node {node.node}",
+    }
+    return parts.get(cause, f"node {node.node}{UNKNOWN_CAUSE}")
+
+
+def _uses(node: NodeSnapshot) -> list[tuple[float, str]]:
+    """Return the node's resources, each with the share of its capacity that is in use."""
+    if node.pace is None:
+        return []
+    if node.pace.cpu_waiting > BUSY:
+        # Writes stay pending while the process waits for a core, so the disk's figure would mislead.
+        return [(node.pace.cpu_waiting, _slow_part(node, Cause.CPU))]
+    cores = node.pace.cpu_cores
+    cpu = cores / SERVER_CORES, f"the CPU of node {node.node} ({cores:.1f} cores)"
+    return [(node.pace.disk_busy, _slow_part(node, Cause.SLOW_DISK)), cpu]
 
 
 def _listed(groups: Iterable[int]) -> str:

@@ -106,6 +106,9 @@ class AdminService:
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
     async def status(self, request: pb.StatusRequest, context: Context = None) -> pb.NodeStatus:
+        return self.status_now(request)
+
+    def status_now(self, request: pb.StatusRequest) -> pb.NodeStatus:
         alarms = list(self._sources.alarms())
         left = BLOCKS_MAX if request.blocks else 0
         groups = []

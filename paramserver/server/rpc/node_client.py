@@ -15,10 +15,12 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.configuration import decode_configuration, encode_configuration
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, NodeId, ReplicaId
 from paramserver.consensus.core.protocols import RAFT
+from paramserver.consensus.transport.fitness import State
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.state import ModelId, NodeRecord, NodeState
+from paramserver.server.observe.node_status import name_of
 from paramserver.server.rpc.execute import SERVICE
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.unary_client import UnaryClient
@@ -77,7 +79,9 @@ class GrpcNodeClient:
             {node: status.zone for node, status in answers.items()},
             {(state.group, node): state.replica for node, status in answers.items() for state in status.groups},
             frozenset(node for node, status in answers.items() if not status.can_rebalance),
-            volumes={node: status.pace.volume_bytes for node, status in answers.items() if not status.disk_full},
+            volumes={node: status.pace.volume_bytes for node, status in answers.items()},
+            volume_sizes={node: status.pace.volume_size_bytes for node, status in answers.items()},
+            unfit=frozenset(node for node, status in answers.items() if _is_unfit(status)),
         )
 
     async def look(self, group: GroupId) -> ObservedGroup:
@@ -243,3 +247,7 @@ def _newer(seen: ObservedGroup, known: ObservedGroup | None) -> bool:
         known.term if known.leader else 0,
         known.index,
     )
+
+
+def _is_unfit(status: pb.NodeStatus) -> bool:
+    return status.disk_full or status.pace.verdict.state == name_of(State.UNFIT)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from paramserver.server.observe.verdict import LAG_S_MAX
+from paramserver.server.observe.redundancy import LAG_S_MAX
 from tests.adapters.deploy.daemons import DEPLOY
 
 UP, DOWN, GONE = "1x40", "1x4 0x35", "1x4 stale"

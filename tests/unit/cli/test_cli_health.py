@@ -8,6 +8,7 @@ import pytest
 
 from paramserver.admin.status import Answer, MemberSnapshot, UnreachableNode
 from paramserver.cli import codes, entry, health
+from paramserver.server.observe.redundancy import groups_needing
 from tests.unit.cli.status_helpers import GROUP, NODE, healthy_nodes
 
 
@@ -17,7 +18,7 @@ def cluster(match: dict[int, int], *, commit: int = 100, joint: bool = False) ->
     leads = replace(GROUP, serving=True, commit_index=commit, last_index=commit, members=members, joint=joint)
     follows = replace(leads, role="follower", serving=False)
     return [
-        replace(NODE, node=node, groups=(leads if node == 1 else follows,))
+        replace(NODE, node=node, groups=(replace(leads if node == 1 else follows, replica=node),))
         if node in match
         else UnreachableNode("127.0.0.1:9", "silent", node)
         for node in (1, 2, 3)
@@ -40,13 +41,13 @@ def test_node_can_stop_only_if_an_up_to_date_majority_remains() -> None:
     all nodes are up to date.
     """
     healthy = cluster({1: 100, 2: 100, 3: 100})
-    assert [health.bound_to(healthy, node, {1: 100}) for node in (1, 2, 3)] == [[], [], []]
+    assert [groups_needing(healthy, node, {1: 100}) for node in (1, 2, 3)] == [[], [], []]
     behind = cluster({1: 100, 2: 100, 3: 40})
-    assert [health.bound_to(behind, node, {1: 100}) for node in (1, 2, 3)] == [[1], [1], []]
-    assert health.bound_to(behind, 2, {1: 40}) == [], "node 3 has reached the earlier commit index"
+    assert [groups_needing(behind, node, {1: 100}) for node in (1, 2, 3)] == [[1], [1], []]
+    assert groups_needing(behind, 2, {1: 40}) == [], "node 3 has reached the earlier commit index"
     gone = cluster({1: 100, 2: 100})
-    assert [health.bound_to(gone, node, {1: 100}) for node in (1, 2, 3)] == [[1], [1], []]
-    assert health.bound_to(cluster({1: 100, 2: 100, 3: 100}, joint=True), 2, {1: 100}) == [1]
+    assert [groups_needing(gone, node, {1: 100}) for node in (1, 2, 3)] == [[1], [1], []]
+    assert groups_needing(cluster({1: 100, 2: 100, 3: 100}, joint=True), 2, {1: 100}) == [1]
 
 
 def test_groups_are_not_reported_when_no_server_responds(

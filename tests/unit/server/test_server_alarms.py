@@ -1,38 +1,43 @@
-"""The alarms about disks and followers, on a mock runtime."""
+"""The alarms of unfit nodes."""
 
-from types import SimpleNamespace as Mock
+import pytest
 
-from paramserver.server.alarms import Alarms
-from paramserver.server.observe.pace import STALLED_SAMPLES, Pace
+from paramserver.consensus.transport.fitness import Cause, State, Verdict
+from paramserver.server import memory
+from paramserver.server.config import NodeConfig
+from paramserver.server.observe.fault_alarms import FaultAlarms
 
 
 def test_an_alarm_is_logged_once_when_it_begins_and_once_when_it_ends(caplog):
-    """A short stall and a follower that training waits for raise no alarm. A growing lag is not logged again."""
-    peer = Mock(lag_ms=0, lag_bytes=1, left_behind=False, limiting=True)
-    runtime = Mock(disk_busy=1.0, disk_stalled=True, pacing=Mock(peers=lambda: {3: peer}))
-    pace = Pace(runtime, lambda: {2, 3}, lambda: {2, 3})
-    alarms = Alarms(
-        config=Mock(node=1),
-        groups=Mock(hosted={}),
-        writer=Mock(full=bool),
-        introductions=Mock(refusals={}, differing=()),
-        pace=pace.now,
-        removed=bool,
-        others=tuple,
-    )
+    """A node that is stuck or sets the pace raises no alarm. A changing cause or slowdown is not logged again."""
+    verdicts = {}
+    alarms = FaultAlarms("data", lambda: verdicts)
 
-    def logged(seconds):
+    def logged(*each):
         caplog.clear()
-        for _ in range(seconds):
-            peer.lag_ms += 1000
-            pace.sample()
+        for verdicts[3] in each:
             alarms.log_changes()
         return [message.partition(":")[0] for message in caplog.messages]
 
-    assert logged(STALLED_SAMPLES - 1) == alarms.lines() == []
-    peer.left_behind = True
-    assert logged(5) == ["the disk of node 1 is stalled", "node 3 was left behind and lags by 3 s"]
-    assert "lags by 7 s" in alarms.lines()[1]
-    peer.left_behind = runtime.disk_stalled = False
-    assert logged(5) == ["the alarm that node 3 was left behind has ended", "the disk of node 1 is no longer stalled"]
+    assert logged(Verdict(State.STUCK), Verdict(State.SLOWER, Cause.SLOW_DISK, 2)) == alarms.lines() == []
+    unfit = Verdict(State.UNFIT, Cause.UNKNOWN, 5), Verdict(State.UNFIT, Cause.CPU, 7)
+    assert logged(*unfit) == ["node 3 was left behind and does not lead"]
+    assert "its CPU is throttled or overloaded (7 times)" in alarms.lines()[0]
+    assert logged(Verdict(State.FOLLOWING), Verdict(State.FIT)) == ["the alarm that node 3 was left behind has ended"]
     assert alarms.lines() == []
+
+
+@pytest.mark.parametrize("cause", Cause)
+def test_every_cause_has_an_alarm_that_names_the_node(cause):
+    (line,) = FaultAlarms("data", lambda: {3: Verdict(State.UNFIT, cause, 5)}).lines()
+    assert "node 3" in line
+    assert ("unknown" in line) == (cause is Cause.UNKNOWN)
+
+
+def test_a_memory_limit_that_allows_training_but_not_a_recovery_raises_an_alarm():
+    """A model of 100 MB with AdamW trains in about 615 MB."""
+    config, states = NodeConfig(node=2), [400 * 10**6 // 12] * 12
+    (alarm,) = memory.recovery_alarms(config, states, 700 * 10**6)
+    assert "node 2 may use 0.70 GB of memory, but needs up to 0.85 GB to recover" in alarm
+    assert memory.recovery_alarms(config, states, 10**9) == []
+    assert memory.recovery_alarms(config, [10**5], 256 << 20) == []

@@ -8,7 +8,7 @@ proposed. It is not part of the replicated state machine.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
@@ -17,6 +17,7 @@ from paramserver.consensus.runtime.policies.disk_budget import volume_bytes_min
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.numerics.types import FLOAT
+from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.state import ModelId, ModelRecord, ShardRecord
 
 PROCESS_BYTES = 150 * 10**6
@@ -116,23 +117,45 @@ def check_disk(
     new: Footprint,
     others: Mapping[GroupId, int],
     hosted: Mapping[NodeId, Iterable[GroupId]],
-    volumes: Mapping[NodeId, int],
+    survey: Survey,
 ) -> None:
-    """Like `check_memory`, but for the snapshots and the log. `others` gives the other models' bytes in a snapshot."""
+    """Like `check_memory`, but for the snapshots and the log. `others` gives the other models' bytes in a snapshot.
+
+    A volume that is too small is always an error. A node whose space other files have taken is like a dead node: the
+    model is rejected only if one of its groups needs that node for a majority. Unfit nodes are not checked.
+    """
     stored = new.dense_on_disk + new.tables
-    for node, volume in sorted(volumes.items()):
-        own, taken = (sum(sizes.get(group, 0) for group in hosted.get(node, ())) for sizes in (stored, others))
-        if own and 0 < volume < (needed := volume_bytes_min(own + taken)):
-            state = f"its state of {gigabytes(own)}{' (with full tables)' * bool(spec.tables)}"
-            state += f" and {gigabytes(taken)} of other models" if taken else ""
-            raise Refusal(
-                Reason.INVALID,
-                f"model {spec.name!r} does not fit on disk: node {node} needs {gigabytes(needed)} for the snapshots "
-                f"and log of {state}, but its data directory has room for {gigabytes(volume)}",
-                field="max_rows" if new.tables.total() > new.dense_on_disk.total() else "tensors",
-                hint=f"{'lower max_rows, ' * bool(spec.tables)}enlarge the volume, delete other models, or add nodes "
-                "and run paramserver rebalance (see paramserver plan)",
-            )
+    usable = {node: volume for node, volume in sorted(survey.volumes.items()) if node not in survey.unfit}
+
+    def total(sizes: Mapping[GroupId, int], node: NodeId) -> int:
+        return sum(sizes.get(group, 0) for group in hosted.get(node, ()))
+
+    needed = {node: volume_bytes_min(total(stored, node) + total(others, node)) for node in usable}
+    short = [node for node, volume in usable.items() if total(stored, node) and 0 < volume < needed[node]]
+    with_room = usable.keys() - set(short)
+    for node in short:
+        too_small = survey.volume_sizes.get(node, 0) < needed[node]
+        groups = [group for group in hosted[node] if stored[group]]
+        if too_small or not all(_has_majority(group, hosted, with_room) for group in groups):
+            raise _no_room(spec, new, node, total(stored, node), total(others, node), usable[node])
+
+
+def _has_majority(group: GroupId, hosted: Mapping[NodeId, Iterable[GroupId]], nodes: Set[NodeId]) -> bool:
+    hosts = {node for node, groups in hosted.items() if group in groups}
+    return 2 * len(hosts & nodes) > len(hosts)
+
+
+def _no_room(spec: ModelSpec, new: Footprint, node: NodeId, own: int, taken: int, volume: int) -> Refusal:
+    state = f"its state of {gigabytes(own)}{' (with full tables)' if spec.tables else ''}"
+    state += f" and {gigabytes(taken)} of other models" if taken else ""
+    return Refusal(
+        Reason.INVALID,
+        f"model {spec.name!r} does not fit on disk: node {node} needs {gigabytes(volume_bytes_min(own + taken))} for "
+        f"the snapshots and log of {state}, but its data directory has room for {gigabytes(volume)}",
+        field="max_rows" if new.tables.total() > new.dense_on_disk.total() else "tensors",
+        hint=f"{'lower max_rows, ' if spec.tables else ''}enlarge the volume, delete other models, or add nodes "
+        "and run paramserver rebalance (see paramserver plan)",
+    )
 
 
 def gigabytes(size: int) -> str:

@@ -104,7 +104,7 @@ class MemoryAdmission:
             places = hosted(machine.placement, survey)
             check_memory(spec, new, others(), places, survey.memory)
             if new.dense.total() + new.tables.total() + sum(others().values()) > UNCHECKED_BYTES:
-                check_disk(spec, new, others(on_disk=True), places, survey.volumes)
+                check_disk(spec, new, others(on_disk=True), places, survey)
 
         if not spec.tables:
             if new.dense.total() + sum(others().values()) <= UNCHECKED_BYTES:

@@ -99,6 +99,10 @@ class Survey:
     """The bytes of memory that one replica of each group needs, according to the models' specs."""
     volumes: Mapping[NodeId, int] = field(default_factory=dict)
     """The bytes that each node's data directory may use, or 0 if unknown."""
+    volume_sizes: Mapping[NodeId, int] = field(default_factory=dict)
+    """The size of each node's whole volume, including the space that other files take, or 0 if unknown."""
+    unfit: frozenset[NodeId] = frozenset()
+    """The nodes that respond, but are full or have another lasting fault."""
 
 
 @dataclass(frozen=True, slots=True)

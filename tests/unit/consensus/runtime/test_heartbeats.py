@@ -80,7 +80,7 @@ def test_quiescent_groups_send_only_node_heartbeats(monkeypatch: pytest.MonkeyPa
     with counting(cluster, monkeypatch) as counts:
         cluster.run(10_000)
     # Every node leads some groups, so all six directions carry a heartbeat and a response every 100 ms.
-    assert counts == {"sends": 1200, "NodeHeartbeat": 600, "NodeHeartbeatAnswer": 600}
+    assert counts == {"sends": 1260, "FitnessReport": 60, "NodeHeartbeat": 600, "NodeHeartbeatAnswer": 600}
     assert all_quiescent(cluster)
 
 
@@ -94,7 +94,7 @@ def test_active_groups_share_node_heartbeats(monkeypatch: pytest.MonkeyPatch) ->
         with counting(cluster, monkeypatch) as counts:
             cluster.run(1000)
         counted.append({name: counts[name] for name in ("sends", "Heartbeat", "NodeHeartbeat", "NodeHeartbeatAnswer")})
-    assert counted[0] == counted[1] == {"sends": 120, "Heartbeat": 0, "NodeHeartbeat": 120, "NodeHeartbeatAnswer": 120}
+    assert counted[0] == counted[1] == {"sends": 126, "Heartbeat": 0, "NodeHeartbeat": 120, "NodeHeartbeatAnswer": 120}
 
 
 def test_quiescent_groups_stay_stable() -> None:

@@ -5,7 +5,8 @@ import pytest
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.interface import APPLY_THREAD, Committed, Unknown
-from paramserver.consensus.runtime.policies.pacing import STUCK_MS
+from paramserver.consensus.runtime.policies.periods import Periods
+from paramserver.consensus.transport.fitness import State
 from tests.unit.consensus.runtime.cluster import Cluster
 
 
@@ -33,9 +34,9 @@ def test_commands_wait_for_a_follower_and_keep_their_order(part):
 
 def test_stuck_follower_is_left_behind():
     cluster, leader, follower, outcomes = lagging()
-    cluster.run(STUCK_MS)
+    cluster.run(Periods(cluster.options.judge_ms).stuck_ms)
     assert isinstance(outcomes[-1][0], Committed)
-    assert leader.runtime.pacing.peers()[follower.runtime.node].left_behind
+    assert leader.runtime.fitness.verdict_of(follower.runtime.node).state in (State.STUCK, State.UNFIT)
 
 
 def test_slowdown_of_one_never_waits():

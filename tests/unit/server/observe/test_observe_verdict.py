@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.server.observe.node_status import MemberSnapshot, PaceSnapshot, PeerSnapshot, UnreachableNode
+from paramserver.server.observe.node_status import MemberSnapshot, PaceSnapshot, PeerSnapshot, UnreachableNode, VerdictReport
+from paramserver.server.observe.redundancy import groups_needing
 from paramserver.server.observe.verdict import judge
 from tests.unit.cli.status_helpers import healthy_nodes
 
@@ -85,9 +86,17 @@ def test_a_group_with_a_leader_is_unavailable_if_it_cannot_commit():
 @pytest.mark.parametrize(
     ("peer", "pace", "expected"),
     [
-        ({"limiting": True}, {"disk_busy": 0.6}, "the disk of node 3 (60% busy)"),
-        ({"limiting": True}, {"cpu_cores": 1.2}, "the CPU of node 3 (1.2 cores)"),
-        ({"limiting": True}, {}, "node 3, which reports no busy disk or CPU: check its network"),
+        ({}, {"disk_busy": 0.6, "verdict": VerdictReport("slower", "slow disk")}, "the disk of node 3 (60% busy)"),
+        (
+            {},
+            {"disk_busy": 1, "cpu_waiting": 0.9, "verdict": VerdictReport("slower", "cpu")},
+            "the CPU of node 3 (throttled or overloaded 90% of the time)",
+        ),
+        ({}, {"disk_busy": 1, "cpu_waiting": 0.8}, "the CPU of node 3 (throttled or overloaded 80% of the time)"),
+        ({}, {"cpu_cores": 1.6}, "the CPU of node 3 (1.6 cores)"),
+        ({"limiting": True}, {"verdict": VerdictReport("slower")}, "node 3; the cause is unknown"),
+        ({"limiting": True}, {"verdict": VerdictReport("catching up")}, "node 3, which is catching up"),
+        ({"limiting": True}, {"disk_busy": 0.6}, "node 3; the cause is unknown"),
         ({"left_behind": True}, {"disk_busy": 1}, "the disk of node 2 (70% busy)"),
         ({}, {"disk_busy": 1}, "the disk of node 3 (100% busy)"),
     ],
@@ -105,3 +114,35 @@ def test_a_node_limits_training_until_every_leader_has_left_it_behind():
     leader, second, third = (replace(node, gauges={"push_streams": 1}) for node in healthy_nodes())
     nodes = seeing(leader, PeerSnapshot(3, left_behind=True)), seeing(second, PeerSnapshot(3, limiting=True)), third
     assert "limited by node 3" in judge(nodes).bottleneck
+
+
+@pytest.mark.parametrize(
+    ("state", "cause"),
+    [
+        ("fit", ""),
+        ("slower", ""),
+        ("following", ""),
+        ("unknown", "has not been measured yet"),
+        ("catching up", "is far behind"),
+        ("unfit", "is unfit"),
+        ("a state of a later release", "has not been measured yet"),
+    ],
+)
+def test_only_a_node_that_keeps_up_gives_redundancy(state, cause):
+    *others, third = healthy_nodes()
+    nodes = [*others, replace(third, pace=PaceSnapshot(verdict=VerdictReport(state)))]
+    assert judge(nodes).problems == ([f"{FRAGILE}node 3 {cause}"] if cause else [])
+    assert groups_needing(nodes, 2, {}) == ([0, 1] if cause else [])
+
+
+def test_an_empty_node_does_not_allow_stopping_another():
+    """The leaders remember its lost replicas as caught up."""
+    *others, third = healthy_nodes()
+    assert groups_needing([*others, replace(third, groups=(), state="waiting")], 1, {}) == [0, 1]
+
+
+def test_the_leader_is_needed_while_its_followers_cannot_hear_each_other():
+    leader, second, third = healthy_nodes()
+    nodes = [leader, seeing(second, PeerSnapshot(3, connected=False)), third]
+    assert judge(nodes).problems == [f"{FRAGILE}node 2 is not connected to node 3"]
+    assert [groups_needing(nodes, node, {}) for node in (1, 2, 3)] == [[0, 1], [], []]

@@ -1,0 +1,237 @@
+"""Gather the evidence about this node, and exchange verdicts with its peers (C11 one-verdict).
+
+A *peer* is a node that shares a group with this one. Each peer gets a `FitnessReport` once per `report_ms`, and at once
+when something changes that the peer would act on. A peer's last verdict holds until it sends another or falls silent.
+
+Servers before 0.9.0 send no reports. This node judges such a peer with the same `Judge`, from its own observation.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.consensus.runtime.group.handle import GroupHandle
+from paramserver.consensus.runtime.policies import speed
+from paramserver.consensus.runtime.policies.followers import Followers
+from paramserver.consensus.runtime.policies.periods import Periods, RecentTotal
+from paramserver.consensus.runtime.policies.usage import CpuTimes, Usage, UsageMeter
+from paramserver.consensus.runtime.policies.verdict import Evidence, Judge
+from paramserver.consensus.runtime.services import Services
+from paramserver.consensus.transport.fitness import Cause, FitnessReport, Observation, Performance, State, Verdict
+
+DENIED_REPORTS = 0.8
+"""A snapshot that was denied space counts as a full disk for this many intervals. One denial is not yet a fault."""
+LEADERS_ASSUMED = 2
+"""For an older peer, the number of leaders that are assumed to share its time (see `speed.backlog_ratio`)."""
+
+
+@dataclass(slots=True)
+class _Peer:
+    report: FitnessReport | None = None
+    silent_ms: int = 0
+    """The time since its last report."""
+    told: tuple[object, ...] = ()
+    """What the peer would act on in the last report that it was sent."""
+    judge: Judge | None = None
+    """The judge of a peer that sends no reports."""
+
+
+class Fitness:
+    """The verdicts that one node knows. `groups` is the node's own mapping, so it always shows the current groups.
+
+    `has_room` returns whether the volume is large enough. `exchanges_reports` returns whether a peer sends and
+    understands reports.
+    """
+
+    def __init__(
+        self,
+        services: Services,
+        groups: Mapping[GroupId, GroupHandle],
+        followers: Followers,
+        periods: Periods,
+        *,
+        cpu_times: CpuTimes,
+        has_room: Callable[[], bool],
+        exchanges_reports: Callable[[NodeId], bool],
+        send: Callable[[NodeId, FitnessReport], None],
+    ) -> None:
+        self._services = services
+        self._groups = groups
+        self._followers = followers
+        self._periods = periods
+        self._exchanges_reports = exchanges_reports
+        self._send = send
+        self._has_room = has_room
+        self._judge = Judge(periods, services.options.slowdown_max)
+        self._meter = UsageMeter(services, cpu_times)
+        self._peers: dict[NodeId, _Peer] = {}
+        self.usage = Usage()
+        self._performances: deque[Performance] = deque(maxlen=periods.judge_ms // periods.report_ms)
+        self._performance = Performance()
+        self._speed: speed.Speed | None = None
+        self._window_ms = RecentTotal()
+        self._denials = 0
+        self._denied_until_ms = 0.0
+        self._measured = False
+
+    @property
+    def verdict(self) -> Verdict:
+        """This node's own verdict."""
+        return self._judge.verdict
+
+    @property
+    def steps_down(self) -> bool:
+        """Whether this node's disk has stalled while others work. Its replicas must then not even campaign."""
+        return self._services.writer.outrun
+
+    def formed_here(self) -> dict[NodeId, Verdict]:
+        """Return the verdicts on this node and on its older peers."""
+        older = {node: peer.judge.verdict for node, peer in self._peers.items() if peer.judge is not None}
+        return {self._services.node: self.verdict, **older}
+
+    def verdict_of(self, node: NodeId) -> Verdict:
+        if node == self._services.node:
+            return self.verdict
+        peer = self._peers.get(node)
+        if peer is None:
+            return Verdict()
+        if peer.judge is not None:
+            return peer.judge.verdict
+        if peer.silent_ms >= self._periods.stuck_ms:
+            return Verdict(State.SILENT)
+        return peer.report.verdict if peer.report is not None else Verdict()
+
+    # --- inputs -----------------------------------------------------------------------------------------------------
+
+    def received(self, node: NodeId, report: FitnessReport) -> None:
+        peer = self._peers.setdefault(node, _Peer())
+        peer.report, peer.silent_ms, peer.judge = report, 0, None
+
+    def connection(self, node: NodeId, *, closed: bool) -> None:
+        """Send a new connection a report at once, because the peer may have restarted."""
+        if not closed and node in self._peers:
+            self._peers[node].told = ()
+
+    def note_pause(self, paused_ms: int) -> None:
+        """Record a pause of this process, which does not count as time in which any evidence held."""
+        self._meter.paused_ms.open += paused_ms
+        self._window_ms.open += paused_ms
+
+    def update(self, elapsed_ms: int, now_ms: int) -> None:
+        """Judge this node, and send the reports that are due."""
+        self._window_ms.open += elapsed_ms
+        interval_over = self._window_ms.open >= self._periods.report_ms
+        if interval_over or not self._measured:
+            self._follow_membership()
+        for peer in self._peers.values():
+            peer.silent_ms += elapsed_ms
+        if interval_over:
+            self._close_interval(now_ms)
+        self._judge.update(self._own_evidence(now_ms), elapsed_ms)
+        for node, peer in self._peers.items():
+            observation = self._followers.observation(node, now_ms)
+            if peer.judge is not None:
+                peer.judge.update(self._evidence_of_older(observation), elapsed_ms)
+            elif self._exchanges_reports(node):
+                self._report(node, peer, observation, due=interval_over)
+
+    def _follow_membership(self) -> None:
+        nodes = {node for handle in self._groups.values() for node in handle.elsewhere.values() if node}
+        self._peers = {node: self._peers.get(node) or _Peer() for node in sorted(nodes)}
+        for node, peer in self._peers.items():
+            if self._exchanges_reports(node):
+                peer.judge = None
+            elif peer.judge is None:
+                peer.report, peer.judge = None, Judge(self._periods, self._services.options.slowdown_max)
+        self._measured = bool(self._groups) and (self._measured or all(map(self._is_measured, self._groups.values())))
+
+    def _is_measured(self, handle: GroupHandle) -> bool:
+        """Return whether the replica runs, and its leader has reported its position."""
+        if handle.problem:
+            return True  # The replica's own status reports that it cannot run.
+        _, leader, _ = handle.leader()
+        peer = self._peers.get(leader)
+        if peer is None or peer.judge is not None:
+            return leader != 0
+        return peer.report is not None and peer.report.observation.complete
+
+    # --- evidence ---------------------------------------------------------------------------------------------------
+
+    def _reports(self) -> list[FitnessReport]:
+        """Return the reports of the peers that are not silent."""
+        heard = (peer.report for peer in self._peers.values() if peer.silent_ms < self._periods.stuck_ms)
+        return [report for report in heard if report is not None]
+
+    def _close_interval(self, now_ms: int) -> None:
+        window_ms = self._window_ms.close()
+        self._followers.close_interval(window_ms)
+        self.usage = self._meter.close_interval(window_ms)
+        reports = self._reports()
+        as_leader = self._followers.observation(self._services.node, now_ms)
+        as_follower = [report.observation for report in reports]
+        self._performances.append(speed.performance_of(self.usage, as_leader, as_follower))
+        self._performance = speed.best_of(self._performances)
+        if any(handle.loading for handle in self._groups.values()):
+            self._speed = None  # Loading a snapshot delays all of a node's groups, however fast the node is.
+        elif not speed.only_sends(self.usage, as_leader, as_follower):
+            peers = [report.performance for report in reports]
+            self._speed = speed.relative_speed(self.usage, as_leader, as_follower, peers)
+
+    def _own_evidence(self, now_ms: int) -> Evidence:
+        writer, denials = self._services.writer, self._services.dropped["snapshot_no_space"]
+        if denials != self._denials:
+            self._denials, self._denied_until_ms = denials, now_ms + DENIED_REPORTS * self._periods.report_ms
+        # On a volume that is large enough, a log that waits for the snapshots which release it is only slow.
+        compacting = self._has_room() and self._services.writing.all_taken()
+        observations = [report.observation for report in self._reports()]
+        return Evidence(
+            has_replicas=bool(self._groups),
+            measured=self._measured,
+            disk_full=(writer.full() and not compacting) or now_ms < self._denied_until_ms,
+            has_room=self._has_room(),
+            # A process that gets no CPU time cannot complete writes either.
+            disk_stalled=writer.stalled and self.usage.cpu_waiting < speed.STARVED,
+            lagging=any(map(self._is_lagging, observations)),
+            far_behind=any(map(self._is_far_behind, observations)),
+            stuck=any(one.stuck for one in observations),
+            limiting=any(one.limiting for one in observations),
+            speed=self._speed,
+        )
+
+    def _evidence_of_older(self, observation: Observation) -> Evidence:
+        slowdown = speed.backlog_ratio(observation) / LEADERS_ASSUMED
+        if observation.stored_bytes_per_s > observation.admitted_bytes_per_s:
+            # The peer is catching up, so it is busy with more entries than the others have had.
+            slowdown *= observation.admitted_bytes_per_s / observation.stored_bytes_per_s
+        return Evidence(
+            measured=observation.complete,
+            lagging=self._is_lagging(observation),
+            far_behind=self._is_far_behind(observation),
+            stuck=observation.stuck,
+            limiting=observation.limiting,
+            speed=speed.Speed(slowdown, Cause.UNKNOWN, observation.busy >= speed.SIGNIFICANT) if slowdown else None,
+        )
+
+    def _is_lagging(self, observation: Observation) -> bool:
+        return observation.lag_bytes > self._services.options.burst_bytes
+
+    def _is_far_behind(self, observation: Observation) -> bool:
+        return observation.needs_snapshot or observation.lag_ms > self._periods.lag_ms_max
+
+    # --- reporting --------------------------------------------------------------------------------------------------
+
+    def _report(self, node: NodeId, peer: _Peer, observation: Observation, *, due: bool) -> None:
+        behind = self._is_lagging(observation), self._is_far_behind(observation), observation.stuck
+        news = (self.verdict.state, observation.complete, behind)
+        if due or news != peer.told:
+            peer.told = news
+            report = FitnessReport(
+                incarnation=self._services.incarnation,
+                verdict=self.verdict,
+                performance=self._performance,
+                observation=observation,
+            )
+            self._send(node, report)

@@ -1,0 +1,191 @@
+"""Form a node's verdict from the evidence about it (C11 one-verdict). This is the only place that judges a node.
+
+A node judges itself, from its own measurements and from those of its leaders, and tells its peers the result. All
+leaders therefore follow the same verdict, even while the metadata group has no leader.
+
+A fault must last before it makes a node `UNFIT`, and good evidence must last before the fault ends:
+
+| Fault | Begins after | Ends after |
+|---|---|---|
+| Full disk | 1 s | 5 s with the minimum volume, or 2 min of writes with less |
+| Stalled disk | 3 s | 3 s of writes |
+| More than `slowdown_max` times slower | 30 s, or 10 s at twice that | 15 s at a good speed, or 60 s without load |
+
+A node that was too slow then only follows for two minutes, because a follower has less to do than a leader. Each
+relapse doubles that probation, and the time for which a disk must have space.
+
+This module reads no clock and sends nothing.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.runtime.policies.periods import Periods
+from paramserver.consensus.runtime.policies.speed import SLOWER, Speed
+from paramserver.consensus.transport.fitness import Cause, State, Verdict
+
+RECOVERED = 0.8
+"""The share of the limit to which a slowdown must fall, so that a node at the limit does not alternate."""
+DOUBLINGS_MAX = 5
+FORGIVEN_PROBATIONS = 30
+"""A fault is no longer a relapse after this many probations without a fault, which is an hour."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evidence:
+    """What is currently known about a node."""
+
+    has_replicas: bool = True
+    measured: bool = True
+    """Whether all its replicas have run since it started, and their leaders have known their positions."""
+    disk_full: bool = False
+    has_room: bool = True
+    """Whether its volume has at least the minimum size for its state."""
+    disk_stalled: bool = False
+    lagging: bool = False
+    """Whether it lacks more than `burst_bytes` of any leader."""
+    far_behind: bool = False
+    """Whether it needs a snapshot, or lacks entries that are older than `lag_ms_max`."""
+    stuck: bool = False
+    limiting: bool = False
+    """Whether commands have recently waited for it."""
+    speed: Speed | None = None
+
+
+class _Suspicion:
+    """The time for which a fault was seen. The fault is confirmed from `limit_ms` on, until that time is back at 0."""
+
+    def __init__(self, limit_ms: int) -> None:
+        self._limit_ms = limit_ms
+        self._seen_ms = 0.0
+        self.confirmed = False
+        self.occurrences = 0
+
+    def add(self, change_ms: float) -> None:
+        self._seen_ms = min(max(self._seen_ms + change_ms, 0.0), self._limit_ms)
+        if self._seen_ms == self._limit_ms and not self.confirmed:
+            self.confirmed = True
+            self.occurrences += 1
+        elif not self._seen_ms:
+            self.confirmed = False
+
+    @property
+    def back_off(self) -> int:
+        """The factor by which relapses lengthen the recovery."""
+        return 1 << min(max(0, self.occurrences - 1), DOUBLINGS_MAX)
+
+
+class _SlowSuspicion(_Suspicion):
+    """A suspicion that a node is slow. It names the cause that most of its evidence has shown."""
+
+    def __init__(self, limit_ms: int) -> None:
+        super().__init__(limit_ms)
+        self._causes: dict[Cause, float] = {}
+        self.cause, self.slowdown = Cause.UNKNOWN, 0.0
+
+    def add_evidence(self, speed: Speed, weight_ms: int) -> None:
+        if not self._seen_ms:
+            self._causes.clear()
+        # Old evidence fades, so that a new cause can replace an old one.
+        kept = max(0.0, 1 - weight_ms / self._limit_ms)
+        self._causes = {cause: weight * kept for cause, weight in self._causes.items()}
+        self._causes[speed.cause] = self._causes.get(speed.cause, 0.0) + weight_ms
+        self.cause, self.slowdown = max(self._causes, key=self._causes.__getitem__), speed.slowdown
+        self.add(weight_ms)
+
+
+class Judge:
+    """The verdict on one node, and the memory from which the next verdict follows."""
+
+    def __init__(self, periods: Periods, slowdown_max: int) -> None:
+        self.verdict = Verdict()
+        self._periods = periods
+        # With a `slowdown_max` of 1, leaders never wait. That does not make every slightly slower node faulty.
+        self._slowdown_max = max(2, slowdown_max)
+        self._full = _Suspicion(periods.report_ms)
+        self._stalled = _Suspicion(periods.stuck_ms)
+        self._slower = _SlowSuspicion(periods.window_ms)
+        """That the node sets the pace."""
+        self._slow = _SlowSuspicion(periods.judge_ms)
+        """That the node exceeds `slowdown_max`."""
+        self._left_behind = False
+        """Whether the node has lagged since it was found too slow."""
+        self._probation_ms = self._well_ms = 0
+
+    def update(self, evidence: Evidence, elapsed_ms: int) -> Verdict:
+        """Account for `elapsed_ms` in which the evidence held, and return the new verdict."""
+        self._note_full(evidence, elapsed_ms)
+        self._stalled.add(elapsed_ms if evidence.disk_stalled else -elapsed_ms)
+        self._note_slower(evidence.speed, elapsed_ms)
+        self._note_too_slow(evidence, elapsed_ms)
+        self._left_behind = self._slow.confirmed and (self._left_behind or evidence.lagging)
+        self._count_good_time(elapsed_ms)
+        self.verdict = self._fault() or self._working(evidence)
+        return self.verdict
+
+    def _note_full(self, evidence: Evidence, elapsed_ms: int) -> None:
+        periods = self._periods
+        # On a volume that is too small, the disk is full again and again.
+        recovery_ms = periods.window_ms if evidence.has_room or not self._full.confirmed else periods.probation_ms
+        recovered_ms = elapsed_ms * periods.report_ms / (recovery_ms * self._full.back_off)
+        self._full.add(elapsed_ms if evidence.disk_full else -recovered_ms)
+
+    def _note_slower(self, speed: Speed | None, elapsed_ms: int) -> None:
+        if speed is None or not speed.significant or speed.slowdown < SLOWER:
+            self._slower.add(-elapsed_ms)
+        elif speed.without_snapshots is None:  # Nodes write their snapshots at different times.
+            self._slower.add_evidence(speed, elapsed_ms)
+
+    def _note_too_slow(self, evidence: Evidence, elapsed_ms: int) -> None:
+        speed, limit = evidence.speed, self._slowdown_max
+        if speed is not None and speed.without_snapshots is not None and evidence.has_room:
+            # Only a volume below the minimum size makes a node's snapshots its own fault.
+            speed = replace(speed, slowdown=speed.without_snapshots)
+        if speed is not None and speed.significant and speed.slowdown > limit:
+            obvious = (speed.without_snapshots or speed.slowdown) > 2 * limit
+            self._slow.add_evidence(speed, 3 * elapsed_ms if obvious else elapsed_ms)
+        elif speed is not None and speed.slowdown <= limit * (RECOVERED if self._slow.confirmed else 1):
+            self._slow.add(-2 * elapsed_ms)
+        elif not evidence.lagging and (speed is None or not speed.significant):
+            # Without any load, a repaired node could never prove itself, so its fault slowly expires.
+            self._slow.add(-elapsed_ms / 2)
+
+    def _count_good_time(self, elapsed_ms: int) -> None:
+        if self._slow.confirmed:
+            self._probation_ms = self._periods.probation_ms * self._slow.back_off
+        else:
+            self._probation_ms = max(0, self._probation_ms - elapsed_ms)
+        self._well_ms = 0 if self._probation_ms or self._full.confirmed else self._well_ms + elapsed_ms
+        if self._well_ms > FORGIVEN_PROBATIONS * self._periods.probation_ms:
+            self._slow.occurrences = self._full.occurrences = 0
+
+    def _fault(self) -> Verdict | None:
+        slow = self._slow
+        # A slow node can fill its volume before it has stored its snapshots, so the root cause comes first.
+        if slow.confirmed and slow.cause in (Cause.SLOW_DISK, Cause.CPU, Cause.PAUSES) and not self._stalled.confirmed:
+            return Verdict(State.UNFIT, slow.cause, slow.slowdown)
+        if self._full.confirmed:
+            return Verdict(State.UNFIT, Cause.FULL_DISK)
+        if self._stalled.confirmed:
+            return Verdict(State.UNFIT, Cause.STALLED_DISK)
+        # A distant node responds late but keeps up. That is no fault, unless the node has found a cause in itself.
+        if slow.confirmed and (self._left_behind or slow.cause is not Cause.UNKNOWN):
+            return Verdict(State.UNFIT, slow.cause, slow.slowdown)
+        return None
+
+    def _working(self, evidence: Evidence) -> Verdict:
+        """Return the verdict on a node without a lasting fault."""
+        if not evidence.has_replicas:
+            return Verdict(State.EMPTY)
+        slower = (self._slower.cause, self._slower.slowdown) if self._slower.confirmed else ()
+        if evidence.stuck:
+            return Verdict(State.STUCK)
+        if evidence.far_behind or (evidence.lagging and not self.verdict.keeps_up):
+            return Verdict(State.CATCHING_UP, *slower)
+        if not evidence.measured:
+            return Verdict(State.UNKNOWN)
+        if self._probation_ms:
+            return Verdict(State.FOLLOWING, self._slow.cause, self._slow.slowdown)
+        return Verdict(State.SLOWER if slower or evidence.limiting else State.FIT, *slower)

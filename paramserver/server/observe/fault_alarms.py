@@ -1,0 +1,70 @@
+"""Raises one alarm for each node that is unfit (C11 one-verdict).
+
+Only the node that has formed a verdict raises its alarm. That is the unfit node itself, unless it predates 0.9.0.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+
+from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.transport.fitness import Cause, State, Verdict
+
+log = logging.getLogger("paramserver")
+
+REMEDIES = {
+    Cause.UNKNOWN: "check its network link and its machine, or raise --slowdown-max",
+    Cause.SLOW_DISK: "check or replace the disk, or raise --slowdown-max",
+    Cause.SMALL_VOLUME: "enlarge the volume (see paramserver plan)",
+    Cause.CPU: "raise its CPU limit, or stop other programs on its machine",
+    Cause.PAUSES: "check its machine for swapping or suspension",
+}
+
+
+class FaultAlarms:
+    """`verdicts` returns the verdicts that this node has formed."""
+
+    def __init__(self, data_dir: str, verdicts: Callable[[], Mapping[NodeId, Verdict]]) -> None:
+        self._data_dir = data_dir
+        self._verdicts = verdicts
+        self._endings: dict[NodeId, str] = {}
+        """For each alarm that was logged, the line to log when it ends."""
+
+    def lines(self) -> list[str]:
+        return [self._alarm(node, verdict) for node, verdict in self._unfit().items()]
+
+    def log_changes(self) -> list[str]:
+        """Log each alarm that began or ended since the last call, and return those that began."""
+        unfit, began = self._unfit(), []
+        for node in sorted(self._endings.keys() - unfit.keys()):
+            log.warning("%s", self._endings.pop(node))
+        for node, verdict in unfit.items():
+            if node not in self._endings:
+                self._endings[node] = self._ending(node, verdict)
+                began.append(self._alarm(node, verdict))
+                log.error("%s", began[-1])
+        return began
+
+    def _unfit(self) -> dict[NodeId, Verdict]:
+        return {node: verdict for node, verdict in self._verdicts().items() if verdict.state is State.UNFIT}
+
+    def _alarm(self, node: NodeId, verdict: Verdict) -> str:
+        if verdict.cause is Cause.FULL_DISK:
+            return (
+                f"the disk of node {node} is full: other nodes take over its groups if they have space; "
+                f"free space in {self._data_dir}, and it rejoins automatically"
+            )
+        if verdict.cause is Cause.STALLED_DISK:
+            return f"the disk of node {node} is stalled: it completes no writes; check or replace it"
+        return (
+            f"node {node} was left behind and does not lead: {verdict.describe()} ({verdict.slowdown:.0f} times); "
+            f"{REMEDIES[verdict.cause]}"
+        )
+
+    def _ending(self, node: NodeId, verdict: Verdict) -> str:
+        if verdict.cause is Cause.FULL_DISK:
+            return f"{self._data_dir} has free space again: writes resume"
+        if verdict.cause is Cause.STALLED_DISK:
+            return f"the disk of node {node} is no longer stalled"
+        return f"the alarm that node {node} was left behind has ended"

@@ -1,0 +1,133 @@
+"""Decides from the nodes' statuses whether a group can commit, and whether it could do so without one of its nodes.
+
+This module judges no node. It combines the nodes' own verdicts (C11 one-verdict) with the state of their replicas.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import combinations
+
+from paramserver.consensus.transport.fitness import State
+from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
+from paramserver.server.observe.node_status import (
+    Answer,
+    GroupSnapshot,
+    MemberSnapshot,
+    NodeSnapshot,
+    leaders,
+    reached,
+)
+
+LAG_S_MAX = 15
+"""The limit on the lag of a server that reports no verdict, because it is older than 0.9.0."""
+LAG_ENTRIES_MAX = 1000
+"""The corresponding limit if the leader reports no seconds, because it is older than 0.8.0 or gets no responses."""
+NOT_KEEPING_UP = {
+    State.UNKNOWN: "has not been measured yet",
+    State.CATCHING_UP: "is far behind",
+    State.STUCK: "is far behind, and stores nothing",
+    State.UNFIT: "is unfit",
+}
+
+Nodes = Mapping[int, NodeSnapshot]
+
+
+def why_unwritable(leader: NodeSnapshot, state: GroupSnapshot, nodes: Nodes) -> str:
+    """Return why the group cannot commit a write, or an empty string."""
+    if state.group in leader.suspended:
+        return "the replicas have diverged"
+    for voters in _quorums(state):
+        causes = [cause for one in voters if (cause := _why_blocked(leader, one.node, nodes))]
+        if 2 * len(causes) >= len(voters):
+            return ", ".join(sorted(causes))
+    return f"the leader, node {leader.node}, has a full disk" if leader.disk_full else ""
+
+
+def why_fragile(leader: NodeSnapshot, state: GroupSnapshot, nodes: Nodes) -> str:
+    """Return why the group might not survive the loss of one more node, or an empty string."""
+    for voters in _quorums(state):
+        if len(voters) < DATA_REPLICAS:
+            return f"only {len(voters)} of {DATA_REPLICAS} replicas; run paramserver rebalance"
+        found = {one.node: _why_not_ready(leader, state, one, nodes) for one in voters}
+        causes = [cause for cause in found.values() if cause]
+        ready = [nodes[node] for node, cause in found.items() if not cause]
+        for one, other in combinations(ready, 2):
+            if not _are_connected(one, other):
+                causes.append(f"node {one.node} is not connected to node {other.node}")
+        if 2 * (len(causes) + 1) >= len(voters):
+            return ", ".join(sorted(causes))
+    return ""
+
+
+def commit_indexes(answers: Sequence[Answer]) -> dict[int, int]:
+    """Map each group to the commit index of its leader."""
+    return {state.group: state.commit_index for _, state in _leading(answers)}
+
+
+def groups_needing(answers: Sequence[Answer], node: int | None, committed: Mapping[int, int]) -> list[int]:
+    """Return the groups that could lose their majority if `node` stopped.
+
+    `committed` maps each group to the index that a voter must have reached to count as caught up. A group is at risk if
+    `node` is one of its voters and the other ready voters do not form a majority. For example, a group with voters
+    1, 2 and 3 needs node 2 while node 3 is down, empty, unfit or behind. During a membership change (joint consensus),
+    a group is assumed to need all of its voters.
+    """
+    nodes, found = {one.node: one for one in reached(answers)}, []
+    for leader, state in _leading(answers):
+        voters = [member for member in state.members if member.role != "learner"]
+        if all(one.node != node for one in voters):
+            continue
+        ready = [
+            nodes[one.node]
+            for one in voters
+            if one.node != node
+            and one.match_index >= committed.get(state.group, 0)
+            and not _why_not_ready(leader, state, one, nodes)
+        ]
+        # The next leader must be connected to a majority, which includes itself.
+        supporters = max((sum(_are_connected(one, other) for other in ready) for one in ready), default=0)
+        if state.joint or supporters <= len(voters) // 2:
+            found.append(state.group)
+    return found
+
+
+def _leading(answers: Sequence[Answer]) -> list[tuple[NodeSnapshot, GroupSnapshot]]:
+    """Return each group's leader, and the state that it reports."""
+    leading = leaders(answers)
+    return [(one, state) for one in reached(answers) for state in one.groups if leading.get(state.group) == one.node]
+
+
+def _quorums(state: GroupSnapshot) -> list[list[MemberSnapshot]]:
+    """Return the new and the old voters. A commit needs a majority of both, which differ only in a joint change."""
+    sides = ([one for one in state.members if one.role in ("voter", side)] for side in ("incoming", "outgoing"))
+    return [voters for voters in sides if voters]
+
+
+def _are_connected(one: NodeSnapshot, other: NodeSnapshot) -> bool:
+    return one.peer(other.node).connected and other.peer(one.node).connected
+
+
+def _why_blocked(leader: NodeSnapshot, number: int, nodes: Nodes) -> str:
+    """Return why a node cannot store the leader's entries. A node that only the caller cannot reach may store them."""
+    if (node := nodes.get(number)) is not None and node.disk_problem:
+        return f"node {number} has a {node.disk_problem} disk"
+    return "" if leader.peer(number).connected else f"node {number} is not connected to the leader"
+
+
+def _why_not_ready(leader: NodeSnapshot, state: GroupSnapshot, voter: MemberSnapshot, nodes: Nodes) -> str:
+    """Return why a voter could not promptly take part in a commit."""
+    if voter.node not in nodes:
+        return f"node {voter.node} does not respond"
+    node, peer = nodes[voter.node], leader.peer(voter.node)
+    own = node.group(state.group)
+    if own is None or own.replica != voter.replica or own.problem or own.forgetful or own.distrusted:
+        return f"node {voter.node} has no intact replica"
+    if blocked := _why_blocked(leader, voter.node, nodes):
+        return blocked
+    if node.verdict is not None and node.verdict.state in NOT_KEEPING_UP:
+        return f"node {voter.node} {NOT_KEEPING_UP[node.verdict.state]}"
+    # The verdict does not cover an older server, or what an older leader has seen.
+    entries = 0 if peer.lag_seconds else state.commit_index - max(voter.match_index, own.flushed_index)
+    behind = peer.left_behind or peer.lag_seconds > LAG_S_MAX or entries > LAG_ENTRIES_MAX
+    return f"node {voter.node} is far behind" if behind else ""

@@ -1,0 +1,147 @@
+"""The judge's cases, one per row (C11 one-verdict). `test_simulation_impaired.py` covers whole clusters."""
+
+from dataclasses import replace
+
+import pytest
+
+from paramserver.consensus.runtime import RuntimeOptions
+from paramserver.consensus.runtime.policies import speed
+from paramserver.consensus.runtime.policies.periods import Periods
+from paramserver.consensus.runtime.policies.speed import Speed
+from paramserver.consensus.runtime.policies.usage import Usage
+from paramserver.consensus.runtime.policies.verdict import Evidence, Judge
+from paramserver.consensus.transport.fitness import Cause, Observation, Performance, State
+from tests.unit.consensus.runtime.cluster import Cluster
+
+
+def slow(slowdown, cause=Cause.SLOW_DISK, *, lagging=False, without_snapshots=None):
+    return Evidence(speed=Speed(slowdown, cause, True, without_snapshots), lagging=lagging)
+
+
+IDLE, GOOD, FULL = Evidence(), slow(1, Cause.UNKNOWN), Evidence(disk_full=True)
+CASES = {
+    "not measured": ([(60, Evidence(measured=False))], State.UNKNOWN),
+    "no replicas": ([(1, Evidence(has_replicas=False))], State.EMPTY),
+    "restarted and behind": ([(1, Evidence(lagging=True))], State.CATCHING_UP),
+    "stores nothing": ([(1, Evidence(lagging=True, stuck=True))], State.STUCK),
+    "within the limit": ([(600, slow(2.5))], State.SLOWER),
+    "just beyond the limit, briefly": ([(29, slow(4))], State.SLOWER),
+    "just beyond the limit": ([(30, slow(4))], State.UNFIT),
+    "twice the limit": ([(10, slow(7))], State.UNFIT),
+    "twice the limit during a snapshot": ([(20, slow(7, without_snapshots=1))], State.FIT),
+    "snapshots on too small a volume": ([(30, replace(slow(7, without_snapshots=1), has_room=False))], State.UNFIT),
+    "a job that pushes in bursts": ([(6, slow(7)), (15, IDLE), (7, slow(7))], State.UNFIT),
+    "distant, but keeps up": ([(30, slow(50, Cause.UNKNOWN))], State.FOLLOWING),
+    "slow for no known cause": ([(30, slow(50, Cause.UNKNOWN, lagging=True))], State.UNFIT),
+    "one good period": ([(10, slow(7)), (10, GOOD)], State.UNFIT),
+    "hovers at the limit": ([(10, slow(7)), (600, slow(2.9))], State.UNFIT),
+    "repaired": ([(10, slow(7)), (16, GOOD)], State.FOLLOWING),
+    "repaired, after its probation": ([(10, slow(7)), (136, GOOD)], State.FIT),
+    "a relapse": ([(10, slow(7)), (136, GOOD), (10, slow(7)), (200, GOOD)], State.FOLLOWING),
+    "no load for a minute": ([(10, slow(7)), (61, IDLE)], State.FOLLOWING),
+    "no evidence while it lags": ([(10, slow(7)), (600, Evidence(lagging=True))], State.UNFIT),
+    "full for a moment": ([(0.5, FULL), (5, IDLE), (0.5, FULL)], State.FIT),
+    "full": ([(1, FULL), (4, IDLE)], State.UNFIT),
+    "has space again": ([(1, FULL), (6, IDLE)], State.FIT),
+    "still too small": ([(1, FULL), (60, Evidence(has_room=False))], State.UNFIT),
+    "one slow write": ([(2, Evidence(disk_stalled=True))], State.FIT),
+    "stalled": ([(3, Evidence(disk_stalled=True))], State.UNFIT),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_the_state_follows_from_the_evidence(case):
+    history, expected = CASES[case]
+    judge = Judge(Periods(30_000), slowdown_max=3)
+    for seconds, evidence in history:
+        for _ in range(round(seconds * 10)):
+            judge.update(evidence, 100)
+    assert judge.verdict.state is expected
+
+
+PEER = Performance(stored_bytes_per_s=10, capacity_bytes_per_s=100, cpu_running=0.3, cpu_waiting=0.02)
+LAGGARD = Observation(admitted_bytes_per_s=10, stored_bytes_per_s=10, busy=1, others_busy=0.1)
+
+
+@pytest.mark.parametrize(
+    ("usage", "cause"),
+    [
+        (Usage(disk_busy=1), Cause.SLOW_DISK),
+        (Usage(disk_busy=1, cpu_running=0.05, cpu_waiting=0.9), Cause.CPU),
+        (Usage(disk_busy=0.1, paused=0.9), Cause.PAUSES),
+        (Usage(disk_busy=0.2, awaiting_snapshots=0.9, snapshot_bytes_per_s=90), Cause.SMALL_VOLUME),
+        (Usage(disk_busy=0.1), Cause.UNKNOWN),
+    ],
+)
+def test_a_cause_is_named_only_with_evidence(usage, cause):
+    found = speed.relative_speed(usage, Observation(), [LAGGARD], [PEER, PEER])
+    assert (found.cause, round(found.slowdown)) == (cause, 10)
+
+
+def test_nodes_that_are_equally_slow_or_starved_are_not_slower():
+    starved = Usage(disk_busy=1, cpu_running=0.1, cpu_waiting=0.8)
+    peer = Performance(stored_bytes_per_s=10, capacity_bytes_per_s=10, cpu_running=0.1, cpu_waiting=0.8)
+    assert speed.relative_speed(starved, Observation(), [replace(LAGGARD, others_busy=1)], [peer, peer]).slowdown == 1
+
+
+def test_a_busy_leader_on_an_overloaded_machine_is_not_slower_than_its_idle_followers():
+    """All of them wait four times as long as they run."""
+    idle = Performance(cpu_running=0.01, cpu_waiting=0.04)
+    found = speed.relative_speed(Usage(cpu_running=0.2, cpu_waiting=0.8), Observation(), [], [idle, idle])
+    assert found.slowdown == pytest.approx(1)
+
+
+def verdicts_on(cluster, node):
+    return {one.runtime.fitness.verdict_of(node).state for one in cluster.nodes.values()}
+
+
+def test_all_nodes_share_a_verdict_that_outlasts_a_short_silence():
+    cluster = Cluster()
+    assert verdicts_on(cluster, 3) == {State.UNKNOWN}
+    cluster.leader()
+    cluster.until(lambda: verdicts_on(cluster, 3) == {State.FIT}, ms=1000)
+    cluster.nodes[3].writer.disk_full = True
+    cluster.until(lambda: verdicts_on(cluster, 3) == {State.UNFIT})
+    for other in 1, 2:
+        cluster.network.cut(3, other)
+    cluster.run(1500)
+    assert verdicts_on(cluster, 3) == {State.UNFIT}
+    cluster.run(2000)
+    assert verdicts_on(cluster, 3) == {State.UNFIT, State.SILENT}
+
+
+def test_a_full_leader_transfers_its_leadership_and_leads_again_when_it_has_space():
+    cluster = Cluster(options=RuntimeOptions(prefer_after_ms=500))
+    cluster.until(lambda: cluster.leader().runtime.node == 1)
+    cluster.nodes[1].writer.disk_full = True
+    cluster.until(lambda: cluster.leader().runtime.node != 1)
+    cluster.run(3000)
+    assert cluster.leader().runtime.node != 1
+    cluster.nodes[1].writer.disk_full = False
+    cluster.until(lambda: cluster.leader().runtime.node == 1, ms=10_000)
+
+
+def test_leadership_stays_if_every_disk_is_full():
+    cluster = Cluster()
+    before = cluster.leader().handle.leader()
+    for node in cluster.nodes.values():
+        node.writer.disk_full = True
+    cluster.run(5000)
+    assert cluster.leader().handle.leader() == before
+
+
+def test_an_older_peer_gets_no_reports_and_is_judged_by_its_leader():
+    cluster = Cluster(options=RuntimeOptions(burst_bytes=8000, prefer_after_ms=0))
+    leader, older = cluster.leader(), cluster.followers()[0]
+    number, reports = older.runtime.node, []
+    older.runtime.fitness.update = lambda *_: None
+    for node in cluster.nodes.values():
+        node.runtime.fitness._exchanges_reports = lambda peer: peer != number
+    older.runtime.fitness.received = lambda *report: reports.append(report)
+    cluster.run(1500)
+    assert leader.runtime.fitness.formed_here()[number].state is State.FIT
+    older.writer.held = True
+    outcomes = [cluster.propose(bytes(4000), leader) for _ in range(6)]
+    cluster.until(lambda: leader.runtime.fitness.verdict_of(number).state is State.STUCK)
+    assert all(outcomes)
+    assert not reports
