@@ -41,6 +41,7 @@ KINDS = (
     "locks",
     "counting",
     "tables",
+    "impaired",
 )
 
 
@@ -61,7 +62,8 @@ DESCRIPTION = "Simulate one cluster per seed under random faults, and check its 
 EPILOG = (
     "Of every sixteen seeds, two train a model, one runs the entire system, one also moves replicas, and one saves, "
     "loads and deletes the model. Eleven run clients of a ledger, a register and a counter, five of them during "
-    "membership changes.\n\nexample:\n  paramserver sim run --seeds 0:200 --json\n"
+    "membership changes. With --kind impaired, a job trains beside one slow, full or disconnected server."
+    "\n\nexample:\n  paramserver sim run --seeds 0:200 --json\n"
 )
 FLAGS = (
     Flag("--seeds", "seeds to run, from A up to but excluding B", seed_range, metavar="A:B", required=True),
@@ -95,7 +97,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if not values["json"]:
         _show(totals, wall_s, values["protocol"])
     print(json.dumps(totals.as_json(wall_s)))
-    if totals.failed:
+    if totals.failed or totals.unreached():
         return codes.CHECK_FAILED
     return codes.INTERRUPTED if interrupted else codes.OK
 
@@ -149,6 +151,10 @@ def _show(totals: Totals, wall_s: float, protocol: str) -> None:
     print(f"{seconds / 60:.1f} simulated minutes, {seconds / max(wall_s, 0.001):.1f} times real time")
     for name, count in sorted(totals.faults.items()):
         print(f"  {count:8}  {name}")
+    for name, count in totals.reached().items():
+        print(f"  {count:8}  reached: {name}")
+    if unreached := totals.unreached():
+        print(f"failed: no seed reached these states: {', '.join(unreached)}")
     if totals.failed:
         print("failed: " + " ".join(str(seed) for seed in sorted(report.seed for report in totals.failed)))
         flag = "" if protocol == PROTOCOL.default else f" --protocol {protocol}"

@@ -40,13 +40,21 @@ class NodeFaults:
     def __init__(self, node: int, path: str) -> None:
         self._client = LineClient(path, f"the fault injection of server {node}")
 
-    def disk(self, *, slow_ms: float | None = None, full: bool | None = None, fsync_error: bool | None = None) -> None:
+    def disk(
+        self,
+        *,
+        slow_ms: float | None = None,
+        full: bool | None = None,
+        fsync_error: bool | None = None,
+        mb_per_s: float | None = None,
+    ) -> None:
         """Set the disk faults. An argument of None leaves that fault unchanged.
 
         `slow_ms` delays each write and each sync. `full` fails every operation that allocates space. `fsync_error`
-        fails the next sync of a file.
+        fails the next sync of a file. `mb_per_s` limits the rate of writes.
         """
         wanted = {"slow_ms": slow_ms, "full": full, "sync_errors": None if fsync_error is None else int(fsync_error)}
+        wanted["bytes_per_s"] = None if mb_per_s is None else mb_per_s * 1e6
         self._ask("disk", **{name: value for name, value in wanted.items() if value is not None})
 
     def clock(self, *, jump_s: float | None = None, drift: float | None = None) -> None:

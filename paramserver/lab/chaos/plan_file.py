@@ -39,6 +39,8 @@ LIMITS: Mapping[str, tuple[float, float]] = {
     "mb_per_s": (0.001, 100_000.0),
     "slow_ms": (0.0, 60_000.0),
     "stall_s": (0.0, 60.0),
+    "settle_s": (0.0, SECONDS_MAX),
+    "cores": (0.01, 64.0),
     "hours": (-80_000.0, 80_000.0),
     "transfers": (1.0, 1000.0),
     "moves": (1.0, 7.0),

@@ -1,7 +1,7 @@
 """Defines the built-in chaos plans.
 
 - `slice` injects four faults in about 45 s. The test suite runs it, even on a busy machine.
-- `quick` injects each kind of fault once, and takes a few minutes on two cores.
+- `quick` injects each brief kind of fault once, and takes a few minutes on two cores.
 - `full` injects each kind many times, for more than 500 faults in total.
 - `soak` injects all kinds into one cluster, for a duration that the user chooses.
 """
@@ -50,6 +50,8 @@ EVERY_KIND = (
     "lane_one_way",
     "lane_trickle",
 )
+LASTING = ("filled_volume", "far_slower_disk", "disturbed_slow_disk", "cpu_quota")
+"""Each of these kinds takes two minutes, so they run only if `--kinds` or a plan names them."""
 KILL_LEADERS = 50
 REPETITIONS = 17
 SLICE = ("kill_leader", "kill_worker", "pause_leader", "transfer_storm")

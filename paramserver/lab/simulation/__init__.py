@@ -8,6 +8,7 @@ package builds on `paramserver.consensus.simulation`. Read the modules in this o
 * `server`, `worker`, `changer` and `operator` are simulated processes. `calls` and `line` connect them.
 * `reference` and `course` compute the expected weights.
 * `elastic`, `counting`, `recipe`, `locks` and `tables` each test one feature.
+* `impaired` tests the servers' policies beside one bad server.
 """
 
 from paramserver.lab.simulation.training import run_seed

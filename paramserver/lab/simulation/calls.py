@@ -75,7 +75,7 @@ class ServerContext:
         return self._requests.popleft()
 
     async def write(self, data: Any) -> None:
-        self._call.say(lambda client: client.took(bytes(data)))
+        self._call.say(lambda client: client.took(bytes(data)), len(data))
 
     def invocation_metadata(self) -> Metadata:
         return self._metadata
@@ -163,7 +163,7 @@ class Call:
         self._line.up(f"{caller.name} calls {method}", lambda: self._arrive(node, method, timeout_s))
 
     def send(self, data: bytes | None) -> None:
-        self._line.up("", lambda: self._take(data))
+        self._line.up("", lambda: self._take(data), len(data or b""))
 
     def close(self) -> None:
         """Cancel the call from the caller's side."""
@@ -208,8 +208,8 @@ class Call:
 
     # --- to the caller
 
-    def say(self, what: Callable[[ClientEnd], None]) -> None:
-        self._line.down(lambda: self._caller.later(0, lambda: what(self.client)))
+    def say(self, what: Callable[[ClientEnd], None], size: int = 0) -> None:
+        self._line.down(lambda: self._caller.later(0, lambda: what(self.client)), size)
 
 
 class Caller:

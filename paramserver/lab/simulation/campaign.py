@@ -20,7 +20,7 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import paramserver.consensus.simulation.case as ledgers
@@ -37,13 +37,19 @@ from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.paxos import on_paxos
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.shrink import Shrunk, shrink
+from paramserver.lab.simulation.impaired.load import run_impaired_case
+from paramserver.lab.simulation.impaired.scenario import draw_impaired_case
+from paramserver.lab.simulation.impaired.script import MUST_BE_REACHED
 from paramserver.model.spec import Mode
 
 LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING = "ledger", "churn", "training", "system", "reshaped", "keeping"
 LOCKS = "locks"
 ELASTIC, ROUNDS, RECIPE, COUNTING = "elastic", "rounds", "recipe", "counting"
 TABLES = "tables"
-KINDS = (LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE, LOCKS, COUNTING, TABLES)
+IMPAIRED = "impaired"
+KINDS = (LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE, LOCKS, COUNTING, TABLES, IMPAIRED)
+COVERING_SEEDS = 200
+"""This many `IMPAIRED` seeds must reach every state of the policies."""
 OF_SIXTEEN = (
     *(LEDGER, CHURN, LEDGER, TRAINING, LEDGER, CHURN, LEDGER, SYSTEM),
     *(LEDGER, CHURN, LEDGER, TRAINING, CHURN, CHURN, KEEPING, RESHAPED),
@@ -69,9 +75,12 @@ def draw_case(seed: int, *, kind: str = "", nodes: int | None = None, protocol: 
         LOCKS: system.draw_system_case,
         COUNTING: training.draw_case,
         TABLES: tables.draw_tables_case,
+        IMPAIRED: draw_impaired_case,
     }
     case = draw[kind_of(seed, kind)](seed, nodes=nodes)
-    return on_paxos(case) if protocol == PAXOS else case
+    if protocol != PAXOS:
+        return case
+    return replace(on_paxos(case), plan=()) if kind == IMPAIRED else on_paxos(case)
 
 
 def run_case(case: Case, *, kind: str = "") -> Report:
@@ -88,6 +97,7 @@ def run_case(case: Case, *, kind: str = "") -> Report:
         LOCKS: locks.run_locks_case,
         COUNTING: counting.run_counting_case,
         TABLES: tables.run_tables_case,
+        IMPAIRED: run_impaired_case,
     }
     return run[kind_of(case.seed, kind)](case)
 
@@ -113,6 +123,8 @@ def run_one(seed: int, *, kind: str = "", nodes: int | None = None, protocol: st
 
 def shrink_one(seed: int, report: Report, *, kind: str = "", nodes: int | None = None, protocol: str = RAFT) -> Shrunk:
     """Return the smallest case found that fails in the same way as `report`."""
+    if kind == IMPAIRED:  # Such a seed has only one fault.
+        return Shrunk(draw_case(seed, kind=kind, nodes=nodes, protocol=protocol), report, runs=0)
     with quiet():
         return shrink(draw_case(seed, kind=kind, nodes=nodes, protocol=protocol), report, partial(run_case, kind=kind))
 
@@ -143,6 +155,15 @@ class Totals:
         if not report.ok:
             self.failed.append(report)
 
+    def reached(self) -> dict[str, int]:
+        """Return how many `IMPAIRED` seeds have reached each state of the policies."""
+        return {name: self.counts[name] for name in MUST_BE_REACHED} if self.kinds[IMPAIRED] else {}
+
+    def unreached(self) -> list[str]:
+        """Return the states that no seed has reached, if there were enough seeds to expect all of them."""
+        enough = self.kinds[IMPAIRED] >= COVERING_SEEDS
+        return [name for name, count in self.reached().items() if enough and not count]
+
     def as_json(self, wall_s: float) -> dict[str, object]:
         return {
             "seeds": self.seeds,
@@ -155,6 +176,7 @@ class Totals:
             "wall_s": round(wall_s, 2),
             "simulated_to_real": round(self.simulated_ms / 1000 / wall_s, 2) if wall_s else 0.0,
             "kinds": dict(sorted(self.kinds.items())),
+            **({"reached": self.reached(), "unreached": self.unreached()} if self.reached() else {}),
         }
 
 

@@ -59,18 +59,18 @@ class Line:
             self._lame, self._dead = source.choice(("up", "down")), source.random() < 0.5
             self._lame_after = source.randrange(LAME_AFTER)
 
-    def up(self, what: str, action: Callable[[], None]) -> None:
+    def up(self, what: str, action: Callable[[], None], size: int = 0) -> None:
         """Send a message to the server. `action` runs in the server's process on arrival."""
-        self._travel("up", lambda: self.node.later(0, what, self._unless_broken(action)))
+        self._travel("up", lambda: self.node.later(0, what, self._unless_broken(action)), size)
 
-    def down(self, action: Callable[[], None]) -> None:
+    def down(self, action: Callable[[], None], size: int = 0) -> None:
         """Send a message to the worker. `action` runs on arrival."""
-        self._travel("down", action)
+        self._travel("down", action, size)
 
     def _unless_broken(self, action: Callable[[], None]) -> Callable[[], None]:
         return lambda: None if self.broken else action()
 
-    def _travel(self, way: str, action: Callable[[], None]) -> None:
+    def _travel(self, way: str, action: Callable[[], None], size: int) -> None:
         if self.broken:
             return
         profile, scheduler = self._cluster.network.profile, self._cluster.scheduler
@@ -78,6 +78,8 @@ class Line:
             self.break_off()
             return
         delay_us = between(self._random, profile.delay_us)
+        ends = (0, self.node.node) if way == "up" else (self.node.node, 0)
+        delay_us += self._cluster.network.bandwidth.wait_us(*ends, size)
         if way == self._lame:
             self._lame_after -= 1
             if self._lame_after < 0:
@@ -106,9 +108,10 @@ class Line:
             if self.node.life == self._life:
                 self.node.later(between(self._random, NOTICE_US), "", self._server_told)
 
-    def node_gone(self) -> None:
+    def node_gone(self, *, told: bool = False) -> None:
+        """Break the connection to a process that has exited. Without `told`, the worker may not notice promptly."""
         if self.node.life == self._life:
-            self.break_off(told=self._random.random() < 0.8)
+            self.break_off(told=told or self._random.random() < 0.8)
 
 
 class Lines:
@@ -122,10 +125,10 @@ class Lines:
             self._forget()
         self._lines.append(line)
 
-    def node_gone(self, node: NodeId) -> None:
+    def node_gone(self, node: NodeId, *, told: bool = False) -> None:
         for line in self._lines:
             if line.node.node == node:
-                line.node_gone()
+                line.node_gone(told=told)
         self._forget()
 
     def _forget(self) -> None:

@@ -93,7 +93,8 @@ class SimulatedProcess(Generic[Load]):
         routes = Routes()
         cluster = await Discovery(network, [address_of(node) for node in self.load.cluster.nodes]).run(routes)
         known = ClusterNetwork(network, cluster)
-        WatchStreams(known, cluster, routes, self.name).start()
+        self.watchers = WatchStreams(known, cluster, routes, self.name)
+        self.watchers.start()
         catalogue = Catalogue(known, cluster, routes, self._session, self.name)
         await self.work(PublishingContext(known, cluster, routes, catalogue, None, _without_threads))
 

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime.interface import Applied, GroupListener, StateMachine
 from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
-from paramserver.consensus.simulation.node import CLUSTER, SimulatedNode
+from paramserver.consensus.simulation.node import CLUSTER, DIRECTORY, SimulatedNode
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, Service, address_of, node_of
 from paramserver.lab.simulation.interface import System
@@ -24,7 +24,9 @@ from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import ModelRecord, NodeRecord
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc.admin import ServerInfo
+from paramserver.server.observe.fault_alarms import FaultAlarms
+from paramserver.server.observe.resource_usage import ResourceUsage
+from paramserver.server.rpc.admin import ServerInfo, StatusSources
 from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.groups import Hosted
 from paramserver.server.rpc.unary_client import Answer, UnaryClient
@@ -204,6 +206,13 @@ class SimulatedServer:
         runtime: Any = _Runtime(self, host)
         self.catalogue = Watched(tuple(group for group in layout if group != CATALOGUE_GROUP), system)
         counters = Counters()
+        self._usage = ResourceUsage(
+            host.runtime,
+            peers=lambda: addresses.keys() - {node},
+            connected=lambda: {peer for peer in addresses if system.cluster.network.connections.epoch(node, peer)},
+            times=lambda: (scheduler.now_us / 1e6, host.cpu_running_ms / 1000),
+        )
+        self._fault_alarms = FaultAlarms(DIRECTORY, host.runtime.fitness.formed_here)
         self._parts = assembly.Assembly(
             identity=ServerInfo(
                 node=node,
@@ -233,6 +242,9 @@ class SimulatedServer:
                 counters=counters,
                 on_alarm=system.alarm,
                 on_leading=lambda group, term: system.leading(node, group, term),
+                status=StatusSources(
+                    alarms=self._fault_alarms.lines, disk_full=host.runtime.disk_full, pace=self._usage.now
+                ),
             ),
             options=assembly.Options(layout=layout, lease_ms=system.lease_ms, leader=system.leader_options),
         )
@@ -249,6 +261,14 @@ class SimulatedServer:
             directory = self._system.directories.get(self._node)
             if directory is not None:
                 self.loop.create_task(self._parts.hosting.remember(directory), name="remember")
+
+    def observe(self) -> list[str]:
+        """Measure the volume, as a real server does periodically, and return the alarms that have begun."""
+        self._usage.measure_volume()
+        return self._fault_alarms.log_changes()
+
+    def status(self) -> pb.NodeStatus:
+        return self._parts.admin.status_now(pb.StatusRequest(brief=True))
 
     def machine(self, group: GroupId) -> tuple[StateMachine, GroupListener]:
         """Return the state machine and listener for a replica that is being created or recovered from disk."""

@@ -2,10 +2,20 @@
 
 from collections.abc import Mapping
 
-from paramserver.lab.chaos.faults import elastic, members, network, pressure, processes, seams, storage, worker_lanes
+from paramserver.lab.chaos.faults import (
+    elastic,
+    lasting,
+    members,
+    network,
+    pressure,
+    processes,
+    seams,
+    storage,
+    worker_lanes,
+)
 from paramserver.lab.chaos.kinds import Kind, registered
 
-MODULES = (processes, elastic, members, network, pressure, storage, seams, worker_lanes)
+MODULES = (processes, elastic, members, network, pressure, storage, seams, worker_lanes, lasting)
 
 
 def all_kinds() -> Mapping[str, Kind]:

@@ -1,0 +1,278 @@
+"""Leads through one run, and checks three properties. Times are in scaled seconds.
+
+* **Calm.** Without a fault, no leadership moves and no alarm is raised. A lasting fault causes at most one alarm, and
+  exactly one if it is severe. A mild one causes none.
+* **Progress.** A minute after the fault, the job has `SPEED_MIN` of the speed that it has with the victim dead. A
+  victim within `slowdown_max` may set the pace instead.
+* **Truth.** Whenever `health` allows it, the script really stops a server, and training must continue. A named cause is
+  the injected one.
+
+The script is a generator. It yields whenever it waits, and the simulation resumes it a little later.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator
+from typing import TypeAlias, TypeVar
+
+from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.simulation.cluster import Cluster
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.simulation.schedule import stream
+from paramserver.consensus.transport.fitness import Cause, State, Verdict
+from paramserver.lab.progress import SPEED_MIN, progress_problem
+from paramserver.lab.simulation.impaired.clients import Trainer
+from paramserver.lab.simulation.impaired.machines import Machines
+from paramserver.lab.simulation.impaired.operator import Operator
+from paramserver.lab.simulation.impaired.scenario import SECOND_US, Ending, Impairment, Scenario, Space
+from paramserver.server.defaults import SLOWDOWN_MAX
+from paramserver.server.observe.node_status import name_of
+
+T = TypeVar("T")
+Waiting: TypeAlias = Generator[None, None, T]
+
+MINUTE_S = 60
+MEASURE_S = 15
+"""The job's speed is measured over this time, which includes a round of snapshots."""
+SEVERE = 1.5 * SLOWDOWN_MAX
+"""A server that is this many times slower must be left behind. Nearer to the limit, either outcome is right."""
+MILD = SLOWDOWN_MAX / 1.5
+"""A disk that is at most this many times slower must not be left behind."""
+SLOWING = (Impairment.SLOW_DISK, Impairment.SLOW_LINK, Impairment.CPU_QUOTA)
+TRUE_CAUSES = {
+    Impairment.SLOW_DISK: {Cause.SLOW_DISK, Cause.STALLED_DISK},
+    Impairment.HUNG_DISK: {Cause.SLOW_DISK, Cause.STALLED_DISK},
+    Impairment.CPU_QUOTA: {Cause.CPU},
+    Impairment.FILLED_VOLUME: {Cause.FULL_DISK, Cause.SMALL_VOLUME},
+    Impairment.DISK_QUOTA: {Cause.FULL_DISK, Cause.SMALL_VOLUME},
+    Impairment.PAUSES: {Cause.PAUSES},
+}
+MUST_BE_REACHED = (
+    *(f"verdict {name_of(state)}" for state in State),
+    *(f"cause {name_of(cause)}" for cause in Cause if cause is not Cause.SMALL_VOLUME),
+    "commands delayed",
+    "quota found",
+    "set the pace",
+    "rejoined",
+    "stopped after health --strict",
+    "stopped after health --without",
+    "locks granted",
+    "models admitted",
+)
+"""The counters that show that a few hundred seeds reach every policy."""
+
+
+class Script:
+    """`job` is a rank of the main job. `alarms` counts each node's alarms, and `after_fault` starts further clients."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        scenario: Scenario,
+        *,
+        machines: Machines,
+        operator: Operator,
+        job: Trainer,
+        alarms: Counter[NodeId],
+        after_fault: Callable[[], None],
+    ) -> None:
+        self._cluster = cluster
+        self._scenario = scenario
+        self._machines = machines
+        self._operator = operator
+        self._job = job
+        self._alarms = alarms
+        self._after_fault = after_fault
+        self._random = stream(cluster.seed, "script")
+        self._victim = cluster.nodes[scenario.victim]
+        self._reached: set[str] = set()
+
+    def run(self) -> Iterator[None]:
+        scenario = self._scenario
+        yield from self._until(self._is_settled, 60, "the cluster did not settle")
+        if scenario.impairment is Impairment.NONE:
+            yield from self._stay_calm(MINUTE_S * 3 / 4)
+            yield from self._stop_whichever_may()
+            return
+        yield from self._stay_calm(self._random.uniform(1, 4))
+
+        self._note(f"node {scenario.victim} is impaired: {scenario.describe()}")
+        self._cluster.faults[scenario.impairment.value] += 1
+        self._machines.impair()
+        yield from self._wait(MINUTE_S / 2)
+        self._after_fault()
+        yield from self._wait(MINUTE_S / 2)
+        verdict = self._verdict_of_victim()
+        impaired_speed = yield from self._speed()
+        self._check_alarms()
+
+        if scenario.ending is Ending.REPAIRED and scenario.impairment is not Impairment.HUNG_DISK:
+            yield from self._repair_in_place()
+        elif self._random.random() < 0.5:
+            yield from self._stop_whichever_may(within_s=3)
+        dead_speed = yield from self._speed_without_victim()
+        self._check_progress(impaired_speed, dead_speed, verdict)
+        self._bring_back()
+        yield from self._stop_whichever_may(within_s=5 if scenario.ending is Ending.WIPED else 20)
+
+    # --- waiting
+
+    @property
+    def _now_s(self) -> float:
+        return self._cluster.scheduler.now_us / SECOND_US
+
+    def _wait(self, seconds: float) -> Waiting[None]:
+        end_s = self._now_s + seconds
+        while self._now_s < end_s:
+            yield
+            self._watch()
+
+    def _until(self, condition: Callable[[], object], within_s: float, failure: str) -> Waiting[None]:
+        end_s = self._now_s + within_s
+        while not condition():
+            if self._now_s > end_s:
+                raise Violated(f"{failure} within {within_s} s")
+            yield
+            self._watch()
+
+    def _steps(self, count: int, within_s: float, failure: str) -> Waiting[None]:
+        goal = self._job.step + count
+        yield from self._until(lambda: self._job.step >= goal, within_s, failure)
+
+    def _note(self, what: str) -> None:
+        self._cluster.trace.add("script", what)
+
+    # --- calm
+
+    def _verdicts(self) -> dict[NodeId, Verdict]:
+        return {node: host.runtime.fitness.verdict for node, host in self._cluster.nodes.items() if host.running}
+
+    def _is_settled(self) -> bool:
+        cluster = self._cluster
+        preferred = all(cluster.leader_of(spec.group) == spec.configuration.voters[0] for spec in cluster.groups)
+        return preferred and self._job.step >= 2
+
+    def _stay_calm(self, seconds: float) -> Waiting[None]:
+        terms = self._cluster.terms
+        yield from self._wait(seconds)
+        if self._cluster.terms != terms or self._alarms:
+            moves = self._cluster.terms - terms
+            raise Violated(f"without a fault, leadership moved {moves} times, and the alarms were {dict(self._alarms)}")
+
+    def _check_alarms(self) -> None:
+        scenario, alarms = self._scenario, self._alarms
+        severe = scenario.impairment is Impairment.HUNG_DISK
+        severe |= scenario.impairment in SLOWING and scenario.slowdown >= SEVERE
+        mild = scenario.impairment is Impairment.SLOW_DISK and scenario.slowdown <= MILD and not scenario.pauses_s
+        allowed = (1,) if severe else (0,) if mild else (0, 1)
+        if alarms.total() not in allowed or alarms.total() != alarms[scenario.victim]:
+            raise Violated(f"the fault of node {scenario.victim} caused the alarms {dict(alarms)}")
+
+    # --- progress
+
+    def _speed(self) -> Waiting[float]:
+        """Return the job's steps per second, from the end of one step to the end of another."""
+        yield from self._steps(1, MINUTE_S, "the job made no step")
+        first = len(self._job.ends_us) - 1
+        yield from self._wait(MEASURE_S)
+        yield from self._steps(1, MINUTE_S, "the job made no step")
+        ends_us = self._job.ends_us[first:]
+        return (len(ends_us) - 1) * SECOND_US / (ends_us[-1] - ends_us[0])
+
+    def _speed_without_victim(self) -> Waiting[float]:
+        yield from self._until(self._others_keep_up, 2 * MINUTE_S, "the other servers did not catch up")
+        self._note("the victim is killed")
+        self._victim.kill("the script ends it")
+        yield from self._steps(2, MINUTE_S, "the job did not survive the victim's death")
+        return (yield from self._speed())
+
+    def _others_keep_up(self) -> bool:
+        verdicts = self._verdicts()
+        others = [verdict for node, verdict in verdicts.items() if node != self._scenario.victim]
+        # A server that cannot hear its leader is never measured.
+        accepted = (State.UNKNOWN,) if self._machines.impaired and self._scenario.lost_links else ()
+        return all(verdict.keeps_up or verdict.state in accepted for verdict in others)
+
+    def _verdict_of_victim(self) -> Verdict:
+        return self._victim.runtime.fitness.verdict if self._victim.running else Verdict(State.SILENT)
+
+    def _check_progress(self, impaired_speed: float, dead_speed: float, verdict: Verdict) -> None:
+        scenario, share = self._scenario, impaired_speed / dead_speed
+        self._note(f"the job had {share:.2f} of its speed without the victim")
+        if share >= SPEED_MIN:
+            return
+        within_limit = scenario.impairment not in SLOWING or scenario.slowdown < SEVERE
+        within_limit &= scenario.impairment not in (Impairment.HUNG_DISK, Impairment.ONE_WAY_LOSS)
+        if problem := progress_problem(share, verdict, may_set_pace=within_limit):
+            raise Violated(problem)
+        self._reach("set the pace")
+
+    def _repair_in_place(self) -> Waiting[None]:
+        self._note("the victim is repaired")
+        was_unfit = self._verdict_of_victim().state is State.UNFIT
+        self._machines.repair()
+        yield from self._until(lambda: self._verdict_of_victim().keeps_up, 3 * MINUTE_S, "the victim did not rejoin")
+        if was_unfit:
+            self._reach("rejoined")
+
+    def _bring_back(self) -> None:
+        ending = self._scenario.ending
+        self._note(f"the victim is {ending.value}")
+        if ending is not Ending.STILL_IMPAIRED:
+            self._machines.repair()
+        if ending is Ending.WIPED:
+            self._victim.wipe("the script wipes it")
+        self._victim.start()
+
+    # --- truth
+
+    def _stop_whichever_may(self, within_s: float = 20) -> Waiting[None]:
+        """Stop a healthy server at the first moment at which `health` allows it, if there is one."""
+        end_s, allowed = self._now_s + within_s, dict[NodeId, str]()
+        while not allowed and self._now_s < end_s:
+            yield from self._wait(0.25)
+            allowed = self._operator.may_stop()
+            if self._scenario.impairment is not Impairment.NONE:
+                allowed.pop(self._scenario.victim, None)
+        if not allowed:
+            return
+        node = self._random.choice(sorted(allowed))
+        host, check = self._cluster.nodes[node], allowed[node]
+        self._note(f"node {node} is stopped, as {check} allows")
+        self._reach(f"stopped after {check}")
+        host.kill("the script ends it")
+        yield from self._steps(3, MINUTE_S, f"{check} allowed stopping node {node}, but the job did not continue")
+        host.start()
+
+    def _watch(self) -> None:
+        """Check the causes that the servers name, and count the states that they reach."""
+        for node, verdict in self._verdicts().items():
+            runtime = self._cluster.nodes[node].runtime
+            self._reach(f"verdict {name_of(verdict.state)}")
+            self._reach(f"verdict {name_of(runtime.fitness.verdict_of(self._scenario.victim).state)}")
+            if runtime.budget.volume.quota_bytes:
+                self._reach("quota found")
+            if runtime.observation(node).paced:
+                self._reach("commands delayed")
+            if verdict.gives_up_leadership:
+                self._reach(f"cause {name_of(verdict.cause)}")
+            if verdict.gives_up_leadership or verdict.cause is not Cause.UNKNOWN:
+                self._check_cause(node, verdict)
+
+    def _check_cause(self, node: NodeId, verdict: Verdict) -> None:
+        scenario = self._scenario
+        impaired = node == scenario.victim and scenario.impairment is not Impairment.NONE
+        causes = {Cause.UNKNOWN, *(TRUE_CAUSES.get(scenario.impairment, ()) if impaired else ())}
+        if scenario.space is not Space.AMPLE:
+            # The seed has injected the small volume too, and a server that lags needs more space.
+            causes |= {Cause.SMALL_VOLUME, Cause.FULL_DISK} if impaired else {Cause.SMALL_VOLUME}
+        if verdict.cause not in causes or (verdict.gives_up_leadership and not impaired):
+            fault = scenario.impairment if impaired else Impairment.NONE
+            raise Violated(f"the fault of node {node} is {fault.value!r}, but its verdict is {verdict}")
+
+    def _reach(self, name: str) -> None:
+        """Count a state once per seed."""
+        if name not in self._reached:
+            self._reached.add(name)
+            self._cluster.counts[name] += 1

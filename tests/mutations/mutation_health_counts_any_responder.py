@@ -1,0 +1,15 @@
+"""The health check counts every server that responds, even if it is empty, unfit or behind."""
+
+import pytest
+
+from paramserver.server.observe import redundancy
+
+NAME = "health_counts_any_responder"
+HAZARD = "57: the health check allows a stop that halts every group"
+CAUGHT_BY = [
+    "tests/simulation/test_simulation_impaired.py::test_known_fault_reaches_its_policy[slow-disk-with-locks]",
+]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(redundancy, "_why_not_ready", lambda leader, state, voter, nodes: "" if voter.node in nodes else "down")

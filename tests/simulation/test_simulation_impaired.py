@@ -1,0 +1,46 @@
+"""A job beside one impaired server keeps its progress, and the servers tell the truth about it (C11 one-verdict)."""
+
+import pytest
+
+from paramserver.lab.simulation import campaign
+from paramserver.lab.simulation.impaired.script import MUST_BE_REACHED
+from tests.sampling import rotating
+
+pytestmark = pytest.mark.timeout(600)
+
+FAULTS = {
+    "filled volume": (43, ["cause full disk", "rejoined", "models admitted"]),
+    "slow disk with locks": (34, ["cause slow disk", "commands delayed", "locks granted", "verdict empty"]),
+    "slow disk with pauses": (174, ["cause slow disk", "verdict following", "rejoined"]),
+    "CPU quota": (190, ["cause cpu", "verdict unfit"]),
+    "hidden quota": (198, ["quota found", "stopped after health --strict"]),
+    "slower within the limit": (31, ["verdict slower", "set the pace"]),
+}
+"""A seed for each fault, and the states that it must reach. The mutations of the policies name these cases."""
+
+
+def run(seed):
+    report = campaign.run_one(seed, kind=campaign.IMPAIRED, protocol="paxos" if seed % 2 else "raft")
+    report.raise_if_failed()
+    return report
+
+
+@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.replace(" ", "-"))
+def test_known_fault_reaches_its_policy(fault):
+    seed, states = FAULTS[fault]
+    counts = run(seed).counts
+    assert [state for state in states if not counts.get(state)] == []
+
+
+@pytest.mark.parametrize("seed", rotating(range(66), 3))
+def test_seed_keeps_progress_truth_and_calm(seed):
+    run(seed)
+
+
+def test_a_sweep_fails_if_no_seed_reaches_a_state():
+    totals = campaign.Totals()
+    totals.counts.update(set(MUST_BE_REACHED) - {"rejoined"})
+    totals.kinds[campaign.IMPAIRED] = campaign.COVERING_SEEDS - 1
+    assert totals.unreached() == []
+    totals.kinds[campaign.IMPAIRED] += 1
+    assert totals.unreached() == totals.as_json(1)["unreached"] == ["rejoined"]
