@@ -164,11 +164,16 @@ class Link:
             A future of the new weights in host memory (`landed`). Call `load()` when the future is done.
 
         Raises:
-            InvalidArgument: A tensor is missing.
+            InvalidArgument: A tensor is missing, or the model has tables.
             DeviceFailed: The device failed. Nothing was sent, and the submitted gradients are discarded.
             ParameterServerError: Any error of `Model.push_pull`.
         """
         model = self._model
+        if model.spec.tables:
+            raise InvalidArgument(
+                "a Link cannot push the gradients of tables, and this model has tables",
+                "use model.push_pull(gradients, rows=..., out=weights), which accepts CuPy arrays",
+            )
         self._rest()
         try:
             if gradients is not None:
