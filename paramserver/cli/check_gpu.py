@@ -86,7 +86,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if not (name := next((library.gpu for library in libraries.values() if library.gpu), "")):
         raise CommandError(
             f"there is no device {device}, because {' and '.join(one.problem for one in libraries.values())}",
-            f"install a CUDA build of {' or '.join(libraries)}, and check nvidia-smi and CUDA_VISIBLE_DEVICES",
+            "check that nvidia-smi lists the device, that CUDA_VISIBLE_DEVICES does not hide it, and that your "
+            f"{' or '.join(libraries)} is built for CUDA; --device selects another one",
         )
     found = {title: library.problem for title, library in libraries.items() if library.problem}
     try:

@@ -34,10 +34,12 @@ def environment() -> dict[str, str]:
 
 
 def main(command: list[str]) -> None:
-    if not command:
+    if not command or command[0] in ("-h", "--help"):
         sys.exit(__doc__)
     if platform.machine() != "x86_64" or not (shutil.which("gcc") and shutil.which("g++")):
         sys.exit("the software device needs Linux on x86-64, and gcc and g++ 12 or later")
+    if not shutil.which(command[0], path=environment()["PATH"]):
+        sys.exit(f"{command[0]}: command not found")
     build.device_library()  # A failure to compile should not appear inside the command's `import cupy`.
     print("CuPy runs on a software device, not on a GPU. Its speed means nothing.", file=sys.stderr, flush=True)
     os.execvpe(command[0], command, environment())

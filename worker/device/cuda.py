@@ -80,7 +80,8 @@ class Cuda:
                 raise InvalidArgument(
                     f"tensor {name!r}: expected an array on device {self._device.id}, received one on "
                     f"device {value.device.id}",
-                    f"create the array inside `with cupy.cuda.Device({self._device.id}):`, or create the Link first",
+                    f"create the array inside `with cupy.cuda.Device({self._device.id}):`, or the Link inside "
+                    f"`with cupy.cuda.Device({value.device.id}):`",
                 )
             return cupy.ascontiguousarray(value).reshape(value.shape)  # ascontiguousarray turns a 0-d array into 1-d.
 
