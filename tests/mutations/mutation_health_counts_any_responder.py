@@ -12,4 +12,6 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redundancy, "_why_not_ready", lambda leader, state, voter, nodes: "" if voter.node in nodes else "down")
+    monkeypatch.setattr(
+        redundancy, "_why_not_ready", lambda leader, state, voter, nodes: "" if voter.node in nodes else "down"
+    )

@@ -8,7 +8,7 @@ from tests.sampling import rotating
 
 pytestmark = pytest.mark.timeout(600)
 
-FAULTS = {
+FIXED_SEEDS = {
     "filled volume": (43, ["cause full disk", "rejoined", "models admitted"]),
     "slow disk with locks": (34, ["cause slow disk", "commands delayed", "locks granted", "verdict empty"]),
     "slow disk with pauses": (174, ["cause slow disk", "verdict following", "rejoined"]),
@@ -25,9 +25,9 @@ def run(seed):
     return report
 
 
-@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.replace(" ", "-"))
+@pytest.mark.parametrize("fault", FIXED_SEEDS, ids=lambda fault: fault.replace(" ", "-"))
 def test_known_fault_reaches_its_policy(fault):
-    seed, states = FAULTS[fault]
+    seed, states = FIXED_SEEDS[fault]
     counts = run(seed).counts
     assert [state for state in states if not counts.get(state)] == []
 

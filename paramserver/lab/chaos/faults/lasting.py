@@ -33,7 +33,7 @@ Impair = Callable[[int], contextlib.AbstractContextManager[object]]
 """Impairs a node while the returned context is open."""
 
 
-@fault("filled_volume", rows=(10,), hold_s=(0.0, 0.0), needs=SEAMS, recovers_s=RECOVERS_S, settle_s=SETTLE_S)
+@fault("filled_volume", rows=(), hold_s=(0.0, 0.0), needs=SEAMS, recovers_s=RECOVERS_S, settle_s=SETTLE_S)
 def filled_volume(scene: Scene, draw: Draw) -> Injection:
     """Let another program take all free space of a leader's volume."""
 
@@ -46,7 +46,7 @@ def filled_volume(scene: Scene, draw: Draw) -> Injection:
 
 @fault(
     "far_slower_disk",
-    rows=(11,),
+    rows=(),
     hold_s=(0.0, 0.0),
     needs=SEAMS,
     recovers_s=RECOVERS_S,
@@ -63,7 +63,7 @@ def far_slower_disk(scene: Scene, draw: Draw) -> Injection:
 
 @fault(
     "disturbed_slow_disk",
-    rows=(11,),
+    rows=(),
     hold_s=(0.0, 0.0),
     needs=SEAMS,
     recovers_s=RECOVERS_S,
@@ -88,7 +88,7 @@ def disturbed_slow_disk(scene: Scene, draw: Draw) -> Injection:
             yield from _compare_with_death(scene, draw, slow_down, DISK_CAUSES)
 
 
-@fault("cpu_quota", rows=(19,), hold_s=(0.0, 0.0), recovers_s=RECOVERS_S, settle_s=SETTLE_S, cores=(0.03, 0.06))
+@fault("cpu_quota", rows=(), hold_s=(0.0, 0.0), recovers_s=RECOVERS_S, settle_s=SETTLE_S, cores=(0.03, 0.06))
 def limit_cpu(scene: Scene, draw: Draw) -> Injection:
     """Give a leader a small CPU quota, as a container's limit does. This needs permission to create a cgroup."""
 

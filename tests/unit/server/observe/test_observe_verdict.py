@@ -4,7 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.server.observe.node_status import MemberSnapshot, PaceSnapshot, PeerSnapshot, UnreachableNode, VerdictReport
+from paramserver.server.observe.node_status import (
+    MemberSnapshot,
+    PaceSnapshot,
+    PeerSnapshot,
+    UnreachableNode,
+    VerdictReport,
+)
 from paramserver.server.observe.redundancy import groups_needing
 from paramserver.server.observe.verdict import judge
 from tests.unit.cli.status_helpers import healthy_nodes
