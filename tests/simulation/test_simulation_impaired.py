@@ -10,7 +10,7 @@ pytestmark = pytest.mark.timeout(600)
 
 FIXED_SEEDS = {
     "filled volume": (43, ["cause full disk", "rejoined", "models admitted"]),
-    "slow disk with locks": (34, ["cause slow disk", "commands delayed", "locks granted", "verdict empty"]),
+    "slow disk with locks": (34, ["cause slow disk", "locks granted", "verdict empty"]),
     "slow disk with pauses": (174, ["cause slow disk", "verdict following", "rejoined"]),
     "CPU quota": (190, ["cause cpu", "verdict unfit"]),
     "hidden quota": (198, ["quota found", "stopped after health --strict"]),

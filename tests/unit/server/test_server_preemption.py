@@ -39,7 +39,7 @@ def test_only_other_threads_are_batched_and_only_while_entries_queue_up(monkeypa
 
 @pytest.mark.parametrize(("size", "counted"), [(32 << 10, 0), (512 << 10, 8)])
 def test_only_large_entries_count_as_a_queue(size, counted):
-    writer = WatchedWriter(Mock(), RuntimeOptions())
+    writer = WatchedWriter(Mock(), RuntimeOptions(), Mock(now_ms=lambda: 0))
     entries = tuple(Entry(term=1, index=at, kind=EntryKind.NORMAL, payload=bytes(size), crc=0) for at in range(1, 9))
     writer.submit(GroupAppend(group=1, entries=entries), lambda: None)
     assert writer.queued_entries_max() == counted

@@ -103,9 +103,9 @@ def test_core_sees_start_and_end_of_blocked_sync() -> None:
     tick(TICK_MS)
     assert hangs.wait(30)
     tick(200 - TICK_MS)
-    assert not runtime.disk_stalled, "a delay within the limit is not a stall"
+    assert not runtime._writer.stalled, "a delay within the limit is not a stall"
     tick(2 * TICK_MS)
-    assert runtime.disk_stalled
+    assert runtime._writer.stalled
     assert not status().storage_stalled, "no other disk does better, so the core is told only after a long stall"
     tick(HUNG_MS)
     assert status().storage_stalled

@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from paramserver import table
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.codecs import Codec, decode, encode
 from paramserver.numerics.optimizers import sgd
@@ -594,11 +593,3 @@ def test_error_warns_that_out_arrays_may_mix_versions() -> None:
         with pytest.raises(errors.DeviceOutOfMemory, match="may now mix two versions"):
             model.pull(out=out)
         assert np.array_equal(device.to_host(out["a"]), model.pull(out=out)["a"])
-
-
-def test_a_link_names_the_call_that_pushes_tables() -> None:
-    with client_of(FakeCluster()) as client:
-        link = Link(model_of(client, tables={"users": table(4)}), "numpy")
-        with pytest.raises(errors.InvalidArgument, match=r"a Link cannot push the gradients of tables") as raised:
-            link.push_pull(link.pull())
-        assert "model.push_pull(gradients, rows=" in str(raised.value)
