@@ -140,6 +140,12 @@ def test_bad_rows_are_rejected_before_anything_is_applied(client, monkeypatch, r
         assert first_column(model, [1, 5]) == [-step - 1, 0]
 
 
+def test_a_link_names_the_call_that_pushes_tables(client):
+    link = paramserver.Link(opened(client, "linked", 0, {"ids": table(paramserver.sgd(1.0))}), "numpy")
+    with pytest.raises(errors.InvalidArgument, match=r"(?s)a Link cannot push .* model\.push_pull\(gradients, rows="):
+        link.push_pull(link.pull())
+
+
 def test_bad_models_and_lookups_are_rejected(client):
     """Invalid table definitions create no model. Mismatched specs, unknown tables and invalid lookups raise."""
     for options, pattern in (
