@@ -53,7 +53,10 @@ _CAUSES = {
     rehearsal.UNTRACKED: "{} started from the beginning; pass it to track() or Run",
     rehearsal.HYPERPARAMETERS: "the learning rate or another setting depends on state that is not tracked",
     rehearsal.RANDOM: "the random state of {} is not restored; call track(), and draw each batch within its step",
-    rehearsal.TENSOR: "the batch or the loss depends on state that is not tracked, such as an iterator or a counter",
+    rehearsal.TENSOR: (
+        "the batch or the loss depends on state that is not tracked, such as an iterator or a counter, "
+        "or on weights that were not pulled after the restart"
+    ),
     rehearsal.TRACKED: "the state of {} is restored incompletely, or is computed from an untracked value",
 }
 _LOG_LINES = 30
@@ -185,7 +188,8 @@ def _report(expected: Trace, killed: Recording, unsteady: Items) -> int:
         return codes.CHECK_FAILED
     print(f"The runs agree up to step {last}.")
     if variables:
-        print(f"These differ after a restart, so track them if they matter later: {_named(variables)}")
+        print(f"Later steps cannot be judged, because these differ after a restart: {_named(variables)}")
+        print("Track them, or raise --steps until they could affect the training.")
     return codes.OK
 
 

@@ -118,6 +118,12 @@ class Recording:
         output = self.output_of(rank)
         return (re.findall(r"Traceback .*\n(?: .*\n)+(.+)", output) or output.strip().splitlines() or ["no output"])[-1]
 
+    def untracked_state(self) -> list[str]:
+        """Return what the workers have warned that a restart would reset. Only the PyTorch adapters can tell."""
+        output = "".join(log.read_text(errors="replace") for log in self.directory.glob("rank*.log"))
+        warned = re.findall(r"a restart would reset (.+?), which the loop", output)
+        return sorted({name for names in warned for name in names.split(", ")})
+
     def too_short(self, needed: str) -> str:
         """Describe a script that has exited before it could be checked."""
         if not self.connected:

@@ -25,7 +25,7 @@ from paramserver.lab.chaos.replication import Position, Replication
 from paramserver.lab.chaos.result import Growth
 from paramserver.lab.chaos.scene import Scene
 from paramserver.lab.chaos.schedule import Planned, StagePlan
-from paramserver.lab.chaos.script_load import ScriptEnded, ScriptError, ScriptLoad
+from paramserver.lab.chaos.script_load import FailedAfterRestart, ScriptEnded, ScriptError, ScriptLoad
 from paramserver.lab.chaos.verdict import DURING_STEPS_MIN, Struck
 from paramserver.lab.cluster import READY_TIMEOUT_S, Cluster, ServerOptions
 from paramserver.lab.hosts import Hosts
@@ -142,7 +142,8 @@ def run_stage(
                 for rank in load.idle_after_restart():
                     run.failed.append(f"the script resumes wrongly: after a restart, rank {rank} exited without a step")
             except ScriptError as error:
-                run.failed.append(f"{nemesis.phase}, {error}" if run.recording.trace else str(error))
+                phase_matters = run.recording.trace and not isinstance(error, FailedAfterRestart)
+                run.failed.append(f"{nemesis.phase}, {error}" if phase_matters else str(error))
                 run.script_ended = True
             finally:
                 run.growth = sampler.stop()

@@ -26,6 +26,10 @@ class ScriptError(Exception):
     """The script failed or ended, so the run cannot continue."""
 
 
+class FailedAfterRestart(ScriptError):
+    """A worker has failed after one was killed. The restart is the likely cause, whichever fault is active now."""
+
+
 class ScriptEnded(ScriptError):
     """The script has exited with 0."""
 
@@ -131,9 +135,12 @@ class ScriptLoad(Load):
         if rejection := self.recording.rejection(self._script):
             raise ScriptError(rejection)
         if failures := [one for one in self.recording.exits if one.code][kills:]:
-            rank, when = failures[0].rank, " after a restart" * bool(kills)
+            rank = failures[0].rank
             error, log = self.recording.last_error_of(rank), self.recording.log_of(rank)
-            raise ScriptError(f"the script failed{when}: rank {rank} {failures[0].how}: {error}; see {log}")
+            failure = f"rank {rank} {failures[0].how}: {error}; see {log}"
+            if kills:
+                raise FailedAfterRestart(f"the script failed after a restart: {failure}")
+            raise ScriptError(f"the script failed: {failure}")
         if code:
             raise ScriptError(f"the script could not run: {self.launcher.last_words()}")
         if code == 0:

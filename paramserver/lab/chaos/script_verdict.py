@@ -16,7 +16,10 @@ from paramserver.lab.chaos.script_load import ScriptEnded, ScriptError, ScriptLo
 from paramserver.lab.script import RUN_DIRECTORY, Trace, hang
 from paramserver.processes.errors import ProcessError
 
-RESUME_HINT = "look for a counter, iterator or random generator that starts again, and try paramserver rehearse"
+RESUME_HINT = (
+    "look for a counter, iterator or random generator that starts again, or for weights that are used before a pull, "
+    "and try paramserver rehearse"
+)
 FILES_HINT = f"if it reads files that an earlier run wrote, pass {RUN_DIRECTORY} as its output directory"
 COUNTS = "lost updates, duplicated updates and stale reads"
 
@@ -72,10 +75,12 @@ def _unchecked_restarts(runs: Sequence[StageRun], workers: int) -> dict[str, str
     resumed = [_steps_after(run, one.start_s) for run in runs for one in run.struck if one.kind == "kill_worker"]
     if not resumed:
         return {} if runs[-1].script_ended else {"resuming": "no kill_worker fault was completed"}
-    found = {"later effects of a restart": f"the test ended {counted(max(resumed), 'step')} after a restart"}
+    found = {}
+    if not any(run.failed for run in runs):
+        found["later effects of a restart"] = f"the test ended {counted(max(resumed), 'step')} after a restart"
     restarted = {rank for run in runs for rank in resuming.restarted_ranks(run.recording.history)}
     if spared := [f"rank {rank}" for rank in range(workers) if rank not in restarted]:
-        found[f"resuming of {listed(spared, ', ')}"] = "each kill_worker fault restarts only one rank"
+        found[f"resuming of {listed(spared, ', ')}"] = "each kill_worker fault restarts one rank; raise --repetitions"
     return found
 
 
@@ -129,6 +134,8 @@ def _blame_setbacks(runs: Sequence[StageRun], setbacks: Sequence[resuming.Setbac
 def _blame_difference(run: StageRun, one: Observation, *, extra: bool) -> None:
     """A mistake in resuming may show much later, so blame the last restart, and not the fault that was active."""
     finding, hint = f"two runs without faults agree, but this run differs {one.where}", RESUME_HINT
+    if untracked := run.recording.untracked_state():
+        hint = f"a restart resets {listed(untracked, ', ')}; pass such objects to track(), and keep numbers in a dict"
     if extra:
         finding, hint = f"it still trains {one.where}, when runs without faults have ended", "loop over steps()"
     killed_s = _last_kill_s(run, one.time_s)

@@ -114,6 +114,15 @@ def test_only_the_first_difference_is_blamed(judged, step, cause, identical):
     assert found.summary.not_identical == 1
 
 
+def test_a_wrong_resume_names_what_the_workers_warned_about(judged, tmp_path):
+    warning = "a restart would reset {}, which the loop in line 17 carries over; pass such objects to track()\n"
+    (tmp_path / "rank0.log").write_text(warning.format("iters, rng"))
+    (tmp_path / "rank1.log").write_text(warning.format("rng"))
+    found = judged(trace(41), trace(), trace())
+    assert "a restart resets iters, rng; pass such objects to track()" in found.problems[0]
+    assert "later effects of a restart" not in found.unchecked
+
+
 @pytest.mark.parametrize("exact", [True, False])
 def test_lost_progress_fails_whatever_the_weights_are(judged, tmp_path, exact):
     if not exact:
