@@ -101,11 +101,14 @@ class Script:
         self._cluster.faults[scenario.impairment.value] += 1
         self._machines.impair()
         yield from self._wait(MINUTE_S / 2)
+        # A server can adapt to a quota. The model that is created next may then exceed it, which is a second fault.
+        adapted = scenario.impairment is Impairment.DISK_QUOTA and scenario.space is Space.AMPLE
+        adapted &= self._verdict_of_victim().state is not State.UNFIT
         self._after_fault()
         yield from self._wait(MINUTE_S / 2)
         verdict = self._verdict_of_victim()
         impaired_speed = yield from self._speed()
-        self._check_alarms()
+        self._check_alarms(second_fault=adapted)
 
         if scenario.ending is Ending.REPAIRED and scenario.impairment is not Impairment.HUNG_DISK:
             yield from self._repair_in_place()
@@ -160,12 +163,12 @@ class Script:
             moves = self._cluster.terms - terms
             raise Violated(f"without a fault, leadership moved {moves} times, and the alarms were {dict(self._alarms)}")
 
-    def _check_alarms(self) -> None:
+    def _check_alarms(self, *, second_fault: bool) -> None:
         scenario, alarms = self._scenario, self._alarms
         severe = scenario.impairment is Impairment.HUNG_DISK
         severe |= scenario.impairment in SLOWING and scenario.slowdown >= SEVERE
         mild = scenario.impairment is Impairment.SLOW_DISK and scenario.slowdown <= MILD and not scenario.pauses_s
-        allowed = (1,) if severe else (0,) if mild else (0, 1)
+        allowed = (1,) if severe else (0,) if mild else (0, 1, 2) if second_fault else (0, 1)
         if alarms.total() not in allowed or alarms.total() != alarms[scenario.victim]:
             raise Violated(f"the fault of node {scenario.victim} caused the alarms {dict(alarms)}")
 
