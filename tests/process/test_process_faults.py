@@ -234,9 +234,19 @@ def test_leader_with_slow_disk_is_replaced(training: Cluster) -> None:
         )
 
 
-def test_full_disk_rejects_pushes_until_space_returns(training: Cluster) -> None:
+@pytest.fixture
+def lone_server(tmp_path) -> Iterator[Cluster]:
+    """One server, which cannot give its groups to another, with a worker that fills its log."""
+    options = ServerOptions(flags=(*FLAGS, "--snapshot-log-bytes-min", str(256 << 20)))
+    with Cluster(1, folder=tmp_path, options=options, faults=True) as cluster:
+        cluster.start_worker(WorkerOptions(rank=0, ranks=1, steps=1_000_000, device="numpy"))
+        until_more_steps(cluster, 5)
+        yield cluster
+
+
+def test_full_disk_rejects_pushes_until_space_returns(lone_server: Cluster) -> None:
     """A leader with a full disk returns DISK_FULL with a retry delay. The push succeeds once space is free."""
-    cluster = training
+    cluster = lone_server
     with Client(cluster, "fred").open_session() as fred:
         model = opened(fred)
         group = model.shards[0].group
@@ -265,19 +275,20 @@ def test_full_disk_rejects_pushes_until_space_returns(training: Cluster) -> None
     until_more_steps(cluster)
 
 
-def fill_disk(cluster: Cluster, node: int, remedy: str) -> None:
-    """Fill the node's disk, and wait for an alarm that suggests the remedy `remedy`."""
+def fill_disk(cluster: Cluster, node: int) -> None:
+    """Fill the node's disk, and wait for its alarm."""
     cluster.faults(node).disk(full=True)
+    alarm = f"the disk of node {node} is full"
     cluster.wait_for(
-        lambda: (seen := status_of(cluster, node)) is not None and remedy in " ".join(seen.alarms), f"{remedy!r}"
+        lambda: (seen := status_of(cluster, node)) is not None and alarm in " ".join(seen.alarms), f"{alarm!r}"
     )
 
 
 def test_node_with_full_disk_can_be_drained_of_leaders(training: Cluster) -> None:
-    """The alarm suggests `node drain --leaders-only`. That command works although the node cannot write."""
+    """`node drain --leaders-only` works although the node cannot write."""
     cluster = training
     node = next(node for node in cluster.addresses if node != cluster.leader_of(0))
-    fill_disk(cluster, node, f"node drain {node} --leaders-only")
+    fill_disk(cluster, node)
     drained = cluster.command("node", "drain", str(node), "--leaders-only")
     assert drained.returncode == 0, drained.stderr
     logs = cluster.servers[node].output
@@ -303,11 +314,11 @@ def test_failed_fsync_exits_74_and_training_continues(training: Cluster) -> None
 
 
 def test_metadata_leader_with_full_disk_stops_cleanly(training: Cluster) -> None:
-    """The metadata leader cannot log a drain, so its alarm suggests SIGTERM. It exits with 0, and training
-    continues.
-    """
+    """The leader gives the metadata group to another node by itself. It exits with 0, and training continues."""
     cluster = training
     node = cluster.leader_of(0)
-    fill_disk(cluster, node, "stop this server (SIGTERM)")
+    fill_disk(cluster, node)
+    successor(cluster, node, 0)
+    until_more_steps(cluster)
     assert cluster.terminate(node) == 0
     until_more_steps(cluster)
