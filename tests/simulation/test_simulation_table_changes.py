@@ -72,9 +72,8 @@ class Editor(SimulatedChanger):
                 asked = replace(spec_of({*rows, new} - {name}), ranks=1 + (model.spec.ranks % 3))
                 plan = Plan(model.spec, asked, declared(Change({name: new}, name=new, ranks=asked.ranks)))
                 try:
-                    await apply_change(
-                        editor, partial(Saver, **parts, catalogue=catalogue, replicas=None), model, plan, {}, {}
-                    )
+                    new_saver = partial(Saver, **parts, catalogue=catalogue, replicas=None)
+                    await apply_change(editor, new_saver, model, plan, {}, {}, asyncio.to_thread)
                 except (FailedPrecondition, NotFound):
                     counts["changes failed"] += 1
                 before, model = model, await catalogue.describe("edited")

@@ -170,7 +170,7 @@ async def apply_change(
     plan: Plan,
     initial: Any,
     rows: Mapping[str, Any],
-    aside: RunInThread = asyncio.to_thread,
+    aside: RunInThread,
 ) -> Description:
     """Replace `found` atomically. Raises RankTaken or FailedPrecondition if a worker is using it.
 
