@@ -155,7 +155,9 @@ class Caller:
         self._runs_user_code = any(callable(one) or isinstance(one, Mapping) for one in leaves)
         self._cupy_gpus = {int(one.device.id) for one in leaves if is_cupy(one)}
         tensor_type = getattr(sys.modules.get("torch"), "Tensor", ())
-        self._torch_gpus = {one.device.index for one in leaves if isinstance(one, tensor_type) and one.is_cuda}
+        # A ShardedTensor has a `device`, but raises for `is_cuda`. It is rejected later, with its name.
+        devices = [one.device for one in leaves if isinstance(one, tensor_type)]
+        self._torch_gpus = {device.index for device in devices if device.type == "cuda"}
         self._cupy_streams: dict[int, Any] = {}
         self._torch_streams: dict[int, Any] = {}
         """The streams on which `run` works, by GPU. The last entry becomes the current device."""
