@@ -18,7 +18,6 @@ FIXED_SEEDS = {
     "slower within the limit": (31, ["verdict slower", "set the pace"]),
 }
 """A seed for each fault, and the states that it must reach. The mutations of the policies name these cases."""
-HUNG_UNDER_QUOTA = 5
 
 
 def run(seed):
@@ -34,15 +33,9 @@ def test_known_fault_reaches_its_policy(fault):
     assert [state for state in states if not counts.get(state)] == []
 
 
-@pytest.mark.parametrize("seed", rotating([seed for seed in range(30) if seed != HUNG_UNDER_QUOTA], 3))
+@pytest.mark.parametrize("seed", rotating(range(30), 3))
 def test_seed_keeps_progress_truth_and_calm(seed):
     run(seed)
-
-
-@pytest.mark.long
-@pytest.mark.xfail(strict=True, reason="snapshots that a hung log never recorded fill the volume, also after a restart")
-def test_server_recovers_from_a_hung_disk_under_a_quota():
-    run(HUNG_UNDER_QUOTA)
 
 
 def test_a_sweep_fails_if_no_seed_reaches_a_state():

@@ -118,6 +118,8 @@ class Script:
         self._check_progress(impaired_speed, dead_speed, verdict)
         self._bring_back()
         yield from self._stop_whichever_may(within_s=5 if scenario.ending is Ending.WIPED else 20)
+        if scenario.impairment is Impairment.HUNG_DISK and self._machines.impaired:
+            self._victim.kill("only a restart ends a hung write")
 
     # --- waiting
 
