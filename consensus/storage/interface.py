@@ -262,6 +262,9 @@ class SnapshotStore(Protocol):
 
     def delete_older(self, group: GroupId, keep_snapshot_id: str) -> None: ...
 
+    def delete_unrecorded(self, group: GroupId, recorded_snapshot_id: str) -> None:
+        """Delete the group's other complete snapshots. Call this only before an intact replica starts."""
+
     def distrust(self, group: GroupId, reason: str) -> None:
         """Durably mark the group's snapshots on this node as distrusted, because their state may be incorrect."""
 

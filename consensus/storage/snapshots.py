@@ -359,6 +359,21 @@ class SnapshotFiles:
         except OSError as error:
             raise StorageFailed(f"removing older snapshots in {folder}: {error}") from error
 
+    def delete_unrecorded(self, group: GroupId, recorded_snapshot_id: str) -> None:
+        """Delete the group's complete snapshots except `recorded_snapshot_id`, which is empty if the log records none.
+
+        Call this only before an intact replica starts. Later, a newer file may be about to be recorded.
+        """
+        folder = f"{self._directory}/group-{group}"
+        try:
+            if not self._filesystem.exists(folder):
+                return
+            for name in self._filesystem.listdir(folder):
+                if name.endswith(SUFFIX) and name != f"{recorded_snapshot_id}{SUFFIX}":
+                    self._discard(f"{folder}/{name}")
+        except OSError as error:
+            raise StorageFailed(f"removing unrecorded snapshots in {folder}: {error}") from error
+
     # --- marking a state as incorrect -------------------------------------------------------------------------------
 
     def distrust(self, group: GroupId, reason: str) -> None:

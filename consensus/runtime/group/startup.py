@@ -1,7 +1,7 @@
 """Start a replica from the state that was recovered from disk.
 
 The state machine first loads the newest snapshot. Then the consensus core is created from the log. The replica does
-nothing until both steps are complete.
+nothing until both steps are complete. An intact replica also deletes the snapshot files that its log does not record.
 
 If the snapshot is corrupt, the replica is durably marked *forgetful*, meaning that it has lost entries and must not
 vote until a leader has resynchronized it (W7 forgetful-replicas). It then starts with only its term and vote. If the
@@ -76,6 +76,7 @@ class ReplicaStartup:
         self._started = True
         snapshot = self._recovered.snapshot if self._recovered is not None else None
         if snapshot is None:
+            self._delete_unrecorded_snapshots("")
             # An earlier run may have marked this replica's state on disk as incorrect. Without a snapshot, the state is
             # recomputed from the log, so that mark no longer applies. Remove it.
             snapshots = self._run(None)
@@ -94,9 +95,21 @@ class ReplicaStartup:
             if reason:
                 self._machine.begin_at(meta)
                 return reason
-            return self._machine.restore(store, meta)
+            unreadable = self._machine.restore(store, meta)
+            if unreadable is None:
+                self._delete_unrecorded_snapshots(meta.snapshot_id)
+            return unreadable
 
         self._services.run(APPLY_THREAD, restore, lambda wrong: self._was_restored(meta, wrong))
+
+    def _delete_unrecorded_snapshots(self, recorded_snapshot_id: str) -> None:
+        """Free the space of snapshots whose record never became durable, which a new snapshot may need.
+
+        A damaged log may have lost such a record, so its files stay until a leader has resynchronized the replica.
+        """
+        recovered = self._recovered
+        if recovered is not None and not (recovered.forgetful or recovered.damage):
+            self._services.store.delete_unrecorded(self._group, recorded_snapshot_id)
 
     def _was_restored(self, meta: SnapshotMeta, unreadable: Unreadable | str | None) -> None:
         if isinstance(unreadable, str):

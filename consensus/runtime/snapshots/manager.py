@@ -246,6 +246,10 @@ class SnapshotManager:
         if status.commit_index >= message.meta.index and not self.rebuild.wants(message.meta):
             self._say_held(message, installed=not self._installing)
             return
+        if self._installing and self._services.writer.stalled:
+            # No file is deleted until the log has recorded the previous snapshot, so more would fill the volume.
+            self._services.dropped["snapshot_chunk_not_now"] += 1
+            return
         self.receiver.handle_chunk(message, term=status.term)
 
     def _offer(self, meta: SnapshotMeta, chunk: SnapshotChunk) -> None:
