@@ -458,3 +458,32 @@ def test_bad_chunks_are_counted_and_dropped(change: dict[str, object], reason: s
     follower.runtime.received(leader.runtime.node, [Envelope(1, SnapshotChunk(**(values | change)))])  # type: ignore[arg-type]
     assert follower.runtime.dropped[reason] == 1
     assert not follower.handle._snapshots.receiver.active  # type: ignore[union-attr]
+
+
+def files_of(cluster: Cluster, node: int) -> list[str]:
+    return cluster.disks[node].listdir("snapshots/group-1")
+
+
+@pytest.mark.parametrize("commands_before", [1, 60], ids=["without a recorded snapshot", "with a recorded snapshot"])
+def test_snapshots_that_a_hung_log_cannot_record_do_not_fill_the_volume(commands_before: int) -> None:
+    """The follower stores one such snapshot at most, and deletes it when it restarts."""
+    cluster = Cluster(options=replace(SMALL, install_timeout_ms=3000, transfer_resume_ms=100))
+    cluster.commit(*numbered(commands_before))
+    follower = cluster.followers()[-1]
+    node, recorded = follower.runtime.node, follower.handle._snapshots.newest
+    follower.writer.held = True
+    for start in range(100, 700, 40):
+        cluster.commit(*numbered(40, start))
+        cluster.run(1000)
+    assert follower.handle._snapshots.installing
+    assert follower.runtime.dropped["snapshot_chunk_not_now"]
+    before = files_of(cluster, node)
+
+    cluster.kill(node)
+    restarted = cluster.start(node)
+    cluster.quiet()
+    kept = [f"{recorded.snapshot_id}.snapshot"] if recorded else []
+    assert (recorded is not None) == (commands_before > 1)
+    assert files_of(cluster, node) == kept != before
+    cluster.network.connect(node)
+    cluster.until(lambda: restarted.machine.commands == cluster.leader().machine.commands)
