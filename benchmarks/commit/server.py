@@ -250,7 +250,8 @@ async def serve(config: NodeConfig, groups: int) -> None:
     for group in range(GROUP, GROUP + groups):
         _add_group(runtime, service, group, config.node, nodes)
     service.handle = runtime.groups[GROUP]
-    transport.register(server)
+    server.add_generic_rpc_handlers((transport.service.handlers(),))
+    transport.listen()
     server.add_generic_rpc_handlers((service.handlers(),))
     try:
         await server.start()

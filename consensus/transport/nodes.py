@@ -17,8 +17,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 
-import grpc.aio
-
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.transport.errors import FolderOutdated, FolderReplaced, IntroductionRefused
 from paramserver.consensus.transport.grpc.arguments import OpenChannel
@@ -128,12 +126,11 @@ class NodeTransport:
 
     # --- start and end ----------------------------------------------------------------------------------------------
 
-    def register(self, server: grpc.aio.Server) -> None:
-        """Register the handshake on the node's gRPC server, and listen for frames on a separate port.
+    def listen(self) -> None:
+        """Listen for frames on a port of their own. Raises `OSError` if the port cannot be bound.
 
-        The server must have been created with `server_options`. Raises `OSError` if the port cannot be bound.
+        The node must also serve the handshake, `service.handlers()`, on a gRPC server with `server_options`.
         """
-        server.add_generic_rpc_handlers((self.service.handlers(),))
         self.introductions.peer_port = self._listener.listen(self._peer_listen)
 
     def start(self) -> None:

@@ -79,6 +79,7 @@ from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.connections import Connection
 from paramserver.server.rpc.lane_server import LaneListener
 from paramserver.server.rpc.limits import Limits
+from paramserver.server.rpc.service_table import ServiceTable
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.security import expiry
 from paramserver.server.security.sockets import SocketSecurity
@@ -119,8 +120,10 @@ class Node:
         tokens: Tokens | None = None,
         *,
         recovery: RecoveryMeter,
+        services: ServiceTable,
     ) -> None:
         self._recovery = recovery
+        self._services = services
         sockets = sockets or SocketSecurity(None)
         self._certificates = sockets.certificates
         tokens = tokens or Tokens()
@@ -510,11 +513,12 @@ class Node:
         self._counters.include("messages_dropped_", lambda: self._runtime.dropped)
         self._counters.include("wal_", lambda: {"syncs": self._writer.syncs})
         try:
-            self._transport.register(self._server)
+            self._transport.listen()
         except OSError as error:
             raise cannot_bind(config.peer_bind, error.strerror or str(error)) from None
-        self._server.add_generic_rpc_handlers(
-            self._parts.handlers(clients, MethodHandlers(self._counters, others, check=check))
+        self._services.add(
+            self._transport.service.handlers(),
+            *self._parts.handlers(clients, MethodHandlers(self._counters, others, check=check)),
         )
 
     def _for_watchers(self) -> Watchers:

@@ -32,6 +32,7 @@ from paramserver.server.fault_injection.control import Injection
 from paramserver.server.growth import Growth
 from paramserver.server.node import Node
 from paramserver.server.recovery import RecoveryMeter
+from paramserver.server.rpc.service_table import ServiceTable
 from paramserver.server.security import handshakes
 from paramserver.server.security.credentials import credentials
 from paramserver.server.security.gate import Gate
@@ -156,7 +157,10 @@ async def _serve(config: NodeConfig) -> int:
     tokens = Tokens(trust_s=config.token_trust_ms / 1000)
     gate = Gate(tokens, secured=certificates is not None, tell=sockets.tell)
     recovery = RecoveryMeter(config.node)
-    server = grpc.aio.server(options=arguments, maximum_concurrent_rpcs=CALLS_MAX, interceptors=(recovery, gate))
+    services = ServiceTable()
+    server = grpc.aio.server(
+        handlers=(services,), options=arguments, maximum_concurrent_rpcs=CALLS_MAX, interceptors=(recovery, gate)
+    )
     bind(server, config.bind, shown)
     injection = _injection(config)
     if injection is not None:
@@ -173,7 +177,18 @@ async def _serve(config: NodeConfig) -> int:
         raise
     give_back_free_memory()
     try:
-        node = Node(config, disk, server, transport_options, loop, injection, sockets, tokens, recovery=recovery)
+        node = Node(
+            config,
+            disk,
+            server,
+            transport_options,
+            loop,
+            injection,
+            sockets,
+            tokens,
+            recovery=recovery,
+            services=services,
+        )
         try:
             await node.start(stop)
             await node.serve(stop)

@@ -21,6 +21,7 @@ Calls between nodes:
 
 Shared by all services:
 
+- `service_table`: the one handler that gRPC gets, before the services exist.
 - `calls`: wraps each handler with parsing, limits and error handling.
 - `limits`, `admission`, `connections`: overload protection.
 - `futures`: awaits a callback.

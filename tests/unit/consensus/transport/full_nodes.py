@@ -80,7 +80,8 @@ class FullNode:
         )
         self.ticker = Ticker(self.runtime, tick_ms=options.tick_ms)
         self.server = grpc.aio.server(options=server_options(FAST))
-        self.transport.register(self.server)
+        self.server.add_generic_rpc_handlers((self.transport.service.handlers(),))
+        self.transport.listen()
         self.server.add_insecure_port(members[node])
 
     async def start(self) -> None:

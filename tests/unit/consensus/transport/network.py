@@ -111,7 +111,8 @@ class Endpoint:
         self.inbox = Inbox()
         self.transport.bind(self.inbox)
         self.server = grpc.aio.server(options=server_options(options))
-        self.transport.register(self.server)
+        self.server.add_generic_rpc_handlers((self.transport.service.handlers(),))
+        self.transport.listen()
         assert self.server.add_insecure_port(members[identity.node]) != 0
 
     async def start(self) -> None:
