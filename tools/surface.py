@@ -47,7 +47,7 @@ def commands() -> dict[str, tuple[Any, ...]]:
 
 
 def command_line() -> Iterator[str]:
-    from paramserver.cli import server
+    from paramserver.cli.cluster import server
 
     for command, flags in commands().items():
         yield f"command {command}"

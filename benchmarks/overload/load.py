@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 
 import paramserver
-from paramserver.cli.worker import Recorder
+from paramserver.cli.jobs.worker import Recorder
 from paramserver.lab.chaos.flood import yield_to_servers
 
 MODEL = "load"

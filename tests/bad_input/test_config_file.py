@@ -11,7 +11,8 @@ from unittest import mock
 
 import pytest
 
-from paramserver.cli import main, server, settings
+from paramserver.cli import main
+from paramserver.cli.cluster import server, settings
 from paramserver.cli.codes import UsageProblems
 
 VALID_CONFIG = """\

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from paramserver.cli import main
-from paramserver.cli.demo import ROUNDS, STEPS, DemoScreen, tell
+from paramserver.cli.lab.demo import ROUNDS, STEPS, DemoScreen, tell
 from paramserver.cli.show import PlainScreen
 from paramserver.lab.demos import steps as demo
 from paramserver.lab.demos.rounds import RoundsOptions, run_rounds_demo

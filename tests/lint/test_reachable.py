@@ -13,7 +13,7 @@ ROOTS = (*PUBLIC, "wire.kernels", "consensus.v1.consensus_pb2_grpc")
 """The manual documents the first addition. The second is generated with the other stubs."""
 COMPUTED = {
     # Modules whose names are computed at run time, and the module that loads each one.
-    "cli.launcher.hook.sitecustomize": "cli.launcher.standby",
+    "cli.jobs.launcher.hook.sitecustomize": "cli.jobs.launcher.standby",
     "lab.chaos.counter": "lab.chaos.load",
     "lab.chaos.large": "lab.chaos.load",
     "lab.chaos.reader": "lab.chaos.load",
@@ -62,5 +62,5 @@ def test_modules_that_only_import_each_other_are_found(graph: dict[str, set[str]
     sources = {"paramserver.lab.a": "from paramserver.lab import b", "paramserver.lab.b": "import paramserver.lab.a"}
     added = {module: set(mentions(module, source)) for module, source in sources.items()}
     assert unreachable(graph | added) == list(sources)
-    command = {"paramserver.cli.sim_run": graph["paramserver.cli.sim_run"] | {"paramserver.lab.a"}}
+    command = {"paramserver.cli.lab.sim_run": graph["paramserver.cli.lab.sim_run"] | {"paramserver.lab.a"}}
     assert unreachable(graph | added | command) == []

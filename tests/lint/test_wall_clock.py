@@ -29,7 +29,7 @@ ALLOWED = {
     "paramserver/admin/backup.py": "raises lock tokens by the time since a backup",
     "worker/publish/runs/writer.py": "dates a run's versions",
     "worker/publish/runs/file_store.py": "dates a run's versions",
-    "paramserver/cli/runs.py": "shows the age of a run's versions",
+    "paramserver/cli/models/runs.py": "shows the age of a run's versions",
     "worker/adapters/pytorch/run/job/opening.py": "continues the interval between uploads after a restart",
     "paramserver/admin/backup_folder.py": "dates backups",
     "paramserver/server/security/clock.py": "access tokens have an expiry date",

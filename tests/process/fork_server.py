@@ -22,8 +22,8 @@ IMPORTS = (
     "paramserver.worker.bundled.training.train",  # Imported first, because it configures gRPC.
     "paramserver.server.process",
     "paramserver.cli.entry",
-    "paramserver.cli.server",
-    "paramserver.cli.worker",
+    "paramserver.cli.cluster.server",
+    "paramserver.cli.jobs.worker",
 )
 REQUEST_BYTES_MAX = 1 << 20
 PR_SET_PDEATHSIG = 1

@@ -18,7 +18,7 @@ import paramserver
 from paramserver.admin import backup, backup_folder
 from paramserver.admin.cut import Cut
 from paramserver.admin.requests import Admin
-from paramserver.cli.backup import ProgressLines
+from paramserver.cli.cluster.backup import ProgressLines
 from paramserver.lab.cluster import Cluster
 from paramserver.worker.checkpoint import files
 from tests.process.small import SMALL

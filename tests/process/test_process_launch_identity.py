@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.cli.launcher.rendezvous import JobSettings, Rendezvous
+from paramserver.cli.jobs.launcher.rendezvous import JobSettings, Rendezvous
 from paramserver.lab.cluster import Cluster
 
 

@@ -13,7 +13,7 @@ import sys
 import pytest
 
 import paramserver
-from paramserver.cli.launcher.rendezvous import DEPARTURE_S
+from paramserver.cli.jobs.launcher.rendezvous import DEPARTURE_S
 from paramserver.lab.cluster import Cluster, wait_for
 from paramserver.processes.ports import ReservedPorts
 from paramserver.worker.cluster.locks import list_locks

@@ -19,8 +19,8 @@ import numpy as np
 import pytest
 
 from paramserver.cli import codes
-from paramserver.cli.launcher.children import RESTARTS_MAX
-from paramserver.cli.launcher.servers import STATE_FILE
+from paramserver.cli.jobs.launcher.children import RESTARTS_MAX
+from paramserver.cli.jobs.launcher.servers import STATE_FILE
 from paramserver.processes.child import tied
 from paramserver.processes.ports import ReservedPorts
 

@@ -11,7 +11,7 @@ import types
 import pytest
 import torch
 
-from paramserver.cli.launcher.memory import WorkerMemory
+from paramserver.cli.jobs.launcher.memory import WorkerMemory
 from paramserver.torch import Run
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.adapters.pytorch.run.state.capture import Copier

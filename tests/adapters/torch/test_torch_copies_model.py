@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
-from paramserver.cli.launcher.memory import WorkerMemory
+from paramserver.cli.jobs.launcher.memory import WorkerMemory
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.adapters.pytorch.run.state.capture import Captured
 from paramserver.worker.adapters.pytorch.run.store import local, places, slots

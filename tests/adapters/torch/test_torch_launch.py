@@ -141,7 +141,7 @@ with DistributedOptimizer(sgd, net, name="hangs") as optimizer:
 """
 SPARE_SLOW_STARTS = """
 import os
-from paramserver.cli.launcher.job import Job
+from paramserver.cli.jobs.launcher.job import Job
 abort = Job.abort_hung
 def abort_if_hung(job, local, *rest):
     if (worker := job._workers.get(local)) and os.path.exists(f"hung-{worker.process.pid}"):

@@ -11,7 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 import paramserver.torch
-from paramserver.cli import main, rehearse
+from paramserver.cli import main
+from paramserver.cli.jobs import rehearse
 from paramserver.common.rehearsal import VARIABLE, Plan
 from paramserver.lab.script import Recording
 from paramserver.worker.api import probe, run_identity

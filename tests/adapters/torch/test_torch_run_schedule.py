@@ -10,7 +10,7 @@ import types
 import pytest
 import torch
 
-from paramserver.cli.launcher.memory import WorkerMemory
+from paramserver.cli.jobs.launcher.memory import WorkerMemory
 from paramserver.lab.cluster import wait_for
 from paramserver.torch import Run, Versions
 from paramserver.worker.adapters.pytorch.run.job import decision, job, pacing

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 
 from paramserver import errors
-from paramserver.cli.launcher.memory import WorkerMemory, forbids_restart
+from paramserver.cli.jobs.launcher.memory import WorkerMemory, forbids_restart
 from paramserver.lab.cluster import wait_for
 from paramserver.torch import Run, Versions
 from paramserver.worker.adapters.pytorch.run.job import groups, pacing

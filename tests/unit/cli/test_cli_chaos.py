@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.cli import chaos, codes, entry
-from paramserver.cli import chaos as chaos_summary
+from paramserver.cli import codes, entry
+from paramserver.cli.lab import chaos
+from paramserver.cli.lab import chaos as chaos_summary
 from paramserver.lab import hosts
 from paramserver.lab.chaos import run as chaos_run
 from paramserver.lab.chaos.faults import all_kinds

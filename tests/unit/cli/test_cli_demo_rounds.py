@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.cli import codes, main
-from paramserver.cli.demo import ROUNDS, tell
+from paramserver.cli.lab.demo import ROUNDS, tell
 from paramserver.lab.demos.rounds import Happening, RoundsOutcome
 
 

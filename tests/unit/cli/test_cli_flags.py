@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.cli import entry, export, flags, server
+from paramserver.cli import entry, flags
+from paramserver.cli.cluster import server
 from paramserver.cli.flags import Flag
-from paramserver.cli.runs import StorageVerb
+from paramserver.cli.models import export
+from paramserver.cli.models.runs import StorageVerb
 from paramserver.server import config, defaults
 
 FLAGS = (

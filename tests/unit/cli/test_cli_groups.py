@@ -13,7 +13,8 @@ import pytest
 from paramserver.admin import status
 from paramserver.admin.requests import LeftoverView
 from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, UnreachableNode
-from paramserver.cli import changes, codes, entry, groups
+from paramserver.cli import changes, codes, entry
+from paramserver.cli.cluster import groups
 from tests.unit.cli.scripted_admin import HEALTHY, ScriptedAdmin, group, move
 
 AT = ("--servers", "h:1")

@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from paramserver.admin.status import Answer, MemberSnapshot, UnreachableNode
-from paramserver.cli import codes, entry, health
+from paramserver.cli import codes, entry
+from paramserver.cli.cluster import health
 from paramserver.server.observe.redundancy import groups_needing
 from tests.unit.cli.status_helpers import GROUP, NODE, healthy_nodes
 

@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 
 from paramserver.cli.entry import run
-from paramserver.cli.launcher import gpus
-from paramserver.cli.launcher.plan import JobPlan
-from paramserver.cli.launcher.workers import LINE_BYTES_MAX, LineForwarder
+from paramserver.cli.jobs.launcher import gpus
+from paramserver.cli.jobs.launcher.plan import JobPlan
+from paramserver.cli.jobs.launcher.workers import LINE_BYTES_MAX, LineForwarder
 from paramserver.worker.environment import from_environment, rank_from_environment
 from paramserver.worker.errors import InvalidArgument
 

@@ -6,11 +6,11 @@ from contextlib import closing
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-from paramserver.cli.launch import _locate
-from paramserver.cli.launcher import rendezvous
-from paramserver.cli.launcher.coordinator import Connection, Coordinator
-from paramserver.cli.launcher.rendezvous import Rendezvous
-from paramserver.cli.launcher.together import JobTogether
+from paramserver.cli.jobs.launch import _locate
+from paramserver.cli.jobs.launcher import rendezvous
+from paramserver.cli.jobs.launcher.coordinator import Connection, Coordinator
+from paramserver.cli.jobs.launcher.rendezvous import Rendezvous
+from paramserver.cli.jobs.launcher.together import JobTogether
 
 
 def test_remote_launcher_may_connect_before_the_local_one():

@@ -10,10 +10,10 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
 from paramserver.admin.certificates import from_secret
-from paramserver.cli import launch
 from paramserver.cli.entry import run
-from paramserver.cli.launcher import gpus, machines
-from paramserver.cli.launcher.plan import JobPlan
+from paramserver.cli.jobs import launch
+from paramserver.cli.jobs.launcher import gpus, machines
+from paramserver.cli.jobs.launcher.plan import JobPlan
 
 SERVERS = ("--servers", "127.0.0.1:7001")
 HOSTS = ("--local-servers", "unused", "--hosts", "127.0.0.1\n127.0.0.2:7200 [::1]")

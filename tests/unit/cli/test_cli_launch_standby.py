@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from paramserver.cli.launcher.standby import Starter
+from paramserver.cli.jobs.launcher.standby import Starter
 
 
 def test_import_is_unfinished_while_it_lists_its_files(tmp_path):

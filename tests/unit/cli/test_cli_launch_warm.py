@@ -13,7 +13,7 @@ import sys
 
 import pytest
 
-from paramserver.cli.launcher import standby
+from paramserver.cli.jobs.launcher import standby
 from paramserver.lab.cluster import wait_for
 from tests.unit.cli.launchers import NO_SERVERS, ROOT, Launcher, is_running
 
@@ -26,7 +26,7 @@ signal.pause()
 """
 WITHOUT_DELAY = """
 import os
-from paramserver.cli.launcher import job, standby
+from paramserver.cli.jobs.launcher import job, standby
 tend, standby.QUIET_S, job.TICK_S = standby.Starter.tend, 0, 0.01
 standby.Starter.tend = lambda one: os.path.exists(f"imported-{os.getpid()}-{one.restarts}") and tend(one)
 """

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.cli import lock_command
+from paramserver.cli.cluster import lock_command
 from paramserver.cli.codes import CommandError
 
 
@@ -108,7 +108,7 @@ def test_only_daemons_can_be_left_running(tmp_path: Path) -> None:
 
 UNDER_A_MOCK_LOCK = """
 import sys, types
-from paramserver.cli import lock_command
+from paramserver.cli.cluster import lock_command
 lock = types.SimpleNamespace(name="a", token=7, lease=10, remaining=9, held=True, check=lambda: None)
 sys.exit(lock_command.run(lock, ["sh", "-c", sys.argv[1]]))
 """
@@ -141,7 +141,7 @@ def test_killed_supervisor_process_is_reported(tmp_path: Path) -> None:
 
 IN_A_TERMINAL = """
 import os, sys, types
-from paramserver.cli import lock_command
+from paramserver.cli.cluster import lock_command
 os.login_tty(0)
 lock = types.SimpleNamespace(name="a", token=7, lease=10, remaining=9, held=True, check=lambda: None)
 code = lock_command.run(lock, ["sh", "-c", "read code; exit $code"])

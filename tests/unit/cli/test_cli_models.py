@@ -13,9 +13,10 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.cli import codes, entry, models
+from paramserver.cli import codes, entry
 from paramserver.cli.changes import ASK_TIMEOUT_S
 from paramserver.cli.flags import Values
+from paramserver.cli.models import models
 from paramserver.errors import NotFound, Unavailable
 from paramserver.model.spec import Mode
 from paramserver.worker.cluster.catalogue import Round, RoundMember

@@ -5,7 +5,8 @@ import json
 import pytest
 
 from paramserver.admin.requests import PlannedChange, RebalanceRound, RequestRejected, Unreachable
-from paramserver.cli import changes, codes, entry, rebalance
+from paramserver.cli import changes, codes, entry
+from paramserver.cli.cluster import rebalance
 from tests.unit.cli.scripted_admin import ScriptedAdmin
 
 NOTHING = PlannedChange((), (), ())

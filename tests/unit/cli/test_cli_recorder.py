@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.cli.codes import CommandError
-from paramserver.cli.worker import Recorder
+from paramserver.cli.jobs.worker import Recorder
 from paramserver.lab import records
 
 

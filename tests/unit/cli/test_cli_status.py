@@ -16,8 +16,9 @@ from paramserver.admin.status import (
     leader_of,
     leaders,
 )
-from paramserver.cli import entry, health
-from paramserver.cli import status as command
+from paramserver.cli import entry
+from paramserver.cli.cluster import health
+from paramserver.cli.cluster import status as command
 from paramserver.text import columns
 from tests.unit.cli.scripted_admin import move, node
 from tests.unit.cli.status_helpers import GROUP, MODEL, NODE, healthy_nodes

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from paramserver.cli import codes, flags
-from paramserver.cli import worker as command
 from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.entry import Command, run_command
+from paramserver.cli.jobs import worker as command
+from paramserver.cli.jobs.worker import Recorder
 from paramserver.cli.show import Facts, LiveScreen, PlainScreen, box, screen
-from paramserver.cli.worker import Recorder
 from paramserver.lab import records
 from paramserver.lab.demos.steps import DemoOptions
 from paramserver.numerics.codecs import Codec
@@ -165,7 +165,7 @@ def test_each_client_error_maps_to_an_exit_code(error: errors.ParameterServerErr
 def test_all_worker_flag_errors_are_reported_together() -> None:
     line = ["--servers", "nowhere", "--rank", "2", "--ranks", "2", "--optimizer", "adm", "--model-name", "../x"]
     with pytest.raises(UsageProblems) as caught:
-        run_command(Command("worker", "", "paramserver.cli.worker"), line)
+        run_command(Command("worker", "", "paramserver.cli.jobs.worker"), line)
     problems = "\n".join(caught.value.problems)
     for part in ("--servers 'nowhere'", "--rank 2: expected 0 to 1", "did you mean adam?", "no path"):
         assert part in problems, problems
@@ -174,7 +174,7 @@ def test_all_worker_flag_errors_are_reported_together() -> None:
 def test_unwritable_record_path_is_a_usage_error(tmp_path: Path) -> None:
     line = ["--servers", "127.0.0.1:1", "--record", str(tmp_path / "no" / "record")]
     with pytest.raises(CommandError) as caught:
-        run_command(Command("worker", "", "paramserver.cli.worker"), line)
+        run_command(Command("worker", "", "paramserver.cli.jobs.worker"), line)
     assert caught.value.code == codes.USAGE
 
 
@@ -269,14 +269,14 @@ def test_commands_default_to_one_blas_thread(args: list[str]) -> None:
 )
 def test_flags_that_conflict_with_the_mode_are_rejected(args: list[str], problem: str) -> None:
     with pytest.raises(UsageProblems) as caught:
-        run_command(Command("worker", "", "paramserver.cli.worker"), ["--servers=127.0.0.1:7101", *args])
+        run_command(Command("worker", "", "paramserver.cli.jobs.worker"), ["--servers=127.0.0.1:7101", *args])
     assert [problem in message for message in caught.value.problems] == [True]
 
 
 def test_min_workers_requires_elastic() -> None:
     with pytest.raises(UsageProblems) as caught:
         run_command(
-            Command("worker", "", "paramserver.cli.worker"),
+            Command("worker", "", "paramserver.cli.jobs.worker"),
             ["--servers=127.0.0.1:7101", "--ranks=4", "--min-workers=3"],
         )
     assert caught.value.problems == ["--min-workers 3 needs --elastic; without it, a step waits for all ranks"]

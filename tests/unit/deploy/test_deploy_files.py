@@ -13,8 +13,8 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from paramserver.cli import launch
 from paramserver.cli.entry import run
+from paramserver.cli.jobs import launch
 from paramserver.processes.child import TERMINATE_TIMEOUT_S
 from tests.unit.server.observe.metrics_helpers import full_scrape
 from tools import chart

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from paramserver.cli import chaos, codes, entry
+from paramserver.cli import codes, entry
+from paramserver.cli.lab import chaos
 from paramserver.common import rehearsal
 from paramserver.common.rehearsal import Exit, Observation
 from paramserver.lab import resuming

@@ -8,7 +8,7 @@ from dataclasses import replace
 from paramserver.admin import loads
 from paramserver.admin.status import GroupSnapshot, LoadSnapshot, NodeSnapshot, UnreachableNode
 from paramserver.cli import load as shown
-from paramserver.cli import status as command
+from paramserver.cli.cluster import status as command
 
 
 def state(group: int, node: int, *, leader: int, blocks: int, load: LoadSnapshot | None = None) -> GroupSnapshot:

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, UnreachableNode
 from paramserver.admin.stopped_groups import Stopped, stopped
-from paramserver.cli import status as command
-from paramserver.cli.groups import stops
+from paramserver.cli.cluster import status as command
+from paramserver.cli.cluster.groups import stops
 
 VOTERS = tuple(MemberSnapshot(number, number, "voter", 0) for number in (1, 2, 3))
 STATE = GroupSnapshot(

@@ -1,0 +1,216 @@
+"""Implements `paramserver backup create|rescue|verify|restore`.
+
+This module defines the flags and prints progress and results. `paramserver.admin.backup` does the work, and
+`paramserver.admin.backup_folder` defines the files of a backup.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, TextIO
+
+from paramserver.cli import codes, flags
+from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, SERVERS, Verb, admin_of, command_error
+from paramserver.cli.codes import CommandError
+from paramserver.cli.connecting import connected
+from paramserver.cli.flags import Flag
+from paramserver.cli.models.models import progress_bar
+from paramserver.cli.text import SENTENCE_MAX, escape, listing
+
+if TYPE_CHECKING:
+    from paramserver.admin.backup_folder import Manifest
+
+NEW = Flag("DIR", "a new or empty directory, or one with an interrupted backup", flags.path,
+           metavar="DIR", required=True)  # fmt: skip
+FOLDER = Flag("DIR", "the directory that backup create wrote", flags.path, metavar="DIR", required=True)
+TIMEOUT = Flag("--timeout", "seconds to wait for each model", flags.number(0.1, 86_400), 3600.0, "SECONDS")
+PARTIAL = Flag("--allow-partial", "exit with 0 even if a run is omitted because its files cannot be opened")
+SURVIVORS = Flag("--data-dir", "the data directories of the surviving servers; repeat the flag, or use commas",
+                 lambda text: [flags.path(one) for one in text.split(",")], metavar="DIR,...", required=True,
+                 repeats=True)  # fmt: skip
+MIXED = Flag("--mixed-steps", "save a model even if its surviving parts have no step in common")
+LINE_S = 10.0
+"""The interval between progress lines about one file, when there is no terminal to show a progress bar."""
+
+
+class ProgressLines:
+    """Implements `paramserver.admin.backup.BackupProgress` by printing to a stream."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+
+    def line(self, text: str) -> None:
+        print(escape(text, SENTENCE_MAX), file=self._stream, flush=True)
+
+    @contextlib.contextmanager
+    def progress(self, what: str) -> Iterator[Callable[[int, int], None]]:
+        next_s = time.monotonic() + LINE_S
+
+        def tell(done: int, total: int) -> None:
+            nonlocal next_s
+            draw(done, total)
+            if not sys.stderr.isatty() and time.monotonic() >= next_s:
+                next_s = time.monotonic() + LINE_S
+                self.line(f"{what}: {done} of {total} bytes")
+
+        with progress_bar(what) as draw:
+            yield tell
+
+
+@contextlib.contextmanager
+def _told() -> Iterator[None]:
+    """Convert backup and admin errors into a `CommandError` with the matching exit code."""
+    from paramserver.admin.backup import ClusterNotEmpty, Leaderless
+    from paramserver.admin.backup_folder import BackupError, WrongFolder
+    from paramserver.admin.requests import AdminError
+
+    try:
+        yield
+    except AdminError as error:
+        if error.code == "UNIMPLEMENTED":
+            raise CommandError(
+                "the servers run a version that does not support backups", "upgrade them first", code=codes.REFUSED
+            ) from None
+        raise command_error(error) from None
+    except BackupError as error:
+        code = codes.CHECK_FAILED
+        if isinstance(error, WrongFolder):
+            code = codes.USAGE
+        elif isinstance(error, ClusterNotEmpty):
+            code = codes.REFUSED
+        elif isinstance(error, Leaderless):
+            code = codes.UNREACHABLE
+        raise CommandError(error.cause, error.hint, code=code) from None
+
+
+def _create(values: flags.Values) -> int:
+    from paramserver.admin import backup, backup_folder
+
+    report = ProgressLines(sys.stderr if values["json"] else sys.stdout)
+    with _told(), backup_folder.open_new(Path(values["DIR"])) as to:
+        with connected(values, ASK_TIMEOUT_S) as client:
+            made = backup.create(client, admin_of(values), to, timeout_s=values["timeout"], report=report)
+    _end(values, made, f"the backup in {escape(values['DIR'])} is {'partial' if to.omitted else 'complete'}")
+    if to.omitted and not values["allow_partial"]:
+        hint = "set PARAMSERVER_STORAGE to their storage, or back that up separately and pass --allow-partial"
+        raise CommandError(f"the backup can be restored, but lacks these runs: {', '.join(to.omitted)}", hint)
+    return codes.OK
+
+
+def _rescue(values: flags.Values) -> int:
+    from paramserver.admin import backup_folder
+    from paramserver.admin.rescue import Rescue
+    from paramserver.cli.offline.folder import DataFolder
+    from paramserver.worker.errors import CheckpointError
+
+    report, target = ProgressLines(sys.stderr if values["json"] else sys.stdout), Path(values["DIR"])
+    paths = list(dict.fromkeys(map(str, values["data_dir"])))
+    for path in paths:
+        if DataFolder(path).in_use:
+            raise CommandError(f"a server is using '{escape(path)}'", "stop it first", code=codes.REFUSED)
+        if target.resolve().is_relative_to(Path(path).resolve()):
+            raise CommandError(f"the backup would be inside '{escape(path)}'", "choose another DIR", code=codes.USAGE)
+    with _told(), backup_folder.open_new(target) as to:
+        try:
+            made = Rescue(paths, to, report.line, mixed=values["mixed_steps"]).write()
+        except CheckpointError as error:
+            raise CommandError(error.cause, "fix the cause, and run the command again") from None
+    report.line("Steps, models and token changes that reached only other servers are missing.")
+    report.line("Entries beyond a known commit index are included, although they may not have been acknowledged.")
+    _end(values, made, f"the backup in {escape(values['DIR'])} is {'partial' if to.omitted else 'finished'}")
+    if to.omitted:
+        raise CommandError(f"the backup can be restored, but lacks {', '.join(to.omitted)}", "keep the directories")
+    return codes.OK
+
+
+def _verify(values: flags.Values) -> int:
+    made = _checked(values, ProgressLines(sys.stderr))
+    if not values["json"]:
+        rows = [
+            (escape(one.name), "model", str(one.step), str(one.stored.size), one.stored.file) for one in made.models
+        ]
+        rows += [
+            (escape(one.name), "published", str(one.version), str(one.stored.size), one.stored.file)
+            for one in made.published
+        ]
+        print("\n".join(listing(("name", "kind", "version", "bytes", "file"), rows)))
+    _end(values, made, f"intact backup of cluster {made.cluster[:12]}, started {made.begun}, finished {made.finished}")
+    return codes.OK
+
+
+def _checked(values: flags.Values, report: ProgressLines) -> Manifest:
+    from paramserver.admin import backup_folder
+
+    folder = Path(values["DIR"])
+    with _told():
+        made = backup_folder.read(folder)
+        with report.progress("checking") as progress:
+            backup_folder.check(folder, made, progress)
+    return made
+
+
+def _restore(values: flags.Values) -> int:
+    from paramserver.admin import backup
+
+    report = ProgressLines(sys.stderr if values["json"] else sys.stdout)
+    made = _checked(values, ProgressLines(sys.stderr))
+    with _told():
+        admin = admin_of(values)
+        with connected(values, ASK_TIMEOUT_S) as client:
+            behind = backup.restore(
+                client, admin, Path(values["DIR"]), made, timeout_s=values["timeout"], report=report
+            )
+    if behind:
+        nodes = ", ".join(map(str, behind))
+        print(f"! nodes {nodes} do not have the tokens yet; they get them when they reconnect", file=sys.stderr)
+    _end(values, made, "restored")
+    return codes.OK
+
+
+def _end(values: flags.Values, made: Manifest, text: str) -> None:
+    if values["json"]:
+        shown = asdict(made) | {"tokens": len(made.tokens), "bytes": made.size}
+        print(json.dumps(shown))
+        return
+    names = len({one.name for one in made.published})
+    print(
+        f"{text}. Models: {len(made.models)}, published names: {names}, tokens: {len(made.tokens)}, bytes: {made.size}"
+    )
+
+
+CREATE = Verb(
+    "Back up a running cluster: models, optimizer state, learning rates, published weights, rounds and access tokens. "
+    "Run the same command again to resume after an interruption.",
+    "example:\n  paramserver backup create /backups/monday --servers ps-1:7101\n",
+    (NEW, SERVERS, TIMEOUT, PARTIAL, JSON),
+    "backup create",
+    _create,
+)
+RESCUE = Verb(
+    "Make a backup from the data directories of stopped servers, without changing them. Use it if the cluster has lost "
+    "a majority of its disks. It prints each model's step, and exits with 1 if it had to omit something.",
+    "example:\n  paramserver backup rescue /backups/rescued --data-dir data/1\n",
+    (NEW._replace(help="a new or empty directory"), SURVIVORS, MIXED, JSON),
+    "backup rescue",
+    _rescue,
+)
+VERIFY = Verb(
+    "Verify the checksums of a backup and list its contents. No cluster is needed.",
+    "example:\n  paramserver backup verify /backups/monday\n",
+    (FOLDER, JSON),
+    "backup verify",
+    _verify,
+)
+RESTORE = Verb(
+    "Restore a backup into a new cluster of any size. Run the same command again to resume after an interruption.",
+    "example:\n  paramserver backup restore /backups/monday --servers new-1:7101\n",
+    (FOLDER, SERVERS, TIMEOUT, JSON),
+    "backup restore",
+    _restore,
+)

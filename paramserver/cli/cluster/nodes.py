@@ -1,0 +1,183 @@
+"""Implements `paramserver node list|add|remove|replace|drain`.
+
+This module defines the flags and decides when each change is complete. `changes` sends the requests and waits for them.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+from paramserver.cli import codes, flags
+from paramserver.cli.changes import (
+    CHANGING,
+    LOOKING,
+    Verb,
+    change,
+    look,
+    node_at,
+    node_number,
+    node_numbers,
+    node_or_new,
+)
+from paramserver.cli.cluster.rebalance import in_rounds
+from paramserver.cli.flags import Flag
+from paramserver.cli.text import escape, listing
+
+if TYPE_CHECKING:
+    from paramserver.admin.requests import ClusterView, NodeView
+
+SOME = "--servers 127.0.0.1:7101"
+
+
+def _list(values: flags.Values) -> int:
+    view = look(values)
+    if values["json"]:
+        print(json.dumps({"directory": view.directory, "nodes": [asdict(node) for node in view.nodes],
+                          "moves": [asdict(move) for move in view.moves]}))  # fmt: skip
+        return codes.OK
+    rows = [
+        (str(node.node), escape(node.address), answers(node), escape(node.state), str(node.replicas),
+         str(node.leads), escape(node.node_uuid)[:12], "" if node.knows_directory else "not notified yet")
+        for node in view.nodes
+    ]  # fmt: skip
+    print("\n".join(listing(("node", "address", "reachable", "state", "replicas", "leads", "directory", "note"), rows)))
+    return codes.OK
+
+
+def answers(node: NodeView) -> str:
+    """Return the text for the "reachable" column. A removed node is not expected to respond, so it is not "DOWN"."""
+    return "up" if node.up else "-" if node.state == "removed" else "DOWN"
+
+
+def _add(values: flags.Values) -> int:
+    from paramserver.v1 import paramserver_pb2 as pb
+
+    node, address = values["NODE"]
+
+    def done(view: ClusterView) -> bool:
+        added = view.node(node)
+        told = all(one.knows_directory for one in view.nodes if one.up)
+        return added is not None and added.up and told
+
+    return change(values, pb.ReshapeRequest(add=pb.AddNode(node=node, address=address)), done)
+
+
+def _remove(values: flags.Values) -> int:
+    from paramserver.v1 import paramserver_pb2 as pb
+
+    nodes = values["NODE"]
+
+    def done(view: ClusterView) -> bool:
+        removed = {one.node for one in view.nodes if one.state == "removed"}
+        return removed.issuperset(nodes) and all(one.knows_directory for one in view.nodes if one.up)
+
+    return change(values, [pb.ReshapeRequest(remove=pb.RemoveNode(node=node)) for node in nodes], done)
+
+
+def _replace(values: flags.Values) -> int:
+    from paramserver.v1 import paramserver_pb2 as pb
+
+    old, (new, address) = values["OLD"], values["NEW"]
+
+    def done(view: ClusterView) -> bool:
+        if any(move.from_node == old for move in view.moves):
+            return False
+        gone = view.node(old)
+        return old == new or (gone is not None and gone.state == "removed")
+
+    return change(values, pb.ReshapeRequest(replace=pb.ReplaceNode(node=old, by=new, address=address)), done)
+
+
+def _check_replace(values: flags.Values, problems: list[str]) -> None:
+    new = values["NEW"]
+    if new is not None and new[0] == values["OLD"] and not new[1]:
+        problems.append(
+            f"NEW '{new[0]}': to reuse a node number, give the address of the restarted server: {new[0]}=host:port"
+        )
+
+
+def _drain(values: flags.Values) -> int:
+    from paramserver.v1 import paramserver_pb2 as pb
+
+    nodes, leaders_only, undo = values["NODE"], values["leaders_only"], values["undo"]
+    if len(nodes) > 1 and not leaders_only and not undo:
+        return in_rounds(values, pb.Rebalance(drain=nodes, drain_only=True))
+
+    def done(view: ClusterView) -> bool:
+        if undo:
+            return not any(move.cancelled for move in view.moves)
+        if leaders_only:
+            return not any(group.leader_node in nodes for group in view.groups)
+        moving = any(move.from_node in nodes for move in view.moves)
+        return not moving and not any(node in nodes for group in view.groups for node in group.nodes())
+
+    drains = [pb.DrainNode(node=node, leaders_only=leaders_only, undo=undo) for node in nodes]
+    return change(values, [pb.ReshapeRequest(drain=one) for one in drains], done)
+
+
+def _check_drain(values: flags.Values, problems: list[str]) -> None:
+    if values["leaders_only"] and values["undo"]:
+        problems.append("--leaders-only and --undo: choose one")
+    if values["no_wait"] and len(values["NODE"] or ()) > 1 and not values["leaders_only"] and not values["undo"]:
+        problems.append("--no-wait needs a single node: to drain several nodes, this command must keep running")
+
+
+LIST = Verb(
+    "List the nodes with their address, reachability, state, replicas and the groups that they lead.",
+    f"example:\n  paramserver node list {SOME}\n",
+    LOOKING,
+    "node list",
+    _list,
+)
+ADD = Verb(
+    "Admit a server that was started with --join. It holds no data until paramserver rebalance moves replicas to it.\n"
+    "If the server does not respond yet, the command waits for a minute, or for --timeout if you pass it.",
+    f"example:\n  paramserver node add 4=127.0.0.1:7104 {SOME}\n",
+    (
+        Flag("NODE", "the node's number and address: 4=host:port", node_at, metavar="N=HOST:PORT", required=True),
+        *CHANGING,
+    ),
+    "node add",
+    _add,
+)
+REMOVE = Verb(
+    "Remove nodes permanently. Drain or replace them first: a node that holds replicas cannot be removed.",
+    f"example:\n  paramserver node remove 3 {SOME}\n",
+    (
+        Flag("NODE", "node numbers, such as 3 or 4 5 6 or 4-6", node_numbers, metavar="N", required=True, repeats=True),
+        *CHANGING,
+    ),
+    "node remove",
+    _remove,
+)
+REPLACE = Verb(
+    "Move all replicas of a node, dead or alive, to another node, and remove the old node. To reuse the number for a "
+    "server with an empty data directory, give it twice.",
+    f"examples:\n  paramserver node replace 3 4 {SOME}\n  paramserver node replace 3 3=127.0.0.1:7103 {SOME}\n",
+    (
+        Flag("OLD", "the node to replace", node_number, metavar="OLD", required=True),
+        Flag("NEW", "the replacement: 4, or 4=host:port for a server that is waiting to be admitted",
+             node_or_new, metavar="NEW",
+             required=True),
+        *CHANGING,
+    ),
+    "node replace",
+    _replace,
+    _check_replace,
+)  # fmt: skip
+DRAIN = Verb(
+    "Move the leaderships and replicas of nodes to other nodes. The nodes stay empty until --undo.",
+    f"examples:\n  paramserver node drain 3 {SOME} --dry-run\n  paramserver node drain 3 {SOME} --leaders-only\n"
+    f"  paramserver node drain 4 5 6 {SOME}\n",
+    (
+        Flag("NODE", "node numbers, such as 3 or 4 5 6 or 4-6", node_numbers, metavar="N", required=True, repeats=True),
+        Flag("--leaders-only", "move only leaderships, and keep the replicas"),
+        Flag("--undo", "let the node hold replicas and lead again, and cancel pending moves"),
+        *CHANGING,
+    ),
+    "node drain",
+    _drain,
+    _check_drain,
+)

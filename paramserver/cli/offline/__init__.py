@@ -1,0 +1,1 @@
+"""The commands that work directly on a server's data directory, which `folder` opens."""
