@@ -14,7 +14,7 @@ FIXED_SEEDS = {
     "slow disk with locks": (34, ["cause slow disk", "locks granted", "verdict empty"]),
     "slow disk with pauses": (174, ["cause slow disk", "verdict following", "rejoined"]),
     "CPU quota": (190, ["cause cpu", "verdict unfit"]),
-    "hidden quota": (198, ["quota found", "stopped after health --strict"]),
+    "hidden quota": (198, ["quota found", "stopped after health --strict", "waits ended"]),
     "slower within the limit": (31, ["verdict slower", "set the pace"]),
 }
 """A seed for each fault, and the states that it must reach. The mutations of the policies name these cases."""

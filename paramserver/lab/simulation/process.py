@@ -8,12 +8,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Generic, TypeVar
 
+from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
 from paramserver.consensus.simulation.node import CLUSTER
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
-from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
+from paramserver.lab.simulation.calls import Caller, Service, SimulatedNetwork, address_of
 from paramserver.lab.simulation.system import SystemLoad
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Discovery, WatchStreams
@@ -61,11 +62,15 @@ class SimulatedProcess(Generic[Load]):
 
         loop = virtual_loop(later, lambda: cluster.scheduler.now_us)
         self._loops.append(loop)
-        caller = Caller(cluster, self.name, self.random, later=later, service=self.load.service, keep=self.load.line)
+        caller = Caller(cluster, self.name, self.random, later=later, service=self.service, keep=self.load.line)
         with loop.running():
             task = loop.create_task(self._run(SimulatedNetwork(caller)), name=self.name)
         task.add_done_callback(self._ended)
         later(between(self.random, LIFE_MS) * MS, self._die)
+
+    def service(self, node: NodeId) -> Service | None:
+        """Return the handlers that this process reaches at that node."""
+        return self.load.service(node)
 
     def stand_still(self, for_ms: int) -> None:
         """Pause the process, as SIGSTOP does."""

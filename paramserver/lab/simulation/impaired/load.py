@@ -25,6 +25,7 @@ from paramserver.lab.simulation.impaired.scenario import (
     draw_scenario,
 )
 from paramserver.lab.simulation.impaired.script import Script
+from paramserver.lab.simulation.impaired.stranded import Stranded
 from paramserver.lab.simulation.reference import Training
 from paramserver.lab.simulation.server import SimulatedServer
 from paramserver.lab.simulation.system import SystemLoad, lay_out
@@ -39,6 +40,7 @@ from paramserver.worker.transport.retry import JITTER
 SCRIPT_US = SECOND_US // 2
 """The interval at which the script continues."""
 FLOAT_BYTES = 4
+SMALL_BLOCK_BYTES = 4096
 
 
 def _spec(name: str, size_bytes: int, ranks: int) -> ModelSpec:
@@ -73,6 +75,7 @@ class ImpairedLoad(SystemLoad):
             job=job[0],
             alarms=self._alarms,
             after_fault=self._start_later_clients,
+            strand=self._strand,
         ).run()
 
         def resume() -> None:
@@ -100,6 +103,11 @@ class ImpairedLoad(SystemLoad):
             # Admission uses real sizes, which scaled-down volumes would fail. An empty table makes it check them.
             table = TableSpec(name="rows", dim=16, optimizer=sgd(0.1), max_rows=400_000)
             self._start(Creator(self, replace(_spec("later", MB // 8, ranks=1), tables=(table,))))
+
+    def _strand(self, unreachable: NodeId) -> None:
+        spec = _spec("stranded", len(self.cluster.nodes) * SMALL_BLOCK_BYTES, ranks=1)
+        training = SteadyTraining(self._seed, replace(spec, block_bytes=SMALL_BLOCK_BYTES))
+        self._start(Stranded(self, training, unreachable))
 
     def running(self, node: SimulatedNode) -> None:
         super().running(node)

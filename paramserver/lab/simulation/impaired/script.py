@@ -59,12 +59,16 @@ MUST_BE_REACHED = (
     "stopped after health --without",
     "locks granted",
     "models admitted",
+    "waits ended",
 )
 """The counters that show that a few hundred seeds reach every policy."""
 
 
 class Script:
-    """`job` is a rank of the main job. `alarms` counts each node's alarms, and `after_fault` starts further clients."""
+    """`job` is a rank of the main job, and `alarms` counts each node's alarms.
+
+    `after_fault` starts further clients. `strand` starts a worker that cannot reach the given node.
+    """
 
     def __init__(
         self,
@@ -76,6 +80,7 @@ class Script:
         job: Trainer,
         alarms: Counter[NodeId],
         after_fault: Callable[[], None],
+        strand: Callable[[NodeId], None],
     ) -> None:
         self._cluster = cluster
         self._scenario = scenario
@@ -84,6 +89,7 @@ class Script:
         self._job = job
         self._alarms = alarms
         self._after_fault = after_fault
+        self._strand = strand
         self._random = stream(cluster.seed, "script")
         self._victim = cluster.nodes[scenario.victim]
         self._reached: set[str] = set()
@@ -92,6 +98,7 @@ class Script:
         scenario = self._scenario
         yield from self._until(self._is_settled, 60, "the cluster did not settle")
         if scenario.impairment is Impairment.NONE:
+            self._strand(max(self._cluster.nodes))  # This node leads a data group, but not the metadata group.
             yield from self._stay_calm(MINUTE_S * 3 / 4)
             yield from self._stop_whichever_may()
             return
