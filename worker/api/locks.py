@@ -15,7 +15,7 @@ from types import TracebackType
 
 from paramserver.wire.locks import LEASE_MS_MAX, LEASE_MS_MIN, PARTIES_MAX, PARTY_BYTES
 from paramserver.worker.api.arguments import check_version
-from paramserver.worker.cluster.catalogue import Catalogue
+from paramserver.worker.cluster.catalogue import METADATA_ONLY, Catalogue
 from paramserver.worker.cluster.locks import Claim, Party
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.concurrency.futures import Future, settled
@@ -139,7 +139,7 @@ class _Lock:
         # the client's timeout, so that their response has time to arrive.
         timeout = self._timeout if patience_s is None else patience_s + self._calls.timeout_s
         timeout = min(timeout, TIMEOUT_S_MAX) if timeout else None
-        return self._calls.start(work(), timeout, f"acquiring lock {self.name!r}", claim.why)
+        return self._calls.start(work(), timeout, f"acquiring lock {self.name!r}", claim.why, groups=METADATA_ONLY)
 
     def _waits_again(self, claim: Claim, patience_s: float | None, error: DeadlineExceeded) -> bool:
         """Handle a timeout. Return True to keep waiting, return False to give up, or raise `error`."""
@@ -357,7 +357,7 @@ class ClientLocks:
                 )
             return took_part
 
-        return self._calls.start(work(), timeout, f"step {step} of barrier {name!r}", party.why)
+        return self._calls.start(work(), timeout, f"step {step} of barrier {name!r}", party.why, groups=METADATA_ONLY)
 
     def _remember(self, claim: Claim) -> None:
         """Track a claim so that closing the client releases it. This runs on the client's thread."""

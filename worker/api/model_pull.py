@@ -73,7 +73,8 @@ class Pulls:
             )
             return found if found is None or delivery is None else await delivery.of(found)
 
-        return self._handle.calls.start(work(), timeout, f"pull of {self._handle.name!r}", engine.why)
+        what = f"pull of {self._handle.name!r}"
+        return self._handle.calls.start(work(), timeout, what, engine.why, groups=engine.model.groups)
 
     def target(self, out: Mapping[str, Any] | None, part: Part | None) -> tuple[Any, Delivery | None]:
         """Return the `Target` that receives the weights, and the `Delivery` that then copies them into `out`.

@@ -612,7 +612,8 @@ class ModelSteps:
         return lambda: engine.begin(step, taken.kind, taken.gradient, target, empty, control=control)
 
     def _step_budget(self, timeout: float | None) -> Budget:
-        return self._handle.calls.budget(timeout, f"step {self._handle.engine.step} of {self._handle.name!r}")
+        engine = self._handle.engine
+        return self._handle.calls.budget(timeout, f"step {engine.step} of {self._handle.name!r}", engine.model.groups)
 
     def _ready(self, step: int | None) -> int:
         """Return the step that may be pushed now. Raises FailedPrecondition if the handle cannot push."""

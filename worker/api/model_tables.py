@@ -300,7 +300,9 @@ class Tables(Mapping[str, Table]):
         if want is None and not engine.in_flight and budget.remaining_s > ATTEMPT_TIMEOUT_S:
             with call.on_lanes(calls.thread, engine.step) as receive:
                 found = receive()
-        return call.expanded(found or calls.result(calls.start(call.read(), timeout, call.what, engine.why)))
+        if not found:
+            found = calls.result(calls.start(call.read(), timeout, call.what, engine.why, groups=engine.model.groups))
+        return call.expanded(found)
 
     @contextlib.contextmanager
     def _ahead(self, keys: Mapping[str, Any], version: int) -> Iterator[Callable[[], TableRows | None]]:

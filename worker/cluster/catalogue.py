@@ -34,6 +34,8 @@ from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import to_error
 
 GROUP = 0
+METADATA_ONLY = frozenset({GROUP})
+"""The groups that a lock or a barrier needs."""
 PIN_RETRY_S = 0.1
 
 T = TypeVar("T")
@@ -109,6 +111,11 @@ class Description:
     """The models that hold the newest version, if the request asked for them."""
     replacing: bool = False
     """Whether the next generation of the model is being loaded."""
+
+    @property
+    def groups(self) -> frozenset[int]:
+        """The groups that calls on this model need: the metadata group, and those of its shards."""
+        return METADATA_ONLY | {shard.group for shard in self.shards}
 
     @property
     def parts(self) -> int:

@@ -1,7 +1,8 @@
 """Asks the servers whether a recovery is progressing, so that calls with a default timeout can wait for it.
 
 Progress counts only while a group is blocked, which means that it has no serving leader, or that its leader has entries
-and applies none of them. Another job's training therefore does not extend the wait for a missing rank.
+and applies none of them. Another job's training therefore does not extend the wait for a missing rank. Progress is kept
+per group, so that a call can ignore the groups that it does not need.
 
 A group whose leader only this client cannot reach is not blocked. Its followers keep applying entries, but none of that
 brings this client's calls nearer to their end.
@@ -43,8 +44,15 @@ class RecoveryWatch:
         self._task: asyncio.Task[None] | None = None
         self._before: dict[str, pb.NodeStatus] = {}
         self._restarts: Counter[str] = Counter()
-        self.progress_s = self._asked_s = self._compared_s = -math.inf
-        self.text = self._diagnosis = ""
+        self._asked_s = self._compared_s = -math.inf
+        self._diagnosis = ""
+        self._progress: dict[int, tuple[float, str]] = {}
+        """For each group, when its recovery last progressed, and how."""
+
+    def progress(self, groups: Collection[int] | None) -> tuple[float, str]:
+        # This works on a copy, because other threads read a call's deadline too.
+        relevant = [one for group, one in self._progress.copy().items() if groups is None or group in groups]
+        return max(relevant, default=(-math.inf, ""))
 
     def diagnosis(self) -> str:
         return self._diagnosis if self._clock() - self._compared_s < CURRENT_S else ""
@@ -77,18 +85,21 @@ class RecoveryWatch:
                 if new.serving and not new.applied_index == old.applied_index < old.last_index
             }
         )
-        found = []
+        found, advanced = [], set[int]()
         for address, (before, now) in pairs.items():
             self._restarts[address] += now.recovered_bytes < before.recovered_bytes
             if not blocked or self._restarts[address] > RESTARTS_MAX:
                 continue
-            if now.recovered_bytes != before.recovered_bytes and _recovers(now, blocked, statuses.values()):
+            recovering = _recovering(now, blocked, statuses.values())
+            if now.recovered_bytes != before.recovered_bytes and recovering:
+                advanced.update(recovering)
                 work = "loading snapshots or replaying its log" if now.node else "reading its log"
                 found.append(f"{address} is {work} ({now.recovered_bytes / 1e6:,.0f} MB so far)")
             elif moved := [one[1].group for one in _replicas(before, now) if one[1].group in blocked and _moved(*one)]:
+                advanced.update(moved)
                 found.append(f"{address} is catching up in group {listed(moved, ', ')}")
-        if found:
-            self.progress_s, self.text = self._clock(), listed(found)
+        for group in advanced:
+            self._progress[group] = self._clock(), listed(found)
 
 
 def _leaders_out_of_reach(statuses: Collection[pb.NodeStatus]) -> dict[int, int]:
@@ -116,16 +127,17 @@ def _named(groups: Collection[int]) -> str:
     return f"group{'s' if len(groups) > 1 else ''} {listed(groups, ', ')}"
 
 
-def _recovers(status: pb.NodeStatus, blocked: Collection[int], statuses: Collection[pb.NodeStatus]) -> bool:
-    """Return whether the server is starting, or has a replica of a blocked group that is not up to date."""
+def _recovering(status: pb.NodeStatus, blocked: Collection[int], statuses: Collection[pb.NodeStatus]) -> list[int]:
+    """Return the blocked groups whose replicas on the server are not up to date. A starting server may have any."""
     if not status.groups:
-        return True
+        return list(blocked)
+    groups = []
     for own in (one for one in status.groups if one.group in blocked):
         others = [one for other in statuses for one in other.groups if one.group == own.group]
         lacks = any(own.applied_index < one.commit_index or own.last_index < one.last_index for one in others)
         if lacks or own.role == "stopped" or own.distrusted:
-            return True
-    return False
+            groups.append(own.group)
+    return groups
 
 
 def _replicas(before: pb.NodeStatus, now: pb.NodeStatus) -> Iterator[tuple[pb.GroupState, pb.GroupState]]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import weakref
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from typing import Any, NoReturn, TypeVar
 
 from paramserver.common.errors import Refusal
@@ -82,10 +82,11 @@ class Calls:
             interpreter_exit.block_if_exiting()
             raise Closed("the client is closed", "connect() again")
 
-    def budget(self, timeout_s: float | None, what: str) -> Budget:
-        """Return the deadline of a call. If `timeout_s` is None, the client's timeout applies."""
+    def budget(self, timeout_s: float | None, what: str, groups: Collection[int] | None = None) -> Budget:
+        """Return the deadline of a call. If `timeout_s` is None, the client's timeout applies. See `Budget.groups`."""
         budget = Budget(self.timeout_s if timeout_s is None else timeout_s, what)
         budget.recovery = self.recovery
+        budget.groups = groups
         return budget
 
     def start(
@@ -96,6 +97,7 @@ class Calls:
         why: Callable[[], str] = lambda: "",
         *,
         is_checkpoint: bool = False,
+        groups: Collection[int] | None = None,
     ) -> Future[T]:
         """Start `work` on the thread, and fail it with DeadlineExceeded after `timeout_s` or the default timeout.
 
@@ -103,7 +105,7 @@ class Calls:
         counts as the script's own time.
         """
         try:
-            budget = self.budget(timeout_s, what)
+            budget = self.budget(timeout_s, what, groups)
         except BaseException:
             work.close()
             raise

@@ -18,7 +18,7 @@ import os
 import random
 import re
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Collection, Hashable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Protocol
@@ -57,10 +57,10 @@ def note_transfer(block: Hashable) -> None:
 
 
 class Recovery(Protocol):
-    """The time at which a recovery of the servers last progressed, and a description of that progress."""
+    """What a client knows about a recovery of the servers."""
 
-    progress_s: float
-    text: str
+    def progress(self, groups: Collection[int] | None) -> tuple[float, str]:
+        """Return when the recovery of any of these groups last progressed, and how. None means all groups."""
 
     def diagnosis(self) -> str:
         """Describe the groups that have no leader, or one that this client cannot reach, if that is known."""
@@ -72,7 +72,18 @@ class Recovery(Protocol):
 class Budget:
     """The deadline of one API call, on the monotonic clock. Progress renews a `DefaultTimeout`."""
 
-    __slots__ = ("_began_s", "_clock", "_done", "_log_s", "_progress_s", "_what", "recovery", "renews", "timeout_s")
+    __slots__ = (
+        "_began_s",
+        "_clock",
+        "_done",
+        "_log_s",
+        "_progress_s",
+        "_what",
+        "groups",
+        "recovery",
+        "renews",
+        "timeout_s",
+    )
 
     def __init__(self, timeout_s: float, what: str, clock: Callable[[], float] = time.monotonic) -> None:
         check_timeout(timeout_s, what)
@@ -81,13 +92,16 @@ class Budget:
         self._clock = clock
         self.renews = isinstance(timeout_s, DefaultTimeout)
         self.recovery: Recovery | None = None
+        self.groups: Collection[int] | None = None
+        """The groups whose recovery brings this call nearer to its end, or None if it may need any group."""
         self._began_s = self._progress_s = self._log_s = clock()
         self._done = 0
 
     @property
     def _deadline_s(self) -> float:
         if self.renews and self.recovery is not None:
-            return max(self._progress_s, self.recovery.progress_s) + self.timeout_s
+            recovered_s, _ = self.recovery.progress(self.groups)
+            return max(self._progress_s, recovered_s) + self.timeout_s
         return self._progress_s + self.timeout_s
 
     @property
@@ -115,8 +129,9 @@ class Budget:
             text = f"slow, but progressing: {why() or 'transferring blocks'}" if waited_s >= self.timeout_s else ""
         elif self.recovery is not None:
             self.recovery.ask(self._interval_s)
-            if now_s - self.recovery.progress_s < 2 * self._interval_s:
-                text = f"waiting for the servers to recover: {self.recovery.text}"
+            recovered_s, recovery = self.recovery.progress(self.groups)
+            if now_s - recovered_s < 2 * self._interval_s:
+                text = f"waiting for the servers to recover: {recovery}"
         if text and now_s >= self._log_s and waited_s >= LOOKS_TO_LOG * self._interval_s:
             self._log_s = now_s + LOOKS_BETWEEN_LOGS * self._interval_s
             log.warning("after %.0f s, %s is %s", waited_s, self._what, text)

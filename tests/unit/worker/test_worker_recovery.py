@@ -85,3 +85,20 @@ def test_a_timeout_tells_an_unreachable_leader_from_a_missing_one(timeout, leade
     assert now_s == timeout
     assert cause in str(budget.exceeded())
     assert advice in budget.exceeded().hint
+
+
+@pytest.mark.parametrize(("needed", "expires"), [({0, 1}, True), ({0, 2}, False), (None, False)])
+def test_only_the_recovery_of_a_needed_group_renews_the_default_timeout(needed, expires):
+    """Groups 0 and 1 serve, while a replica of group 2 replays its log."""
+    now_s = 0
+
+    def statuses():
+        groups = [pb.GroupState(group=group, role="leader", serving=True) for group in (0, 1)]
+        return {"a": pb.NodeStatus(node=1, groups=[*groups, pb.GroupState(group=2, applied_index=int(now_s))])}
+
+    watch, budget = RecoveryWatch(None, lambda: now_s), Budget(TIMEOUT_S, "step", lambda: now_s)
+    watch.ask = lambda _: watch.compare(statuses(), [0, 1, 2])
+    budget.recovery, budget.groups = watch, needed
+    while now_s < 100 and budget.continues(0, str):
+        now_s += budget.pause_s
+    assert (now_s == TIMEOUT_S) == expires
