@@ -10,19 +10,22 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import paramserver
-from paramserver.admin import status
-from paramserver.consensus.transport.fitness import Cause, Verdict
+from paramserver.consensus.transport.fitness import Cause, State, Verdict
 from paramserver.lab.chaos import cpu_quota
 from paramserver.lab.chaos.kinds import Injection, Need, fault
 from paramserver.lab.chaos.observed import LARGE
 from paramserver.lab.chaos.scene import ASK_S, Draw, Scene
 from paramserver.lab.progress import progress_problem
 from paramserver.processes.errors import ProcessError
+from paramserver.server.observe.node_status import reached
+from paramserver.server.observe.verdict import fault_known_to_peers
 
 SEAMS = (Need.SEAMS,)
 SETTLE_S = (60.0, 60.0)
+SLOW_MB_PER_S = (4.0, 8.0)
 MEASURE_S = 20.0
 MEASURED_STEPS_MIN = 8
 RECOVERS_S = 180.0
@@ -33,7 +36,10 @@ Impair = Callable[[int], contextlib.AbstractContextManager[object]]
 """Impairs a node while the returned context is open."""
 
 
-@fault("filled_volume", rows=(), hold_s=(0.0, 0.0), needs=SEAMS, recovers_s=RECOVERS_S, settle_s=SETTLE_S)
+lasting_fault = partial(fault, rows=(), hold_s=(0.0, 0.0), recovers_s=RECOVERS_S, settle_s=SETTLE_S)
+
+
+@lasting_fault("filled_volume", needs=SEAMS)
 def filled_volume(scene: Scene, draw: Draw) -> Injection:
     """Let another program take all free space of a leader's volume."""
 
@@ -44,15 +50,7 @@ def filled_volume(scene: Scene, draw: Draw) -> Injection:
     yield from _compare_with_death(scene, draw, fill, (Cause.FULL_DISK, Cause.SMALL_VOLUME))
 
 
-@fault(
-    "far_slower_disk",
-    rows=(),
-    hold_s=(0.0, 0.0),
-    needs=SEAMS,
-    recovers_s=RECOVERS_S,
-    settle_s=SETTLE_S,
-    mb_per_s=(4.0, 8.0),
-)
+@lasting_fault("far_slower_disk", needs=SEAMS, mb_per_s=SLOW_MB_PER_S)
 def far_slower_disk(scene: Scene, draw: Draw) -> Injection:
     def slow_down(node: int) -> contextlib.AbstractContextManager[None]:
         scene.cluster.faults(node).disk(mb_per_s=draw["mb_per_s"])
@@ -61,15 +59,7 @@ def far_slower_disk(scene: Scene, draw: Draw) -> Injection:
     yield from _compare_with_death(scene, draw, slow_down, DISK_CAUSES)
 
 
-@fault(
-    "disturbed_slow_disk",
-    rows=(),
-    hold_s=(0.0, 0.0),
-    needs=SEAMS,
-    recovers_s=RECOVERS_S,
-    settle_s=SETTLE_S,
-    mb_per_s=(4.0, 8.0),
-)
+@lasting_fault("disturbed_slow_disk", needs=SEAMS, mb_per_s=SLOW_MB_PER_S)
 def disturbed_slow_disk(scene: Scene, draw: Draw) -> Injection:
     """Like `far_slower_disk`, while a client takes locks in a loop and the slow server sometimes pauses."""
 
@@ -88,7 +78,7 @@ def disturbed_slow_disk(scene: Scene, draw: Draw) -> Injection:
             yield from _compare_with_death(scene, draw, slow_down, DISK_CAUSES)
 
 
-@fault("cpu_quota", rows=(), hold_s=(0.0, 0.0), recovers_s=RECOVERS_S, settle_s=SETTLE_S, cores=(0.03, 0.06))
+@lasting_fault("cpu_quota", cores=(0.03, 0.06))
 def limit_cpu(scene: Scene, draw: Draw) -> Injection:
     """Give a leader a small CPU quota, as a container's limit does. This needs permission to create a cgroup."""
 
@@ -104,11 +94,10 @@ def _compare_with_death(scene: Scene, draw: Draw, impair: Impair, causes: tuple[
     with impair(node):
         time.sleep(draw["settle_s"])
         impaired_speed = _speed(scene)
-        verdict = scene.until(lambda: _verdict_of(scene, node), f"the verdict of node {node}")
+        verdict = _verdict_of(scene, node)
     scene.cluster.kill(node)
     share = impaired_speed / _speed(scene)
-    described = verdict.describe() if verdict.gives_up_leadership or verdict.slowdown else "it reports no fault"
-    scene.note(f"the job had {share:.2f} of its speed with node {node} dead; {described}")
+    scene.note(f"the job had {share:.2f} of its speed with node {node} dead; {_described(verdict)}")
     if problem := progress_problem(share, verdict):
         raise ProcessError(problem, "see the servers' logs")
     if verdict.cause not in (Cause.UNKNOWN, *causes):
@@ -117,9 +106,17 @@ def _compare_with_death(scene: Scene, draw: Draw, impair: Impair, causes: tuple[
     scene.cluster.start_server(node)
 
 
-def _verdict_of(scene: Scene, node: int) -> Verdict | None:
-    answer = scene.cluster.status(node, timeout_s=5 * ASK_S)
-    return answer.verdict if isinstance(answer, status.NodeSnapshot) else None
+def _verdict_of(scene: Scene, node: int) -> Verdict:
+    """Return what `status` shows about the node, which may be too slow to respond."""
+    responding = {one.node: one for one in reached(scene.cluster.statuses(timeout_s=5 * ASK_S))}
+    own = responding[node].verdict if node in responding else None
+    return own or fault_known_to_peers(node, responding.values()) or Verdict(State.SILENT)
+
+
+def _described(verdict: Verdict) -> str:
+    if verdict.state is State.SILENT:
+        return "it does not respond"
+    return verdict.describe() if verdict.gives_up_leadership or verdict.slowdown else "it reports no fault"
 
 
 def _speed(scene: Scene) -> float:
