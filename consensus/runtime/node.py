@@ -558,9 +558,8 @@ class NodeRuntime:
             for handle in self._groups.values():
                 handle.storage(stalled=self.fitness.steps_down)
         owed_ms, self._owed_ms = self._owed_ms, 0
-        if elapsed_ms > self._options.stall_ms:
-            self.fitness.note_pause(elapsed_ms)
         if elapsed_ms > self._options.stall_ms and not owed_ms:
+            self.fitness.note_pause(elapsed_ms)
             # The process was paused, so messages may be waiting in the sockets. Postpone counting the lost time until
             # the next tick, so that the messages are read before any follower starts an election.
             self.stalls += 1
@@ -576,12 +575,18 @@ class NodeRuntime:
         if beat:
             self._process_ready_groups()  # A leader that has just stepped down must not claim its term.
             self.heartbeats.claim(one for handle in self._awake.values() for one in handle.leaderships())
-        self._apply_policies(elapsed_ms if elapsed_ms <= self._options.stall_ms else 0, now_ms)
+        self._apply_policies(elapsed_ms, now_ms)
         self._services.share.tick(elapsed_ms)
         unapplied_bytes = sum(handle.core.unapplied_bytes() for handle in self._awake.values() if handle.core)
         self._services.applying.congested = unapplied_bytes > self._options.applying_bytes_max
 
     def _apply_policies(self, elapsed_ms: int, now_ms: int) -> None:
+        if elapsed_ms > self._options.stall_ms:
+            # The previous tick was late too. Under a tight CPU quota all are, and the node must still judge itself.
+            counted_ms = min(elapsed_ms, self._periods.report_ms)
+            if counted_ms < elapsed_ms:
+                self.fitness.note_pause(elapsed_ms - counted_ms)
+            elapsed_ms = counted_ms
         self._preference.tick(now_ms)
         self._unsampled_ms += elapsed_ms
         if self._unsampled_ms >= self._periods.sample_ms or self._pacing.active:

@@ -145,3 +145,16 @@ def test_an_older_peer_gets_no_reports_and_is_judged_by_its_leader():
     cluster.until(lambda: leader.runtime.fitness.verdict_of(number).state is State.STUCK)
     assert all(outcomes)
     assert not reports
+
+
+def test_a_node_whose_every_tick_is_late_still_finds_its_cpu_quota():
+    cluster = Cluster()
+    cluster.leader()
+    for node in cluster.nodes.values():
+        shares = (0.02, 0.95) if node.runtime.node == 3 else (0.3, 0.0)
+        node.runtime.fitness._meter._cpu_times = lambda shares=shares: [one * cluster.clock.now for one in shares]
+    starved = cluster.nodes[3].runtime
+    tick = starved.tick
+    starved.tick = lambda: tick() if cluster.clock.now % 500 == 0 else None
+    cluster.until(lambda: verdicts_on(cluster, 3) == {State.UNFIT}, ms=30_000)
+    assert starved.fitness.verdict.cause is Cause.CPU
