@@ -4604,6 +4604,7 @@ class PeerPace(google.protobuf.message.Message):
     LAG_BYTES_FIELD_NUMBER: builtins.int
     LEFT_BEHIND_FIELD_NUMBER: builtins.int
     LIMITING_FIELD_NUMBER: builtins.int
+    VERDICT_FIELD_NUMBER: builtins.int
     node: builtins.int
     connected: builtins.bool
     lag_seconds: builtins.float
@@ -4613,6 +4614,10 @@ class PeerPace(google.protobuf.message.Message):
     """Training no longer waits for the peer."""
     limiting: builtins.bool
     """Training waited for the peer in the last seconds."""
+    @property
+    def verdict(self) -> global___NodeVerdict:
+        """The peer's verdict as this node knows it. Servers before 0.9.0 omit this."""
+
     def __init__(
         self,
         *,
@@ -4622,8 +4627,10 @@ class PeerPace(google.protobuf.message.Message):
         lag_bytes: builtins.int = ...,
         left_behind: builtins.bool = ...,
         limiting: builtins.bool = ...,
+        verdict: global___NodeVerdict | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["connected", b"connected", "lag_bytes", b"lag_bytes", "lag_seconds", b"lag_seconds", "left_behind", b"left_behind", "limiting", b"limiting", "node", b"node"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["verdict", b"verdict"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["connected", b"connected", "lag_bytes", b"lag_bytes", "lag_seconds", b"lag_seconds", "left_behind", b"left_behind", "limiting", b"limiting", "node", b"node", "verdict", b"verdict"]) -> None: ...
 
 global___PeerPace = PeerPace
 

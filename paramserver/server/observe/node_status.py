@@ -128,16 +128,6 @@ class ModelSnapshot:
     shards: tuple[ShardSnapshot, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class PeerSnapshot:
-    node: int
-    connected: bool = True
-    lag_seconds: float = 0.0
-    lag_bytes: int = 0
-    left_behind: bool = False
-    limiting: bool = False
-
-
 def name_of(member: State | Cause) -> str:
     """Return the name of a state or cause in a status, such as "catching up"."""
     return member.name.lower().replace("_", " ")
@@ -154,6 +144,20 @@ class VerdictReport:
     state: str = name_of(State.UNKNOWN)
     cause: str = name_of(Cause.UNKNOWN)
     slowdown: float = 0.0
+
+    def parsed(self) -> Verdict:
+        return Verdict(_STATES.get(self.state, State.UNKNOWN), _CAUSES.get(self.cause, Cause.UNKNOWN), self.slowdown)
+
+
+@dataclass(frozen=True, slots=True)
+class PeerSnapshot:
+    node: int
+    connected: bool = True
+    lag_seconds: float = 0.0
+    lag_bytes: int = 0
+    left_behind: bool = False
+    limiting: bool = False
+    verdict: VerdictReport | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,10 +219,9 @@ class NodeSnapshot:
     @property
     def verdict(self) -> Verdict | None:
         """The node's verdict on itself, or None for servers before 0.9.0."""
-        if self.pace is None or (report := self.pace.verdict) is None:
+        if self.pace is None or self.pace.verdict is None:
             return None
-        state, cause = _STATES.get(report.state, State.UNKNOWN), _CAUSES.get(report.cause, Cause.UNKNOWN)
-        return Verdict(state, cause, report.slowdown)
+        return self.pace.verdict.parsed()
 
     @property
     def disk_problem(self) -> str:

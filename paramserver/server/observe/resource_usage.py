@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Set
 
 from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.storage.errors import StorageError
-from paramserver.consensus.transport.fitness import Cause, State
+from paramserver.consensus.transport.fitness import Cause, State, Verdict
 from paramserver.server.observe.node_status import name_of
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -20,6 +20,10 @@ CPU_SAMPLES = 10
 
 def _process_times() -> tuple[float, float]:
     return time.monotonic(), time.process_time()
+
+
+def _message_of(verdict: Verdict) -> pb.NodeVerdict:
+    return pb.NodeVerdict(state=name_of(verdict.state), cause=name_of(verdict.cause), slowdown=verdict.slowdown)
 
 
 class ResourceUsage:
@@ -63,9 +67,7 @@ class ResourceUsage:
         verdict = fitness.verdict
         (since_s, cpu_before_s), (now_s, cpu_s) = self._cpu[0], self._times()
         pace = pb.NodePace(
-            verdict=pb.NodeVerdict(
-                state=name_of(verdict.state), cause=name_of(verdict.cause), slowdown=verdict.slowdown
-            ),
+            verdict=_message_of(verdict),
             disk_busy=runtime.disk_busy,
             disk_stalled=verdict.cause is Cause.STALLED_DISK,
             cpu_cores=(cpu_s - cpu_before_s) / max(1.0, now_s - since_s),
@@ -76,13 +78,14 @@ class ResourceUsage:
         )
         connected = self._connected()
         for node in sorted(self._peers()):
-            state, observation = fitness.verdict_of(node).state, runtime.observation(node)
+            peer_verdict, observation = fitness.verdict_of(node), runtime.observation(node)
             pace.peers.add(
                 node=node,
-                connected=node in connected and state is not State.SILENT,
+                connected=node in connected and peer_verdict.state is not State.SILENT,
                 lag_seconds=observation.lag_ms / 1000,
                 lag_bytes=observation.lag_bytes,
-                left_behind=state in (State.STUCK, State.UNFIT),
+                left_behind=peer_verdict.state in (State.STUCK, State.UNFIT),
                 limiting=observation.limiting,
+                verdict=_message_of(peer_verdict),
             )
         return pace

@@ -67,7 +67,7 @@ def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> Verdict:
             findings[f"may stop if one more server fails: {cause}"].append(group)
     problems = [f"group{'s' * (len(some) > 1)} {_listed(some)} {text}" for text, some in findings.items()]
     problems += [*zone_warnings(answers), *_reported(list(nodes.values()))]
-    problems += [f"no response from {one.address}: {one.cause}" for one in silent]
+    problems += [_why_silent(one, nodes.values()) for one in silent]
     level, summary = WARNING if problems else OK, "every group has a working leader"
     if unserved := [group for group, node in serving.items() if not node]:
         level, summary = UNAVAILABLE, f"groups without a working leader: {_listed(unserved)}"
@@ -78,6 +78,19 @@ def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> Verdict:
     lags = {number: _lag_seconds(leaders, number) for number in nodes}
     summary = f"{len(nodes)} of {len(nodes) + len(silent)} nodes respond; {summary}"
     return Verdict(level, summary, problems, serving, lags, _bottleneck(nodes, peers))
+
+
+def fault_known_to_peers(node: int, peers: Iterable[NodeSnapshot]) -> NodeVerdict | None:
+    """Return the verdict of an unfit node from its peers. Such a node may be too slow to report its own status."""
+    reports = (peer.peer(node).verdict for peer in peers)
+    verdicts = (report.parsed() for report in reports if report is not None)
+    return next((verdict for verdict in verdicts if verdict.state is State.UNFIT), None)
+
+
+def _why_silent(silent: UnreachableNode, peers: Iterable[NodeSnapshot]) -> str:
+    text = f"no response from {silent.address}: {silent.cause}"
+    fault = fault_known_to_peers(silent.node, peers)
+    return f"{text}; node {silent.node} reports to its peers that {fault.describe()}" if fault else text
 
 
 def _lag_seconds(leaders: Sequence[NodeSnapshot], node: int) -> float | None:

@@ -152,3 +152,12 @@ def test_the_leader_is_needed_while_its_followers_cannot_hear_each_other():
     nodes = [leader, seeing(second, PeerSnapshot(3, connected=False)), third]
     assert judge(nodes).problems == [f"{FRAGILE}node 2 is not connected to node 3"]
     assert [groups_needing(nodes, node, {}) for node in (1, 2, 3)] == [[0, 1], [], []]
+
+
+@pytest.mark.parametrize("state", ["unfit", "fit", "silent"])
+def test_peers_name_the_fault_of_a_node_that_is_too_slow_to_respond(state):
+    leader, second, _ = healthy_nodes()
+    peer = PeerSnapshot(3, verdict=VerdictReport(state, "cpu", 20))
+    problem = judge([seeing(leader, peer), second, UnreachableNode("h:3", "timed out", 3)]).problems[-1]
+    assert problem.startswith("no response from h:3: timed out")
+    assert problem.endswith("its CPU is throttled or overloaded") == (state == "unfit")
