@@ -125,8 +125,8 @@ class WatchedWriter:
     def _count_backlog(self) -> None:
         now_ms = self._clock.now_ms()
         elapsed_ms, self._counted_ms = now_ms - self._counted_ms, now_ms
-        # Every tick counts the time, so a longer gap is a pause of the process.
-        if self._waiting_bytes and elapsed_ms <= self._options.stall_ms:
+        # Every tick counts the time, so a longer gap is a pause of the process. A disk that denies writes is not slow.
+        if self._waiting_bytes and elapsed_ms <= self._options.stall_ms and not self._writer.exhausted():
             self.backlog_ms += elapsed_ms * min(1.0, self._waiting_bytes / self.typical_entry_bytes)
 
     def release(self, group: GroupId, below_index: int) -> None:

@@ -117,6 +117,8 @@ class Judge:
     def update(self, evidence: Evidence, elapsed_ms: int) -> Verdict:
         """Account for `elapsed_ms` in which the evidence held, and return the new verdict."""
         self._note_full(evidence, elapsed_ms)
+        if self._full.confirmed and evidence.speed is not None and evidence.speed.cause is Cause.UNKNOWN:
+            evidence = replace(evidence, speed=None)  # The full disk explains why the node stores so little.
         self._stalled.add(elapsed_ms if evidence.disk_stalled else -elapsed_ms)
         self._note_slower(evidence.speed, elapsed_ms)
         self._note_too_slow(evidence, elapsed_ms)

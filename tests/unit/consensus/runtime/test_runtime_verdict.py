@@ -43,6 +43,7 @@ CASES = {
     "full for a moment": ([(0.5, FULL), (5, IDLE), (0.5, FULL)], State.FIT),
     "full": ([(1, FULL), (4, IDLE)], State.UNFIT),
     "has space again": ([(1, FULL), (6, IDLE)], State.FIT),
+    "slow only while full": ([(60, replace(slow(100, Cause.UNKNOWN), disk_full=True)), (6, GOOD)], State.FIT),
     "still too small": ([(1, FULL), (60, Evidence(has_room=False))], State.UNFIT),
     "one slow write": ([(2, Evidence(disk_stalled=True))], State.FIT),
     "stalled": ([(3, Evidence(disk_stalled=True))], State.UNFIT),
@@ -119,6 +120,17 @@ def test_a_full_leader_transfers_its_leadership_and_leads_again_when_it_has_spac
     assert cluster.leader().runtime.node != 1
     cluster.nodes[1].writer.disk_full = False
     cluster.until(lambda: cluster.leader().runtime.node == 1, ms=10_000)
+
+
+def test_entries_that_wait_for_space_do_not_make_the_disk_look_slow():
+    cluster = Cluster()
+    follower = cluster.followers()[0]
+    follower.writer.held = True
+    cluster.commit(bytes(4000))
+    follower.writer.write_rejected = True
+    cluster.run(7000)
+    assert follower.runtime.fitness.verdict.cause is Cause.FULL_DISK
+    assert follower.runtime.fitness.usage.disk_busy == 0
 
 
 def test_leadership_stays_if_every_disk_is_full():
