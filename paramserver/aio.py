@@ -7,7 +7,7 @@ from paramserver.worker.api.aio import Model as Model
 from paramserver.worker.api.aio import connect as connect
 from paramserver.worker.api.aio_tables import Table as Table
 from paramserver.worker.api.aio_tables import Tables as Tables
-from paramserver.worker.api.locks import AsyncLock as AsyncLock
+from paramserver.worker.api.client.locks import AsyncLock as AsyncLock
 from paramserver.worker.publish.awaited import Publisher as Publisher
 from paramserver.worker.publish.awaited import Subscriber as Subscriber
 

@@ -6,10 +6,16 @@ The exceptions are in `errors`. Each name is imported on first use, so importing
 The packages are, in reading order:
 
 - `api/` has the public objects, and `types/` has their arguments and results.
-- `push/` sends gradients, and `pull/` reads weights.
+- `push/` sends gradients, `pull/` reads weights, and `tables/` does both for embedding tables.
+- `device/` converts and copies arrays, including those of CuPy on a GPU.
 - `cluster/` finds the leaders and holds leases, and `transport/` manages the connections.
 - `concurrency/` runs the client's event loop on a background thread.
-- `adapters/` integrates PyTorch, JAX and other frameworks.
+- `checkpoint/` saves and loads models, and `publish/` publishes weights and follows them.
+- `bundled/` has the networks and data of `paramserver worker`.
+- `adapters/` integrates PyTorch, JAX and other frameworks. You can read the other packages without it.
+
+`group.py` coordinates processes that act as one worker, and `plain_data.py` serializes values without pickle.
+`probe.py` records a script's steps for `paramserver rehearse` and `chaos run`.
 
 `GroupStep._frame` in `push/group_step.py` encodes a gradient to bytes. `LaneThreads.send` in
 `paramserver/net/lane_threads.py` writes those bytes to the socket. `push/__init__.py` lists the calls in between.
@@ -21,12 +27,12 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from paramserver.worker import errors
-    from paramserver.worker.api.client import Client, connect
+    from paramserver.worker.api.client.client import Client, connect
+    from paramserver.worker.api.client.locks import Lock
     from paramserver.worker.api.link import Link
-    from paramserver.worker.api.locks import Lock
-    from paramserver.worker.api.model import Model
-    from paramserver.worker.api.model_steps import Handover
-    from paramserver.worker.api.model_tables import Table, TableRows, Tables
+    from paramserver.worker.api.model.model import Model
+    from paramserver.worker.api.model.steps import Handover
+    from paramserver.worker.api.model.tables import Table, TableRows, Tables
     from paramserver.worker.api.replaying import replay
     from paramserver.worker.concurrency.futures import Future
     from paramserver.worker.device.scaling import LossScale
@@ -44,27 +50,27 @@ if TYPE_CHECKING:
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 _HOMES = {
-    "connect": "paramserver.worker.api.client",
-    "Client": "paramserver.worker.api.client",
+    "connect": "paramserver.worker.api.client.client",
+    "Client": "paramserver.worker.api.client.client",
     "LINEARIZABLE": "paramserver.worker.types.consistency",
     "bounded": "paramserver.worker.types.consistency",
     "Future": "paramserver.worker.concurrency.futures",
-    "Handover": "paramserver.worker.api.model_steps",
+    "Handover": "paramserver.worker.api.model.steps",
     "Link": "paramserver.worker.api.link",
-    "Lock": "paramserver.worker.api.locks",
+    "Lock": "paramserver.worker.api.client.locks",
     "LossScale": "paramserver.worker.device.scaling",
-    "Model": "paramserver.worker.api.model",
+    "Model": "paramserver.worker.api.model.model",
     "Published": "paramserver.worker.publish.publisher",
     "Publisher": "paramserver.worker.publish.publisher",
     "Pushed": "paramserver.worker.types.tensors",
     "Spec": "paramserver.worker.types.spec",
     "Subscriber": "paramserver.worker.publish.subscriber",
-    "Table": "paramserver.worker.api.model_tables",
+    "Table": "paramserver.worker.api.model.tables",
     "TableCopy": "paramserver.worker.publish.table_readers",
     "TableReader": "paramserver.worker.publish.table_readers",
     "TableReaders": "paramserver.worker.publish.table_readers",
-    "TableRows": "paramserver.worker.api.model_tables",
-    "Tables": "paramserver.worker.api.model_tables",
+    "TableRows": "paramserver.worker.api.model.tables",
+    "Tables": "paramserver.worker.api.model.tables",
     "Tensors": "paramserver.worker.types.tensors",
     "Weights": "paramserver.worker.publish.subscriber",
     "asp": "paramserver.worker.types.spec",

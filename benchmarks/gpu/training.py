@@ -18,7 +18,7 @@ import numpy as np
 from paramserver.lab.cluster import Cluster
 from paramserver.numerics.optimizers import adam
 from paramserver.worker import device as devices
-from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.api.link import Link
 from paramserver.worker.bundled.training.cnn import Cnn
 

@@ -95,7 +95,7 @@ class Ours(System):
 
 
 def codecs() -> tuple[str, ...]:
-    from paramserver.worker.api.client import Client
+    from paramserver.worker.api.client.client import Client
 
     known = {"codec", "weights_codec", "log_codec"} <= set(inspect.signature(Client.model).parameters)
     return ("fp32", "bf16", "fp16") if known else ("fp32",)

@@ -14,7 +14,7 @@ import paramserver
 from paramserver.consensus.descriptors import raise_limit
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.numerics.types import Flat
-from paramserver.worker.api.model import steps_of
+from paramserver.worker.api.model.model import steps_of
 
 BLOCK_BYTES = 16 << 10
 CLIENTS = 8

@@ -13,7 +13,7 @@ from typing import Any
 import paramserver
 from benchmarks.scale import _ranks
 from paramserver.numerics.types import Flat
-from paramserver.worker.api.model import steps_of
+from paramserver.worker.api.model.model import steps_of
 
 BLOCKS = 1
 

@@ -51,7 +51,7 @@ from paramserver.numerics.types import FLOAT
 from paramserver.server.shard.machine.tables.store.arrays import fingerprint_of
 from paramserver.server.shard.machine.tables.store.state import PartCounters, digest_of
 from paramserver.wire.block_runs import blocks_in
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.file_flat import is_large

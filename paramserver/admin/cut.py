@@ -24,7 +24,7 @@ from paramserver.model.spec import Mode
 from paramserver.model.versions import needed_together
 from paramserver.numerics.optimizers import Replace
 from paramserver.wire.messages import read
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.checkpoint.save import SMALLEST_LEASE_MS, Saved
 from paramserver.worker.cluster.catalogue import Description, PinGrant, PublishedVersion, published_of, rates_of
 from paramserver.worker.cluster.companions import owner_of

@@ -11,7 +11,7 @@ from paramserver.cli.codes import CommandError
 from paramserver.cli.text import SENTENCE_MAX, escape
 
 if TYPE_CHECKING:
-    from paramserver.worker.api.client import Client
+    from paramserver.worker.api.client.client import Client
 
 
 @contextlib.contextmanager

@@ -16,7 +16,7 @@ import numpy.typing as npt
 from paramserver.lab.cluster import Cluster
 from paramserver.numerics.optimizers import sgd
 from paramserver.worker import device as devices
-from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.api.link import Link
 from paramserver.worker.device.caller import on_gpu
 from paramserver.worker.errors import ParameterServerError

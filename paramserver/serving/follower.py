@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 
 from paramserver.serving.replica import LoadedVersions
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.errors import DeadlineExceeded, NotFound, ParameterServerError, Unavailable
 from paramserver.worker.publish.subscriber import Subscriber
 

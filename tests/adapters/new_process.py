@@ -2,7 +2,7 @@
 
 import sys
 
-from paramserver.worker.api import run_identity
+from paramserver.worker.adapters import run_identity
 
 
 def new_process(monkeypatch, *arguments):

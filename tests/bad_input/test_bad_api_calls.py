@@ -17,8 +17,8 @@ from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import sgd
 from paramserver.server.catalogue.models.mismatch import mismatch
 from paramserver.worker import errors
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model
 from tests.unit.worker.client_time import skip_client_waits
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of, gradients, initial, model_of

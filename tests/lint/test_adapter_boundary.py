@@ -5,9 +5,11 @@ from functools import cache
 from pathlib import Path
 
 WORKER = Path(__file__).resolve().parents[2] / "worker"
-ADAPTERS = ("api/aio.py", "api/link.py", "api/run_identity.py")
-PACKAGES = ("adapters", "local_steps")
-MODEL = ("model.py", "model_gather.py", "model_handle.py", "model_pull.py", "model_rounds.py", "model_steps.py")
+ADAPTERS = ("api/aio.py", "api/link.py")
+"""The modules outside `adapters/` that must keep the same rule."""
+EXEMPT = WORKER / "adapters/shares"
+"""This package extends the engine, so it works below the step interface."""
+MODEL = ("model.py", "gather.py", "handle.py", "pull.py", "rounds.py", "steps.py")
 
 
 @cache
@@ -20,7 +22,7 @@ def private_members(source):
 
 def violations(source):
     """Uses of a private member, or of the engine behind the interface, on anything but `self`."""
-    forbidden = {"engine"}.union(*(private_members((WORKER / "api" / name).read_text()) for name in MODEL))
+    forbidden = {"engine"}.union(*(private_members((WORKER / "api/model" / name).read_text()) for name in MODEL))
     return [
         f"{node.lineno}: {ast.unparse(node)}"
         for node in ast.walk(ast.parse(source))
@@ -29,7 +31,8 @@ def violations(source):
 
 
 def test_no_adapter_uses_a_private_member_of_model():
-    files = [WORKER / name for name in ADAPTERS] + [path for name in PACKAGES for path in (WORKER / name).rglob("*.py")]
+    files = [WORKER / name for name in ADAPTERS]
+    files += [path for path in (WORKER / "adapters").rglob("*.py") if path.parent != EXEMPT]
     by_file = {str(file.relative_to(WORKER)): violations(file.read_text()) for file in files}
     assert {name: lines for name, lines in by_file.items() if lines} == {}
 

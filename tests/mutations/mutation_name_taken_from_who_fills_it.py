@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.worker.api.model_creation import ModelCreator
+from paramserver.worker.api.model.creation import ModelCreator
 from paramserver.worker.cluster.catalogue import Description
 
 NAME = "name_taken_from_who_fills_it"

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.worker.api.model_pull import Pulls
+from paramserver.worker.api.model.pull import Pulls
 from paramserver.worker.types.tensors import Tensors
 
 NAME = "out_filled_as_it_comes"

@@ -12,7 +12,7 @@ from pathlib import Path
 from unittest import mock
 
 import paramserver
-from paramserver.worker.api.model_steps import ModelSteps, observers
+from paramserver.worker.api.model.steps import ModelSteps, observers
 
 ROOT = Path(__file__).parents[2]
 STEPS = 6

@@ -19,7 +19,7 @@ from paramserver.numerics.optimizers import OPTIMIZERS
 from paramserver.numerics.tables.spec import Member
 from paramserver.processes.child import Child
 from paramserver.serving.replica import LoadedVersions
-from paramserver.worker.api import model_changes
+from paramserver.worker.api.model import changes as model_changes
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import PartialStep
 from paramserver.worker.tables.names import shared_name

@@ -11,7 +11,7 @@ from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.model.spec import TensorSpec
 from paramserver.processes.child import Child
-from paramserver.worker.local_steps.opening import open_model
+from paramserver.worker.adapters.local_steps.opening import open_model
 from tests.compat.archives import unpack
 from tests.process.async_helpers import count_up, counter
 from tests.process.locks_helpers import await_output

@@ -10,7 +10,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.net.channels import open_channel
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import DataStub
-from paramserver.worker.api.model import steps_of
+from paramserver.worker.api.model.model import steps_of
 from paramserver.worker.cluster.awaited_ranks import FIRST_S, first_s
 from paramserver.worker.transport.retry import TIMEOUT_S
 

@@ -18,7 +18,7 @@ WORKER = """
 import sys
 import numpy as np
 import paramserver
-from paramserver.worker.api.model import steps_of
+from paramserver.worker.api.model.model import steps_of
 
 servers, rank, release = sys.argv[1], int(sys.argv[2]), sys.argv[3]
 assert paramserver.__file__.startswith(release) == (rank == 0)

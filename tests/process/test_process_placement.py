@@ -13,7 +13,7 @@ import paramserver
 from paramserver.admin import loads, status
 from paramserver.admin.loads import NodeTotal
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.pull import replicas
 from tests.process.raw_client import SLOW_ELECTIONS, caught_up, preferred_leaders
 from tests.process.small import SMALL

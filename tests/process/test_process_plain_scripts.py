@@ -14,7 +14,7 @@ import pytest
 import paramserver
 from paramserver import aio, errors
 from paramserver.lab.cluster import Cluster
-from paramserver.worker.api import model_steps
+from paramserver.worker.api.model import steps as model_steps
 from tests.process.small import SMALL
 
 UP = {"w": -np.ones(1)}

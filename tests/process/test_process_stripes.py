@@ -10,7 +10,7 @@ import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
-from paramserver.worker.api.model import steps_of
+from paramserver.worker.api.model.model import steps_of
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.transport.this_host import on_this_host
 from tests.compat.archives import unpack
@@ -87,7 +87,7 @@ def test_weights_from_local_follower_are_correct(cluster, monkeypatch):
     """
     local_addresses = set()
     monkeypatch.setattr(Engine, "nearby_bytes_min", 0)
-    monkeypatch.setattr("paramserver.worker.api.client.on_this_host", lambda addresses: local_addresses)
+    monkeypatch.setattr("paramserver.worker.api.client.client.on_this_host", lambda addresses: local_addresses)
     groups, fetch = set(), Engine._fetch_nearby
     monkeypatch.setattr(Engine, "_fetch_nearby", lambda self, *given: groups.add(given[1]) or fetch(self, *given))
     with paramserver.connect(cluster.endpoints, timeout=100) as client:

@@ -8,5 +8,11 @@
 - `flower`: a wrapper that lets a Flower strategy resume after a restart.
 - `vllm`: a backend that loads published weights into vLLM.
 
+The adapters share these parts, which depend on no framework:
+
+- `local_steps`: the DiLoCo algorithm.
+- `shares`: several processes that act as one rank.
+- `run_identity`: distinguishes a restart from a new run with the same name.
+
 docs/internals/extending.md explains how to add an adapter.
 """

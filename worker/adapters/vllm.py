@@ -21,7 +21,7 @@ from vllm.distributed.weight_transfer.base import (
 
 from paramserver.model.spec import Mode
 from paramserver.worker.api.arguments import check_version
-from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, NotFound
 from paramserver.worker.publish.names import unwrapped
 from paramserver.worker.publish.subscriber import LOOK_S, Subscriber, Weights

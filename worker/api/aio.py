@@ -27,15 +27,15 @@ from paramserver.net.tls import Tls
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Codec, GradientCodec
-from paramserver.worker.api import client as blocking
 from paramserver.worker.api.aio_tables import Table, Tables
 from paramserver.worker.api.arguments import given_fields
-from paramserver.worker.api.client import SessionPlace
-from paramserver.worker.api.locks import AsyncLock
-from paramserver.worker.api.model import Model as BlockingModel
-from paramserver.worker.api.model import components
-from paramserver.worker.api.model_gather import Gathered
-from paramserver.worker.api.model_steps import Handover as BlockingHandover
+from paramserver.worker.api.client import client as blocking
+from paramserver.worker.api.client.client import SessionPlace
+from paramserver.worker.api.client.locks import AsyncLock
+from paramserver.worker.api.model.gather import Gathered
+from paramserver.worker.api.model.model import Model as BlockingModel
+from paramserver.worker.api.model.model import components
+from paramserver.worker.api.model.steps import Handover as BlockingHandover
 from paramserver.worker.checkpoint.change import Change
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved

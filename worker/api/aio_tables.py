@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from paramserver.worker.api import model_tables as blocking
+from paramserver.worker.api.model import tables as blocking
 from paramserver.worker.concurrency.futures import settled
 from paramserver.worker.types.consistency import Consistency
 

@@ -19,7 +19,7 @@ from typing import Any, cast
 
 from paramserver.model.spec import NonFinite
 from paramserver.worker import device as devices
-from paramserver.worker.api.model import Model, steps_of
+from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.device.backend import Array
 from paramserver.worker.device.incoming import Incoming

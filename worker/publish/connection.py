@@ -18,7 +18,7 @@ from paramserver.worker.push.initial_values import RunInThread
 from paramserver.worker.transport.network import Network
 
 if TYPE_CHECKING:
-    from paramserver.worker.api.client import Client
+    from paramserver.worker.api.client.client import Client
 
 HOLD_S = 0.5
 """How often a reader asks the servers to keep the version that it is reading. After each request, the servers keep the

@@ -30,7 +30,7 @@ from paramserver.worker.publish.sharded import gathered, group_for
 from paramserver.worker.types.spec import check_name
 
 if TYPE_CHECKING:
-    from paramserver.worker.api.client import Client
+    from paramserver.worker.api.client.client import Client
 
 __all__ = ["Published", "Publisher"]
 

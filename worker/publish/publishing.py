@@ -22,7 +22,7 @@ from paramserver.model.spec import BLOCK_BYTES_MIN, ModelSpec
 from paramserver.model.versions import DELTA, NEXT, SEPARATOR, rests_on, whole_name
 from paramserver.numerics.types import Flat
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.worker.api.model_creation import ModelCreator
+from paramserver.worker.api.model.creation import ModelCreator
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.concurrency.tasks import all_of, with_background

@@ -6,8 +6,8 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.group import WorkerGroup
 
 
 def group_for(process_group: Any) -> WorkerGroup:

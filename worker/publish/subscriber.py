@@ -64,8 +64,8 @@ from paramserver.worker.types.consistency import LINEARIZABLE
 from paramserver.worker.types.spec import check_name, check_no_tables
 
 if TYPE_CHECKING:
-    from paramserver.worker.api.client import Client
-    from paramserver.worker.api.model import Model
+    from paramserver.worker.api.client.client import Client
+    from paramserver.worker.api.model.model import Model
     from paramserver.worker.types.tensors import Tensors
 
 __all__ = ["Subscriber", "Weights"]

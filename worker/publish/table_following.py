@@ -30,7 +30,7 @@ from paramserver.worker.types.consistency import LINEARIZABLE
 from paramserver.worker.types.tensors import Tensors
 
 if TYPE_CHECKING:
-    from paramserver.worker.api.model import Model
+    from paramserver.worker.api.model.model import Model
 
 CACHE_ROWS = 100_000
 REFRESH_S = 1.0

@@ -34,7 +34,7 @@ from paramserver.cli.codes import CommandError
 from paramserver.processes import tree
 
 if TYPE_CHECKING:
-    from paramserver.worker.api.locks import Lock
+    from paramserver.worker.api.client.locks import Lock
 
 TERMINATE_AT = 0.25
 """The command gets SIGTERM when this fraction of the lease remains, and SIGKILL just before the lease expires.

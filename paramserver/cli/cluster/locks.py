@@ -20,7 +20,7 @@ from paramserver.cli.text import escape, listing
 from paramserver.wire.locks import LEASE_MS_MAX, LEASE_MS_MIN
 
 if TYPE_CHECKING:
-    from paramserver.worker.api.locks import Lock
+    from paramserver.worker.api.client.locks import Lock
 
 NAME = Flag("NAME", "the lock's name", flags.name_value, metavar="NAME", required=True)
 TTL = Flag(

@@ -21,7 +21,7 @@ from paramserver.cli.models.models import SOME, TIMEOUT, say
 from paramserver.cli.text import escape, listing
 
 if TYPE_CHECKING:
-    from paramserver.worker.api.client import Client
+    from paramserver.worker.api.client.client import Client
     from paramserver.worker.publish.compression import Compression
     from paramserver.worker.publish.weights import Weights
 

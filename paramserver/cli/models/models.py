@@ -25,7 +25,7 @@ from paramserver.cli.text import SENTENCE_MAX, escape, listing, terminal_width
 
 if TYPE_CHECKING:
     from paramserver.wire.table_usage import TableUsage
-    from paramserver.worker.api.client import Client
+    from paramserver.worker.api.client.client import Client
     from paramserver.worker.cluster.catalogue import Description, ModelSummary, PublishedVersion, Round
 
 SOME = "--servers 127.0.0.1:7101"

@@ -18,7 +18,7 @@ from paramserver.cli.text import SENTENCE_MAX, escape
 from paramserver.common.listing import listed
 
 if TYPE_CHECKING:
-    from paramserver.worker.api.model_tables import Table
+    from paramserver.worker.api.model.tables import Table
 
 
 def _keys(text: str) -> list[int]:

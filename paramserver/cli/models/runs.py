@@ -21,7 +21,7 @@ from paramserver.cli.text import SENTENCE_MAX, escape, listing, table
 
 if TYPE_CHECKING:
     from paramserver.worker.adapters.pytorch.run.store.versions import Versions
-    from paramserver.worker.api.client import Client
+    from paramserver.worker.api.client.client import Client
     from paramserver.worker.cluster.catalogue import Description
     from paramserver.worker.publish.runs.history import History, Version
     from paramserver.worker.publish.weights import Weights

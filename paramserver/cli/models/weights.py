@@ -20,7 +20,7 @@ from paramserver.cli.models.models import say, say_if_missing
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
 if TYPE_CHECKING:
-    from paramserver.worker.api.client import Client
+    from paramserver.worker.api.client.client import Client
     from paramserver.worker.cluster.catalogue import Description, PublishedVersion
     from paramserver.worker.publish.subscriber import Weights
 

@@ -20,7 +20,7 @@ import paramserver
 from paramserver.lab.chaos import counted_rows, counting
 from paramserver.lab.chaos.lines import Lines
 from paramserver.model.spec import Reduction
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import DeadlineExceeded, Unavailable
 from paramserver.worker.types.tensors import Tensors

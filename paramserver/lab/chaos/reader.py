@@ -24,8 +24,8 @@ from paramserver.lab.chaos import counted_rows, counting, raw
 from paramserver.lab.chaos.counting import Array
 from paramserver.lab.chaos.lines import Lines, LineTail
 from paramserver.processes.patience import Patience
-from paramserver.worker.api.model import Model
-from paramserver.worker.api.model_tables import TableRows
+from paramserver.worker.api.model.model import Model
+from paramserver.worker.api.model.tables import TableRows
 from paramserver.worker.errors import NotFound, ParameterServerError, Unavailable
 
 CONNECT_S = 60.0

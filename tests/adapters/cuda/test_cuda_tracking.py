@@ -3,8 +3,8 @@
 import pytest
 import torch
 
+from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state, set_random_state
-from paramserver.worker.api import plain_data
 from tests.adapters import devices
 from tests.adapters.torch.ranks import Job
 

@@ -16,7 +16,7 @@ from paramserver.numerics.codecs import Codec
 from paramserver.numerics.optimizers import Sgd, sgd
 from paramserver.worker import device as devices
 from paramserver.worker import errors
-from paramserver.worker.api.client import connect
+from paramserver.worker.api.client.client import connect
 from paramserver.worker.api.link import Link
 from paramserver.worker.bundled.training import train as loop
 from paramserver.worker.bundled.training.config import TrainConfig

@@ -16,7 +16,7 @@ import paramserver
 from paramserver import aio
 from paramserver.errors import InvalidArgument
 from paramserver.lab.cluster import Cluster
-from paramserver.worker.api import plain_data
+from paramserver.worker import plain_data
 from tests.adapters.gpu import api_record
 from tests.adapters.gpu.doors import DOORS, TABLES, Script, values
 from tests.adapters.gpu.placements import FLOATS, STREAMS, OnGpu, OnHost

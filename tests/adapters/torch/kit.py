@@ -12,7 +12,7 @@ import torch
 
 import paramserver
 from paramserver.torch import DistributedOptimizer
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster
 from tests.unit.worker.helpers import client_of
 

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 
 from paramserver.processes.child import tied
-from paramserver.worker.api import plain_data
+from paramserver.worker import plain_data
 from tests.adapters.forked.python import python
 
 ROOT = Path(__file__).parents[3]

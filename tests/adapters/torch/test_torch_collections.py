@@ -19,7 +19,7 @@ from paramserver.torch import (
     attach_tables,
     convert_collections,
 )
-from paramserver.worker.api.model_tables import Tables
+from paramserver.worker.api.model.tables import Tables
 from tests.adapters.devices import DEVICE
 
 NAMES = (f"collections-{number}" for number in itertools.count())

@@ -19,9 +19,9 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import paramserver
 from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument
+from paramserver.worker.adapters import run_identity
 from paramserver.worker.adapters.pytorch.optimizer.collectives import backend
 from paramserver.worker.adapters.pytorch.optimizer.collectives.exchange import BYTES_MAX, CollectiveExchange
-from paramserver.worker.api import run_identity
 from tests.adapters import devices
 from tests.adapters.torch.ranks import Job
 

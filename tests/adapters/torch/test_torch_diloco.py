@@ -208,7 +208,7 @@ def test_late_worker_carries_or_drops_its_steps(cluster: Cluster, late: str, cap
 
 def test_local_steps_continue_during_a_quorum_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two of three servers are down for nine local steps. After they return, the weights include every step."""
-    patience = "paramserver.worker.local_steps.run.PATIENCE_S"
+    patience = "paramserver.worker.adapters.local_steps.run.PATIENCE_S"
     monkeypatch.setattr(patience, 60)
     net = net_of()
     inner = torch.optim.SGD(net.parameters(), lr=0.5)
@@ -280,7 +280,7 @@ def test_next_round_is_counted_from_the_end_of_a_slow_exchange(
 
     Otherwise, two workers could stay out of phase, and each round would include only one of them.
     """
-    monkeypatch.setattr("paramserver.worker.local_steps.run.PATIENCE_S", 0.01)
+    monkeypatch.setattr("paramserver.worker.adapters.local_steps.run.PATIENCE_S", 0.01)
     options: dict[str, Any] = {"name": "long", "servers": cluster.endpoints, "sync_every": SYNC_EVERY, "min_workers": 2}
     net = net_of()
     inner = inner_of(net)

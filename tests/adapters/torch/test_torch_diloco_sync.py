@@ -307,7 +307,7 @@ def test_a_late_worker_catches_up_with_all_fragments_at_once(run):
 @pytest.mark.parametrize("loop", ["steps", "while"])
 def test_every_worker_leaves_when_one_was_late_for_the_last_round(run, monkeypatch, loop):
     """One worker starts only when the other is about to block on the final round. Both loops still terminate."""
-    monkeypatch.setattr("paramserver.worker.local_steps.run.PATIENCE_S", 0.01)
+    monkeypatch.setattr("paramserver.worker.adapters.local_steps.run.PATIENCE_S", 0.01)
     blocked = threading.Event()
 
     def work(rank):

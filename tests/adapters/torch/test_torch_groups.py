@@ -274,7 +274,7 @@ def test_a_run_with_the_old_names_of_a_ddp_module_resumes(processes, run, min_wo
 
 
 def train_with_short_patience(**options):
-    with mock.patch("paramserver.worker.local_steps.run.PATIENCE_S", 0.01):
+    with mock.patch("paramserver.worker.adapters.local_steps.run.PATIENCE_S", 0.01):
         return train_diloco(**options)
 
 

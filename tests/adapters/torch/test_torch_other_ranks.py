@@ -15,8 +15,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from paramserver import Change
 from paramserver.torch import DistributedOptimizer
+from paramserver.worker.adapters import run_identity
 from paramserver.worker.adapters.pytorch.optimizer.collectives import backend
-from paramserver.worker.api import run_identity
 
 DATA = torch.linspace(-1, 2, 48).reshape(24, 2)
 

@@ -15,7 +15,8 @@ from paramserver.cli import main
 from paramserver.cli.jobs import rehearse
 from paramserver.common.rehearsal import VARIABLE, Plan
 from paramserver.lab.script import Recording
-from paramserver.worker.api import probe, run_identity
+from paramserver.worker import probe
+from paramserver.worker.adapters import run_identity
 from tests.adapters.forked.python import python
 from tests.adapters.torch.own import Killed
 from tests.sampling import pairs

@@ -12,7 +12,7 @@ import paramserver
 from paramserver import errors
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.torch import DistributedOptimizer
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from tests.adapters.torch.kit import loss_of, net_of, plain, standard_step
 from tests.adapters.torch.schedulers import FACTORIES, STEPS, Make
 from tests.unit.worker.fake import FakeCluster

@@ -17,7 +17,7 @@ from benchmarks.recipe.optimizers import Lion
 from paramserver import errors
 from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.worker.api.model_shares import Shares
+from paramserver.worker.api.model.shares import Shares
 from paramserver.worker.checkpoint import shared_state
 from paramserver.worker.checkpoint.blocks import BlockReader
 from tests.adapters.forked.python import python

@@ -24,7 +24,7 @@ from paramserver.lab.cluster import Cluster
 from paramserver.torch import DiLoCo, DistributedOptimizer
 from paramserver.worker.adapters.pytorch.common import exchange
 from paramserver.worker.adapters.pytorch.common.process_group import set_local_part
-from paramserver.worker.api.model import components
+from paramserver.worker.api.model.model import components
 from paramserver.worker.push.group_step import GroupStep
 from tests.adapters import devices
 from tests.adapters.torch.processes import Processes, groups
@@ -136,7 +136,9 @@ def test_steps_match_a_single_process(processes, run, kind, options):
 def train_rounds(kind="single", dtype="float32", before_step=lambda *_: None, **options):
     net = make(kind, dist.group.WORLD, dtype)
     inner = torch.optim.SGD(net.parameters(), lr=0.125)
-    patient = mock.patch("paramserver.worker.local_steps.run.PATIENCE_S", 60)  # an overdue exchange has another result
+    patient = mock.patch(
+        "paramserver.worker.adapters.local_steps.run.PATIENCE_S", 60
+    )  # an overdue exchange has another result
     with patient, DiLoCo(net, inner, sync_every=2, **COMMON, **options) as diloco:
         for step in diloco.steps(rounds=3):
             set_gradients(net, step)
@@ -281,7 +283,7 @@ def test_weights_that_are_loaded_later_become_the_initial_ones_once(processes, r
 
 def without_a_route(**options):
     unavailable = mock.patch(
-        "paramserver.worker.shares.connections.connect", side_effect=errors.Unavailable("no route")
+        "paramserver.worker.adapters.shares.connections.connect", side_effect=errors.Unavailable("no route")
     )
     with unavailable if dist.get_rank() == 1 else contextlib.nullcontext():
         return train(**options)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.worker.api import client
+from paramserver.worker.api.client import client
 from paramserver.worker.concurrency import event_loop, futures
 from paramserver.worker.transport.retry import Budget
 from tests.unit.skipping import Clock, skip_waits

@@ -11,8 +11,8 @@ import numpy as np
 
 from paramserver.numerics.optimizers import sgd
 from paramserver.processes.patience import Patience
-from paramserver.worker.api.client import Client, connect
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.client.client import Client, connect
+from paramserver.worker.api.model.model import Model
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
 
 BLOCK_BYTES = 4096

@@ -16,7 +16,7 @@ import paramserver
 from paramserver.common.errors import Reason, Refusal
 from paramserver.numerics.codecs import Codec, Encoded, encode, floats
 from paramserver.worker import errors
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.device import dlpack
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster
 from tests.unit.worker.helpers import SHAPES, client_of, gradients, initial, model_of

@@ -15,8 +15,8 @@ import pytest
 from paramserver.numerics.optimizers import sgd
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.worker import errors
-from paramserver.worker.api.client import Client, connect
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.client.client import Client, connect
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.pull import destination
 from paramserver.worker.types.tensors import Tensors
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
@@ -41,7 +41,7 @@ class Stuck(FakeNetwork):
 @pytest.fixture(params=["on the loop", "on a thread"])
 def client(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
     if request.param == "on a thread":
-        monkeypatch.setattr("paramserver.worker.api.model_pull.BRIEF_ELEMENTS", 0)
+        monkeypatch.setattr("paramserver.worker.api.model.pull.BRIEF_ELEMENTS", 0)
     monkeypatch.setattr(Stuck, "stuck", False)
     monkeypatch.setattr(Stuck, "began", threading.Event())
     cluster = FakeCluster()
@@ -102,7 +102,7 @@ def test_ctrl_c_during_the_final_copy_waits_for_it_to_finish(client: Client, mon
     """Ctrl-C arrives while weights are copied into `out`. KeyboardInterrupt is raised only after `out` holds the
     complete new version.
     """
-    monkeypatch.setattr("paramserver.worker.api.model_pull.BRIEF_ELEMENTS", 0)
+    monkeypatch.setattr("paramserver.worker.api.model.pull.BRIEF_ELEMENTS", 0)
     floats, copying = destination.floats, threading.Event()
 
     def slowly(values: Any, out: Any) -> Any:

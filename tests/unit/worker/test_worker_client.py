@@ -15,8 +15,8 @@ import pytest
 import paramserver
 from paramserver.common.errors import Reason, Refusal
 from paramserver.worker import errors
-from paramserver.worker.api import client as client_module
-from paramserver.worker.api.client import connect, parse_servers
+from paramserver.worker.api.client import client as client_module
+from paramserver.worker.api.client.client import connect, parse_servers
 from paramserver.worker.transport.network import Method
 from tests.unit.worker.fake import CLUSTER, FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of, until

@@ -9,7 +9,7 @@ import pytest
 
 import paramserver
 from paramserver import errors
-from paramserver.worker.api.model import steps_of
+from paramserver.worker.api.model.model import steps_of
 from paramserver.worker.push.round_buffers import prepare_round
 from paramserver.worker.types.tensors import Tensors
 from tests.softgpu import control

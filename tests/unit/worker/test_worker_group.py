@@ -5,8 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from paramserver.worker import errors
-from paramserver.worker.api import group
+from paramserver.worker import errors, group
 
 
 class Threads(group.WorkerGroup):

@@ -12,8 +12,8 @@ import pytest
 
 from paramserver.numerics.optimizers import sgd
 from paramserver.worker import errors
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.push import initial_values
 from paramserver.worker.transport.network import Method
 from tests.unit.worker.fake import FakeCluster

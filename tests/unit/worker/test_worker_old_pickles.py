@@ -9,6 +9,7 @@ import pytest
 
 import paramserver
 from paramserver._old_pickles import MOVED
+from paramserver.worker.adapters.local_steps.replica import TensorEntry, TensorRole
 
 FIXTURE = Path(__file__).parents[2] / "compat" / "objects-652e0370.pickle"
 OPTIMIZERS = ("sgd", "momentum", "adam", "adamw", "adagrad", "rmsprop", "ftrl")
@@ -38,6 +39,15 @@ def test_old_pickled_spec_and_weights_are_usable():
     assert loaded["spec"] == spec
     assert loaded["weights"].version == 4
     np.testing.assert_array_equal(loaded["weights"]["w"], np.arange(6).reshape(2, 3))
+
+
+def test_objects_that_0_8_0_pickled_are_usable():
+    loaded = pickle.loads(FIXTURE.with_name("objects-fcea335f.pickle").read_bytes())
+    assert (loaded["gathered"], loaded["gathered"].ranks) == (["a", "b"], (0, 2))
+    assert type(loaded["rows"]) is paramserver.TableRows
+    assert (loaded["rows"]["user"].tolist(), loaded["rows"].version) == ([[0, 1], [2, 3]], 7)
+    assert loaded["entry"] == TensorEntry((2, 3), TensorRole.FROZEN)
+    assert (loaded["settings"].outer, loaded["settings"].slot(0)) == (paramserver.sgd(0.1), 4)
 
 
 @pytest.mark.parametrize("home", sorted({home for homes in MOVED.values() for home in homes}))

@@ -12,7 +12,7 @@ import pytest
 from paramserver.common.errors import Refusal
 from paramserver.numerics.optimizers import sgd
 from paramserver.worker import errors
-from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.transport.network import Method
 from paramserver.worker.transport.refusals import to_error, transient
 from tests.unit.worker.fake import FakeCluster, FakeNetwork

@@ -17,8 +17,8 @@ from paramserver.numerics.optimizers import sgd
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.worker import errors
-from paramserver.worker.api.client import Client, connect
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.client.client import Client, connect
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.pull import puller, replicas
 from paramserver.worker.pull.replicas import SILENCE_FIRST_S
 from paramserver.worker.transport.retry import RETRIES_AT_ONCE, RETRIES_PER_S

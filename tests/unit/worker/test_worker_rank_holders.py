@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from paramserver.worker.api import rank_holders
+from paramserver.worker.api.model import rank_holders
 from paramserver.worker.errors import RankTaken
 
 

@@ -11,7 +11,7 @@ import pytest
 import paramserver
 from paramserver.worker import errors
 from paramserver.worker.api import aio
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.model.model import Model
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of, until
 

@@ -28,8 +28,8 @@ from paramserver.model.spec import NonFinite
 from paramserver.worker import errors
 from paramserver.worker.adapters.flower.state import StrategyState
 from paramserver.worker.adapters.flower.values import dumps, loads
-from paramserver.worker.api.client import Client, connect
-from paramserver.worker.api.run_identity import REOPENED, reject, resume_is_forced
+from paramserver.worker.adapters.run_identity import REOPENED, reject, resume_is_forced
+from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
 from paramserver.worker.publish.publisher import Publisher
 from paramserver.worker.publish.subscriber import Subscriber

@@ -29,9 +29,9 @@ from paramserver.model.spec import Reduction
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.adapters.jax.optax_chain import Recipe, check_callers
 from paramserver.worker.adapters.jax.pytrees import TreeStructure, difference, import_jax, traced
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.model import Model, steps_of
-from paramserver.worker.api.run_identity import RunIdentity, identify_by_weights
+from paramserver.worker.adapters.run_identity import RunIdentity, identify_by_weights
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.types.param_groups import Hyperparameters

@@ -10,7 +10,7 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 
 from paramserver.worker.adapters.pytorch.optimizer.weights.loading import first_step
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound
 from paramserver.worker.types.consistency import LINEARIZABLE
 

@@ -32,7 +32,7 @@ from paramserver.worker.adapters.pytorch.run.loop.wrapping import wrapped_method
 from paramserver.worker.adapters.pytorch.run.state import changes
 from paramserver.worker.adapters.pytorch.run.state.capture import blob_keys
 from paramserver.worker.adapters.pytorch.run.state.state import ACCEPT
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
 
 log = logging.getLogger("paramserver")

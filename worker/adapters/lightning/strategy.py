@@ -36,8 +36,8 @@ from paramserver.worker.adapters.pytorch.embedding.modules import check_no_table
 from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.server_state import ServerState
 from paramserver.worker.adapters.pytorch.optimizer.state_dicts import STAMP
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.run_identity import DATA, RunIdentity
+from paramserver.worker.adapters.run_identity import DATA, RunIdentity
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.checkpoint.change import reject_ranks
 from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.environment import local_rank_from_environment, rank_from_environment

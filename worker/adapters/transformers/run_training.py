@@ -26,7 +26,7 @@ from paramserver.worker.adapters.pytorch.run.job.milestones import Request, chec
 from paramserver.worker.adapters.pytorch.run.job.options import TIMEOUT_S, separate
 from paramserver.worker.adapters.pytorch.run.loop.wrapping import wrapped_method
 from paramserver.worker.adapters.transformers.data_place import DataPlace
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, SpecMismatch
 
 log = logging.getLogger("paramserver")

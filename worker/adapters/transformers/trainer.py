@@ -26,6 +26,7 @@ from paramserver.worker.adapters.pytorch.embedding.modules import check_no_table
 from paramserver.worker.adapters.pytorch.optimizer import collectives
 from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state_kept
+from paramserver.worker.adapters.run_identity import DATA, RunIdentity
 from paramserver.worker.adapters.transformers.all_ranks import AllRanks
 from paramserver.worker.adapters.transformers.arguments import (
     TrainingArguments,
@@ -37,8 +38,7 @@ from paramserver.worker.adapters.transformers.arguments import (
 from paramserver.worker.adapters.transformers.batches import RankBatchSampler, SeededDataset, unchanged
 from paramserver.worker.adapters.transformers.progress import TrainerProgress
 from paramserver.worker.adapters.versions import release
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.run_identity import DATA, RunIdentity
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.checkpoint.change import reject_ranks
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 

@@ -7,7 +7,7 @@ from unicodedata import normalize
 
 from paramserver.common.conditions import Condition
 from paramserver.common.listing import listed
-from paramserver.worker.api.model import Model, steps_of
+from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.bundled.training.events import DataLoaded
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 

@@ -22,9 +22,9 @@ from paramserver.common.listing import listed
 from paramserver.model.spec import Mode
 from paramserver.worker import device as devices
 from paramserver.worker.api.arguments import ANY_RANK
-from paramserver.worker.api.client import Client, SessionPlace, connect
+from paramserver.worker.api.client.client import Client, SessionPlace, connect
 from paramserver.worker.api.link import Link
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.bundled.data.batches import ImageBatch
 from paramserver.worker.bundled.data.prefetch import Prefetch
 from paramserver.worker.bundled.training import provenance

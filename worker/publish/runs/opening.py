@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from paramserver.model.spec import Mode
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.errors import (
     CheckpointError,
     FailedPrecondition,

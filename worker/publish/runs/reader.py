@@ -16,7 +16,7 @@ import numpy as np
 from paramserver.common.checksum import digest
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import floats
-from paramserver.worker.api import plain_data
+from paramserver.worker import plain_data
 from paramserver.worker.checkpoint.safetensors_format import BF16, TYPE_NAMES, TYPES
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.concurrency.user_threads import run_in_thread

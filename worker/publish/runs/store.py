@@ -22,7 +22,7 @@ from paramserver.worker.publish.runs.history import Version
 from paramserver.worker.publish.runs.manifest import Manifest
 
 if TYPE_CHECKING:
-    from paramserver.worker.api.client import Client
+    from paramserver.worker.api.client.client import Client
 
 T = TypeVar("T")
 

@@ -39,8 +39,8 @@ from paramserver.cli.jobs.launcher.watchdog import statuses
 from paramserver.cli.text import escape
 from paramserver.common.conditions import Condition
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.worker.api.client import Client, connect
-from paramserver.worker.api.locks import Lock
+from paramserver.worker.api.client.client import Client, connect
+from paramserver.worker.api.client.locks import Lock
 from paramserver.worker.cluster.locks import list_locks
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, LockLost, ParameterServerError
 

@@ -14,7 +14,7 @@ import pytest
 
 from paramserver.numerics.optimizers import OPTIMIZERS, Adam, Momentum, Sgd
 from paramserver.worker import errors
-from paramserver.worker.api.client import connect
+from paramserver.worker.api.client.client import connect
 from paramserver.worker.bundled.data.augment import Augmentation
 from paramserver.worker.bundled.training import train as loop
 from paramserver.worker.bundled.training.config import TrainConfig, parse_optimizer

@@ -14,7 +14,7 @@ import pytest
 
 from benchmarks.gpu import __main__ as command
 from benchmarks.gpu import checks, report, training
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from tests.unit.worker import fake
 from tests.unit.worker.device.helpers import (
     device_of,

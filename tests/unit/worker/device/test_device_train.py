@@ -13,7 +13,7 @@ import pytest
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.optimizers import Sgd
 from paramserver.worker import errors
-from paramserver.worker.api.client import connect
+from paramserver.worker.api.client.client import connect
 from paramserver.worker.bundled.training import train as loop
 from paramserver.worker.bundled.training.config import TrainConfig
 from paramserver.worker.bundled.training.events import Connected, Event

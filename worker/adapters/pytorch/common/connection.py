@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from paramserver.worker.api.client import Client, connect
+from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.environment import SERVERS, SESSION
 from paramserver.worker.errors import RankTaken
 from paramserver.worker.transport.retry import TIMEOUT_S

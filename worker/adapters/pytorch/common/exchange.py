@@ -33,7 +33,7 @@ from paramserver.worker.adapters.pytorch.common.process_group import (
     region,
     set_local_part,
 )
-from paramserver.worker.shares.share import Share
+from paramserver.worker.adapters.shares.share import Share
 
 WINDOW_ELEMENTS = 1 << 21
 

@@ -20,9 +20,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paramserver.common.instances import instances_of
 from paramserver.worker.adapters.pytorch.common import internals
-from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.group import WorkerGroup
 
 ProcessGroup: TypeAlias = "dist.ProcessGroup"
 

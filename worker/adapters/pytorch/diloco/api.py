@@ -16,6 +16,8 @@ from typing import Any
 import torch
 
 from paramserver.numerics.optimizers import OptimizerSpec
+from paramserver.worker.adapters.local_steps.run import CountsProcesses, DiLoCoRun
+from paramserver.worker.adapters.local_steps.settings import USUAL_OUTER, DiLoCoSettings
 from paramserver.worker.adapters.pytorch.common.module_tensors import ModuleTensors
 from paramserver.worker.adapters.pytorch.common.process_group import (
     ProcessGroup,
@@ -29,11 +31,9 @@ from paramserver.worker.adapters.pytorch.common.process_group import (
 from paramserver.worker.adapters.pytorch.common.run_facts import hyperparameters
 from paramserver.worker.adapters.pytorch.diloco.replica import OUTSIDE, OUTSIDE_HINT, TorchReplica, Watch
 from paramserver.worker.adapters.pytorch.embedding.modules import check_no_tables
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
-from paramserver.worker.local_steps.run import CountsProcesses, DiLoCoRun
-from paramserver.worker.local_steps.settings import USUAL_OUTER, DiLoCoSettings
 
 __all__ = ["DiLoCo"]
 

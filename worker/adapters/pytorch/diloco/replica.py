@@ -14,15 +14,15 @@ import numpy.typing as npt
 import torch
 
 from paramserver.common.checksum import digest
+from paramserver.worker.adapters.local_steps.replica import TensorEntry, TensorRole
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.exchange import ShareExchange
 from paramserver.worker.adapters.pytorch.common.fingerprint import Fingerprint, differing, fingerprints
 from paramserver.worker.adapters.pytorch.common.module_tensors import DTYPES, ModuleTensors
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, local_part
+from paramserver.worker.adapters.shares.share import Share
 from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
-from paramserver.worker.local_steps.replica import TensorEntry, TensorRole
-from paramserver.worker.shares.share import Share
 from paramserver.worker.types.tensors import Array
 
 log = logging.getLogger("paramserver.diloco")

@@ -37,9 +37,9 @@ from paramserver.worker.adapters.pytorch.optimizer.state_dicts import StateDicts
 from paramserver.worker.adapters.pytorch.optimizer.sync_batchnorm import SyncBatchNorms
 from paramserver.worker.adapters.pytorch.optimizer.worker_update import WorkerUpdate
 from paramserver.worker.adapters.pytorch.resume.probe import Probe
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.model import Model
-from paramserver.worker.api.run_identity import RunIdentity
+from paramserver.worker.adapters.run_identity import RunIdentity
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 __all__ = ["DistributedOptimizer"]

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from paramserver.numerics.optimizers import Replace
+from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.connection import once_free
 from paramserver.worker.adapters.pytorch.optimizer.hyperparameters import check_not_wrapped, lacked_by_servers
@@ -25,9 +26,8 @@ from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import nee
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
 from paramserver.worker.adapters.pytorch.resume.nested import leaves, mapped
 from paramserver.worker.adapters.pytorch.resume.snapshot import NO_LIMIT, Snapshot, difference, placed
-from paramserver.worker.api import plain_data
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, SpecMismatch
 
 _PARAMETERS = ("params", "param_names")

@@ -35,11 +35,11 @@ from paramserver.worker.adapters.pytorch.optimizer.state import moments
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.optimizer.weights import loading
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.group import WorkerGroup
-from paramserver.worker.api.model import Model, steps_of
-from paramserver.worker.api.run_identity import DATA, RunIdentity
+from paramserver.worker.adapters.run_identity import DATA, RunIdentity
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, ParameterServerError
+from paramserver.worker.group import WorkerGroup
 
 log = logging.getLogger("paramserver")
 

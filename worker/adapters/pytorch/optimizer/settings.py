@@ -16,8 +16,8 @@ from paramserver.numerics.optimizers import OptimizerSpec, Replace
 from paramserver.worker.adapters.pytorch.common.connection import once_free
 from paramserver.worker.adapters.pytorch.optimizer.hyperparameters import Hyperparameters
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
 from paramserver.worker.transport.retry import DefaultTimeout
 

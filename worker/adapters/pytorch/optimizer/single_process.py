@@ -28,13 +28,13 @@ from paramserver.worker.adapters.pytorch.optimizer.tables import ModuleTables
 from paramserver.worker.adapters.pytorch.optimizer.weights import frozen, loading
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
 from paramserver.worker.adapters.pytorch.optimizer.weights.transfer import WeightTransfer
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.group import WorkerGroup
-from paramserver.worker.api.model import Model, steps_of
-from paramserver.worker.api.run_identity import RunIdentity
+from paramserver.worker.adapters.run_identity import RunIdentity
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.errors import InvalidArgument, ParameterServerError
+from paramserver.worker.group import WorkerGroup
 
 
 class SingleProcess(Participant):

@@ -28,7 +28,7 @@ from paramserver.numerics.types import Flat
 from paramserver.worker.adapters.pytorch.common.staging import to_host
 from paramserver.worker.adapters.pytorch.embedding.modules import Found, check_free, read_with, tables_in
 from paramserver.worker.adapters.pytorch.optimizer.hyperparameters import Hyperparameters
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.checkpoint.table_import import from_export, with_files_opened
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 

@@ -18,8 +18,8 @@ from paramserver.model.spec import Mode
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.adapters.pytorch.optimizer.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.model import Model, steps_of
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.transport.retry import TIMEOUT_S

@@ -24,8 +24,8 @@ from paramserver.worker.adapters.pytorch.resume.values import (
     is_home_made,
     restore,
 )
-from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.group import WorkerGroup
 
 log = logging.getLogger("paramserver")
 

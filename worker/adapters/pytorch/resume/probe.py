@@ -22,7 +22,7 @@ from paramserver.worker.adapters.pytorch.resume.objects import ObjectState
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state
 from paramserver.worker.adapters.pytorch.resume.snapshot import digests_of
 from paramserver.worker.adapters.pytorch.resume.values import NAMESPACES, accessors
-from paramserver.worker.api.probe import StepProbe, adapted
+from paramserver.worker.probe import StepProbe, adapted
 
 
 class Probe(StepProbe):

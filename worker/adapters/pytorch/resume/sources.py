@@ -18,10 +18,10 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
+from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state_kept
 from paramserver.worker.adapters.pytorch.resume.records import SourcesRecord
 from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, Encoder, accessors, has_state_dict, restore
-from paramserver.worker.api import plain_data
 
 _INDICES_MAX = 1 << 21
 _DETERMINISTIC = (

@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
 from paramserver.worker.adapters.pytorch.resume.random_state import (
@@ -27,7 +28,6 @@ from paramserver.worker.adapters.pytorch.resume.random_state import (
     random_state_of,
     set_host_random_state,
 )
-from paramserver.worker.api import plain_data
 
 log = logging.getLogger("paramserver")
 

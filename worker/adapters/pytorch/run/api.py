@@ -10,7 +10,7 @@ from paramserver.worker.adapters.pytorch.run.job.job import Job
 from paramserver.worker.adapters.pytorch.run.job.milestones import Request
 from paramserver.worker.adapters.pytorch.run.job.options import TIMEOUT_S, separate
 from paramserver.worker.adapters.pytorch.run.loop.progress import Progress
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 

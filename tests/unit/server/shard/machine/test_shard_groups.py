@@ -11,7 +11,7 @@ import pytest
 from paramserver.errors import InvalidArgument
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.wire.records import Record
-from paramserver.worker.api import plain_data
+from paramserver.worker import plain_data
 from paramserver.worker.checkpoint import files
 from tests.unit.server.shard.grouped_state import SPEC, built, checkpoint
 

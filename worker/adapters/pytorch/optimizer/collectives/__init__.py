@@ -14,7 +14,7 @@ import importlib
 
 import torch.distributed as dist
 
-from paramserver.worker.api.model import Model, steps_of
+from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.errors import FailedPrecondition
 
 NAME = "paramserver"

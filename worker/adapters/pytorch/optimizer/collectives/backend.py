@@ -22,7 +22,7 @@ from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.optimizer.collectives import NAME, unsupported
 from paramserver.worker.adapters.pytorch.optimizer.collectives.exchange import CollectiveExchange, check_size
 from paramserver.worker.adapters.pytorch.optimizer.settings import RESTART_TIMEOUT_S
-from paramserver.worker.api import model_steps
+from paramserver.worker.api.model import steps as model_steps
 from paramserver.worker.environment import LAUNCH, NO_SPAWN, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 

@@ -24,7 +24,7 @@ import hashlib
 from collections import Counter
 from dataclasses import dataclass
 
-from paramserver.worker.api.model_steps import ModelSteps
+from paramserver.worker.api.model.steps import ModelSteps
 
 EPOCHS_SUFFIX = ".epochs"
 MARK_STEPS = (

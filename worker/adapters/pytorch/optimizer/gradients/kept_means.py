@@ -12,8 +12,8 @@ from typing import Any
 
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.optimizers import Replace
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import FailedPrecondition, NotFound, ResourceExhausted
 
 log = logging.getLogger("paramserver")

@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from paramserver.wire.records import STATE_BYTES_MAX, Record
+from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import KEY, Tracker, log
-from paramserver.worker.api import plain_data
-from paramserver.worker.api.group import WorkerGroup
-from paramserver.worker.api.model import Model, steps_of
-from paramserver.worker.api.model_gather import Gathered
-from paramserver.worker.api.model_steps import ModelSteps
+from paramserver.worker.api.model.gather import Gathered
+from paramserver.worker.api.model.model import Model, steps_of
+from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.group import WorkerGroup
 
 
 class GroupModel:

@@ -26,9 +26,9 @@ from paramserver.worker.adapters.pytorch.optimizer.weights import frozen
 from paramserver.worker.adapters.pytorch.optimizer.weights.changes import ChangeDetector
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights, _as_float32
 from paramserver.worker.adapters.pytorch.optimizer.weights.transfer import codec_of, narrows, step_codec
+from paramserver.worker.adapters.shares.share import Share
+from paramserver.worker.adapters.shares.steps import SharedSteps
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.shares.share import Share
-from paramserver.worker.shares.steps import SharedSteps
 
 
 def module_of(tensors: Iterable[tuple[str, torch.Tensor]]) -> torch.nn.Module:

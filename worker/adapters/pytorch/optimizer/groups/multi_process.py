@@ -40,18 +40,18 @@ from paramserver.worker.adapters.pytorch.optimizer.participant import Participan
 from paramserver.worker.adapters.pytorch.optimizer.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.optimizer.state import moments
 from paramserver.worker.adapters.pytorch.optimizer.weights import frozen, loading
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.model import Model, steps_of
-from paramserver.worker.api.run_identity import RunIdentity
+from paramserver.worker.adapters.run_identity import RunIdentity
+from paramserver.worker.adapters.shares import initial
+from paramserver.worker.adapters.shares.connections import Connections
+from paramserver.worker.adapters.shares.initial import with_values
+from paramserver.worker.adapters.shares.steps import SharedSteps
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.checkpoint.change import reject_ranks
 from paramserver.worker.environment import RANK, RANKS, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.push.initial_values import SentByCaller
-from paramserver.worker.shares import initial
-from paramserver.worker.shares.connections import Connections
-from paramserver.worker.shares.initial import with_values
-from paramserver.worker.shares.steps import SharedSteps
 
 log = logging.getLogger("paramserver")
 

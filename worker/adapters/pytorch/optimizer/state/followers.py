@@ -22,7 +22,7 @@ import torch
 
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")

@@ -18,14 +18,14 @@ from typing import Any
 
 from paramserver.model.spec import Mode
 from paramserver.wire.records import STATE_BYTES_MAX, Record
+from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import is_loader
 from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import SharedState
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.resume.nested import leaves
 from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State
 from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, array_bytes, placed
-from paramserver.worker.api import plain_data
-from paramserver.worker.api.model import Model
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import InvalidArgument
 
 MARK = "paramserver.shared"

@@ -22,12 +22,12 @@ import numpy.typing as npt
 from paramserver.common.conditions import Condition
 from paramserver.model.companions import Companion, store_of
 from paramserver.wire.records import STATE_BYTES_MAX, Record
+from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common.connection import once_free
 from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, difference, restored
-from paramserver.worker.api import plain_data
-from paramserver.worker.api.client import Client, budget_of
-from paramserver.worker.api.model import Model, steps_of
-from paramserver.worker.api.model_shares import Shares
+from paramserver.worker.api.client.client import Client, budget_of
+from paramserver.worker.api.model.model import Model, steps_of
+from paramserver.worker.api.model.shares import Shares
 from paramserver.worker.checkpoint.shared_state import KEY
 from paramserver.worker.cluster.companions import TENSOR, companions_in, store_spec, stores_in
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, Gone, InvalidArgument, NotFound

@@ -28,6 +28,7 @@ import torch
 from paramserver.common.checksum import digest
 from paramserver.model.spec import Mode
 from paramserver.wire.records import STATE_BYTES_MAX, TRACKED_KEY, Record
+from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer import collectives
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState
@@ -42,9 +43,8 @@ from paramserver.worker.adapters.pytorch.resume.random_state import (
     set_random_state,
 )
 from paramserver.worker.adapters.pytorch.resume.variables import LostVariables
-from paramserver.worker.api import plain_data
-from paramserver.worker.api.model import Model, steps_of
-from paramserver.worker.api.model_steps import ModelSteps
+from paramserver.worker.api.model.model import Model, steps_of
+from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import FailedPrecondition
 

@@ -16,7 +16,7 @@ import torch
 from paramserver.common.checksum import digest
 from paramserver.model.fragments import FROZEN_PREFIX, names_of
 from paramserver.model.spec import ModelSpec, TensorSpec
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.errors import FailedPrecondition, NotFound
 

@@ -22,9 +22,9 @@ from paramserver.common.checksum import digest
 from paramserver.model.spec import Mode
 from paramserver.wire.records import Record
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
-from paramserver.worker.api.client import Client, budget_of
-from paramserver.worker.api.model import Model, steps_of
-from paramserver.worker.api.model_gather import gather_once
+from paramserver.worker.api.client.client import Client, budget_of
+from paramserver.worker.api.model.gather import gather_once
+from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.checkpoint.contents import STEP_MAX, Checkpoint, initial_scalars
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import FailedPrecondition, NotFound

@@ -21,8 +21,8 @@ from paramserver.common.checksum import crc32c
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
-from paramserver.worker.api.model import Model, steps_of
-from paramserver.worker.api.model_steps import SelectedWeights
+from paramserver.worker.api.model.model import Model, steps_of
+from paramserver.worker.api.model.steps import SelectedWeights
 from paramserver.worker.push.control import NO_CHECKSUM, Selection
 
 CODECS = {torch.bfloat16: Codec.BF16, torch.float16: Codec.FP16}

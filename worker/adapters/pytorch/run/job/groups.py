@@ -12,7 +12,7 @@ import torch.distributed as dist
 from paramserver.net.interfaces import GLOO_INTERFACE, address_towards, gloo_settings, host_of
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.environment import SERVERS, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 

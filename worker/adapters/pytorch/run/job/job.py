@@ -28,11 +28,11 @@ from paramserver.worker.adapters.pytorch.run.state.state import RunState
 from paramserver.worker.adapters.pytorch.run.state.witness import Witness
 from paramserver.worker.adapters.pytorch.run.store.slots import leave_note
 from paramserver.worker.adapters.pytorch.run.store.upload import Draft, Label
+from paramserver.worker.adapters.run_identity import RESUME
 from paramserver.worker.adapters.versions import require
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.group import WorkerGroup
-from paramserver.worker.api.run_identity import RESUME
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, ParameterServerError
+from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.manifest import Manifest, Position
 
 log = logging.getLogger("paramserver")

@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 from paramserver.worker.adapters.pytorch.run.job.ballots import ALONE, SKIPPED, Ballots
 from paramserver.worker.adapters.pytorch.run.job.uploads import RETRY_S, may_pass
 from paramserver.worker.adapters.pytorch.run.store.upload import Destination, Draft, Label
-from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError, ResourceExhausted
+from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.history import BEST, Version
 from paramserver.worker.types.spec import check_name
 

@@ -20,10 +20,10 @@ from paramserver.worker.adapters.pytorch.run.store.local import LocalCopies
 from paramserver.worker.adapters.pytorch.run.store.saved import read_saved
 from paramserver.worker.adapters.pytorch.run.store.upload import Destination
 from paramserver.worker.adapters.pytorch.run.store.watch import Watch
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.group import WorkerGroup
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.environment import SERVERS, STORAGE
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs import opening, storage
 from paramserver.worker.publish.runs.reader import FileReader, RunReader
 from paramserver.worker.publish.runs.store import Link

@@ -11,9 +11,9 @@ from dataclasses import replace
 from paramserver.worker.adapters.pytorch.run.job.pacing import Pacer
 from paramserver.worker.adapters.pytorch.run.store.local import LocalCopies
 from paramserver.worker.adapters.pytorch.run.store.upload import Destination, Draft, Upload
-from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.environment import GRACE
 from paramserver.worker.errors import InvalidArgument, NotFound, ParameterServerError, RankTaken, ResourceExhausted
+from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.history import KEEP
 
 log = logging.getLogger("paramserver")

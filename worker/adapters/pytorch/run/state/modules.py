@@ -15,8 +15,8 @@ from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
 from paramserver.worker.adapters.pytorch.run.state.attributes import Attributes
 from paramserver.worker.adapters.pytorch.run.state.capture import blob_keys, check_layout
 from paramserver.worker.adapters.pytorch.run.state.frozen import worth_storing
-from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.manifest import StoredTensor
 
 _UNSUPPORTED = {

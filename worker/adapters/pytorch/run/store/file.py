@@ -19,10 +19,10 @@ from typing import Any
 import torch
 
 from paramserver.common.checksum import digest
+from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.resume.nested import replace_tensors, tensors_in
 from paramserver.worker.adapters.pytorch.run.state.restore import Call, TensorPlan
 from paramserver.worker.adapters.pytorch.run.state.state import RANDOM
-from paramserver.worker.api import plain_data
 from paramserver.worker.checkpoint.save import Saved
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.export import write_file

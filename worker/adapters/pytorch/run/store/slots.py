@@ -22,10 +22,10 @@ from typing import Any
 import numpy as np
 import torch
 
+from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.adapters.pytorch.run.state.capture import Captured
 from paramserver.worker.adapters.pytorch.run.store.places import START, Place, Transfer
-from paramserver.worker.api import plain_data
 from paramserver.worker.environment import LOCAL_RANK, MEMORY
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.manifest import Manifest

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 from paramserver.worker.adapters.pytorch.run.state.capture import Captured
 from paramserver.worker.adapters.pytorch.run.store.slots import leave_note
 from paramserver.worker.adapters.pytorch.run.store.watch import STALL_S, Watch
-from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.environment import FINAL_NOTE
 from paramserver.worker.errors import Closed, DeadlineExceeded, FailedPrecondition, RankTaken
+from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.history import Version
 from paramserver.worker.publish.runs.manifest import Manifest
 from paramserver.worker.publish.runs.opening import shares_at

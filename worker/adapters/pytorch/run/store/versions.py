@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient, once_free
-from paramserver.worker.api.client import Client
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.checkpoint.save import Saved
 from paramserver.worker.environment import SERVERS
 from paramserver.worker.errors import CheckpointError, FailedPrecondition

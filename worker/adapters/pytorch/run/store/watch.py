@@ -9,8 +9,8 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from typing import TypeVar
 
-from paramserver.worker.api.group import WorkerGroup
 from paramserver.worker.errors import DeadlineExceeded
+from paramserver.worker.group import WorkerGroup
 
 log = logging.getLogger("paramserver")
 

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 from paramserver.worker.api.arguments import check_version
-from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.device.arrays import Destination
 from paramserver.worker.errors import InvalidArgument

@@ -21,6 +21,7 @@ from paramserver.model.spec import Mode
 from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.types import GradientCodec
 from paramserver.wire.frames import BlockFrame, BlockStatus
+from paramserver.worker.adapters.shares.share import Share
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.pull.puller import PulledBlock
@@ -30,7 +31,6 @@ from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.rounds import MemberEngine
 from paramserver.worker.push.stream import GroupPusher
-from paramserver.worker.shares.share import Share
 
 
 class BorrowedLease(RankLease):

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from paramserver.wire.records import GATHER_BYTES_MAX
-from paramserver.worker.api import plain_data
+from paramserver.worker import plain_data
 from paramserver.worker.api.arguments import check_version
-from paramserver.worker.api.model_handle import Handle
-from paramserver.worker.api.model_steps import ModelSteps
+from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.push.rounds import MemberEngine

@@ -16,14 +16,14 @@ from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.types import Flat
 from paramserver.wire.frames import PushKind
-from paramserver.worker.api.model import Model, components, steps_of
+from paramserver.worker.adapters.shares.checks import Checks
+from paramserver.worker.adapters.shares.connections import Connections
+from paramserver.worker.adapters.shares.engines import SharedControl
+from paramserver.worker.adapters.shares.rank import SharedRank
+from paramserver.worker.api.model.model import Model, components, steps_of
 from paramserver.worker.pull.puller import Puller, PullTarget
 from paramserver.worker.push.control import NO_CHECKSUM, Selection
 from paramserver.worker.push.gradients import Norms
-from paramserver.worker.shares.checks import Checks
-from paramserver.worker.shares.connections import Connections
-from paramserver.worker.shares.engines import SharedControl
-from paramserver.worker.shares.rank import SharedRank
 from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.param_groups import Hyperparameters, plan_of
 

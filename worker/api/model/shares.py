@@ -13,7 +13,7 @@ from typing import Any
 from paramserver.model.plan import StepPlan
 from paramserver.numerics.types import Flat
 from paramserver.wire.frames import PushKind
-from paramserver.worker.api.model import Model, components
+from paramserver.worker.api.model.model import Model, components
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.param_groups import plan_of

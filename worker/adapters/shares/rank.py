@@ -19,15 +19,15 @@ from typing import Any, TypeVar
 
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.types import GradientCodec
-from paramserver.worker.api.model import Model, components
+from paramserver.worker.adapters.shares.connections import Connections
+from paramserver.worker.adapters.shares.engines import SharedControl, ShareEngine, engine_for
+from paramserver.worker.api.model.model import Model, components
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.concurrency.within import within
 from paramserver.worker.errors import Closed, ParameterServerError
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.rounds import MemberEngine
-from paramserver.worker.shares.connections import Connections
-from paramserver.worker.shares.engines import SharedControl, ShareEngine, engine_for
 from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S, Budget
 
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Flat
 from paramserver.worker.api.arguments import check_version
-from paramserver.worker.api.model_handle import Handle
+from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.checkpoint import table_files
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S
 from paramserver.worker.checkpoint.table_import import ImportedRows, imported, imported_keys

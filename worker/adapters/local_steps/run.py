@@ -25,20 +25,20 @@ from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
 from paramserver.model.fragments import fragment_name
 from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.worker.adapters.local_steps import opening
+from paramserver.worker.adapters.local_steps.fragment import EXCHANGE_S_MAX, Fragment
+from paramserver.worker.adapters.local_steps.replica import Divisible, LocalModel, TensorRole
+from paramserver.worker.adapters.local_steps.settings import DiLoCoSettings
+from paramserver.worker.adapters.local_steps.shared_fragment import SharedFragment
+from paramserver.worker.adapters.run_identity import RunIdentity
+from paramserver.worker.adapters.shares.connections import Connections
+from paramserver.worker.adapters.shares.initial import with_values
+from paramserver.worker.adapters.shares.share import Share
 from paramserver.worker.api.arguments import given_fields
-from paramserver.worker.api.client import Client, connect
-from paramserver.worker.api.group import WorkerGroup
-from paramserver.worker.api.model import Model
-from paramserver.worker.api.run_identity import RunIdentity
+from paramserver.worker.api.client.client import Client, connect
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.local_steps import opening
-from paramserver.worker.local_steps.fragment import EXCHANGE_S_MAX, Fragment
-from paramserver.worker.local_steps.replica import Divisible, LocalModel, TensorRole
-from paramserver.worker.local_steps.settings import DiLoCoSettings
-from paramserver.worker.local_steps.shared_fragment import SharedFragment
-from paramserver.worker.shares.connections import Connections
-from paramserver.worker.shares.initial import with_values
-from paramserver.worker.shares.share import Share
+from paramserver.worker.group import WorkerGroup
 from paramserver.worker.types.spec import rounds
 from paramserver.worker.types.tensors import Array
 

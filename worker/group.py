@@ -14,8 +14,7 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from paramserver.worker import errors
-from paramserver.worker.api import plain_data
+from paramserver.worker import errors, plain_data
 from paramserver.worker.errors import InvalidArgument, ParameterServerError
 
 T = TypeVar("T")

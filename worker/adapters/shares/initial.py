@@ -18,14 +18,14 @@ from typing import Any, TypeVar
 
 from paramserver.numerics.types import Flat
 from paramserver.wire.records import Record
-from paramserver.worker.api.client import Client
+from paramserver.worker.adapters.shares.connections import Connections
+from paramserver.worker.adapters.shares.share import Share
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.checkpoint.contents import initial_scalars
 from paramserver.worker.checkpoint.load import Loader
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import Cancelled, NotFound
 from paramserver.worker.push.initial_values import Sender, SentByCaller
-from paramserver.worker.shares.connections import Connections
-from paramserver.worker.shares.share import Share
 from paramserver.worker.transport.refusals import LeaseGone
 
 T = TypeVar("T")

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple, overload
 
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.types import Codec, GradientCodec
-from paramserver.worker.api.model_gather import Gathered, Gathers
-from paramserver.worker.api.model_handle import Handle
-from paramserver.worker.api.model_pull import Pulls
-from paramserver.worker.api.model_rounds import ModelRounds
-from paramserver.worker.api.model_steps import Handover, ModelSteps, finish_pushes
-from paramserver.worker.api.model_tables import Tables
+from paramserver.worker.api.model.gather import Gathered, Gathers
+from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.api.model.pull import Pulls
+from paramserver.worker.api.model.rounds import ModelRounds
+from paramserver.worker.api.model.steps import Handover, ModelSteps, finish_pushes
+from paramserver.worker.api.model.tables import Tables
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.futures import Future

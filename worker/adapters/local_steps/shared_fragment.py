@@ -12,14 +12,14 @@ from typing import Any
 
 from paramserver.model.spec import ModelSpec
 from paramserver.worker import errors
-from paramserver.worker.api.model import Model
-from paramserver.worker.api.probe import StepProbe, cannot_rehearse
-from paramserver.worker.local_steps.fragment import EXCHANGE_S_MAX, Fragment
-from paramserver.worker.local_steps.replica import Divisible
-from paramserver.worker.local_steps.settings import DiLoCoSettings
+from paramserver.worker.adapters.local_steps.fragment import EXCHANGE_S_MAX, Fragment
+from paramserver.worker.adapters.local_steps.replica import Divisible
+from paramserver.worker.adapters.local_steps.settings import DiLoCoSettings
+from paramserver.worker.adapters.shares.connections import Connections
+from paramserver.worker.adapters.shares.rounds import SharedRounds
+from paramserver.worker.api.model.model import Model
+from paramserver.worker.probe import StepProbe, cannot_rehearse
 from paramserver.worker.push.gradients import Norms
-from paramserver.worker.shares.connections import Connections
-from paramserver.worker.shares.rounds import SharedRounds
 from paramserver.worker.types.tensors import Array
 
 

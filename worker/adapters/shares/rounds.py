@@ -28,18 +28,18 @@ import numpy.typing as npt
 from paramserver.model.spec import STEP_MAX
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.frames import PushKind
-from paramserver.worker.api.model import Model
-from paramserver.worker.api.model_rounds import WAITS_SHARE
+from paramserver.worker.adapters.shares.checks import Checks
+from paramserver.worker.adapters.shares.connections import Connections
+from paramserver.worker.adapters.shares.rank import SharedRank
+from paramserver.worker.adapters.shares.steps import ShareTarget
+from paramserver.worker.api.model.model import Model
+from paramserver.worker.api.model.rounds import WAITS_SHARE
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.push.round_buffers import INTEGER_MAX, NO_BUFFERS, Buffers
 from paramserver.worker.push.rounds import UNEVEN_S, MemberEngine
-from paramserver.worker.shares.checks import Checks
-from paramserver.worker.shares.connections import Connections
-from paramserver.worker.shares.rank import SharedRank
-from paramserver.worker.shares.steps import ShareTarget
 from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.consistency import LINEARIZABLE
 

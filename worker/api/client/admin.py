@@ -21,7 +21,7 @@ from paramserver.model.fragments import fragment_name
 from paramserver.model.spec import Mode
 from paramserver.model.versions import part_name
 from paramserver.worker.api.arguments import check_version
-from paramserver.worker.api.model_creation import ModelCreator
+from paramserver.worker.api.model.creation import ModelCreator
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.fragments import name_of

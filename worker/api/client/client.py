@@ -31,17 +31,16 @@ from paramserver.net.tls import Tls
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Codec, GradientCodec
-from paramserver.worker import terminal
-from paramserver.worker.api import probe
+from paramserver.worker import probe, terminal
 from paramserver.worker.api.arguments import Rank, check_rank, given_fields, parse_servers, shapes_of, spec_asked_for
-from paramserver.worker.api.locks import ClientLocks
-from paramserver.worker.api.model import Model, components
-from paramserver.worker.api.model_admin import ModelAdmin
-from paramserver.worker.api.model_changes import ModelChanger
-from paramserver.worker.api.model_creation import ModelCreator
-from paramserver.worker.api.model_handle import Handle
-from paramserver.worker.api.model_steps import finish_pushes
-from paramserver.worker.api.rank_holders import default_name
+from paramserver.worker.api.client.admin import ModelAdmin
+from paramserver.worker.api.client.locks import ClientLocks
+from paramserver.worker.api.model.changes import ModelChanger
+from paramserver.worker.api.model.creation import ModelCreator
+from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.api.model.model import Model, components
+from paramserver.worker.api.model.rank_holders import default_name
+from paramserver.worker.api.model.steps import finish_pushes
 from paramserver.worker.checkpoint.change import Change, declared
 from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.cluster import session as sessions

@@ -34,16 +34,16 @@ from paramserver.numerics.types import Flat
 from paramserver.wire.frames import PushKind
 from paramserver.wire.records import Record
 from paramserver.worker.api.arguments import check_version
-from paramserver.worker.api.model_creation import start_over
-from paramserver.worker.api.model_handle import Handle
-from paramserver.worker.api.model_pull import Pulls
-from paramserver.worker.api.probe import StepProbe, adapted, cannot_rehearse
+from paramserver.worker.api.model.creation import start_over
+from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.api.model.pull import Pulls
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.within import within
 from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, ParameterServerError
+from paramserver.worker.probe import StepProbe, adapted, cannot_rehearse
 from paramserver.worker.pull.destination import Delivery, Target
 from paramserver.worker.pull.parts import Part
 from paramserver.worker.push.block_progress import BlockProgress

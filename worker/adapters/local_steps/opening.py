@@ -20,10 +20,10 @@ from paramserver.common.listing import listed
 from paramserver.model.fragments import FROZEN_PREFIX
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec
-from paramserver.worker.api.client import Client
-from paramserver.worker.api.model import Model
+from paramserver.worker.adapters.local_steps.replica import LocalModel, TensorEntry, TensorRole
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
-from paramserver.worker.local_steps.replica import LocalModel, TensorEntry, TensorRole
 
 log = logging.getLogger("paramserver.diloco")
 

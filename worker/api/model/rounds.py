@@ -13,8 +13,8 @@ from typing import Any
 from paramserver.model.spec import WEIGHT_MAX, NonFinite
 from paramserver.wire.frames import PushKind
 from paramserver.worker.api.arguments import check_version
-from paramserver.worker.api.model_handle import Handle
-from paramserver.worker.api.model_steps import ModelSteps
+from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.push.gradients import PreparedGradient

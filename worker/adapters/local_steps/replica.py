@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 import numpy.typing as npt
 
-from paramserver.worker.shares.share import Share
+from paramserver.worker.adapters.shares.share import Share
 from paramserver.worker.types.tensors import Array
 
 

@@ -14,9 +14,9 @@ import numpy as np
 
 from paramserver.model.spec import ModelSpec, NonFinite
 from paramserver.worker import errors
-from paramserver.worker.api.model import Model, components
+from paramserver.worker.adapters.local_steps.replica import TensorAccess
+from paramserver.worker.api.model.model import Model, components
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.local_steps.replica import TensorAccess
 from paramserver.worker.types.tensors import Array, Contributed
 
 EXCHANGE_S_MAX = 86_400.0

@@ -16,10 +16,10 @@ from paramserver.common import rehearsal
 from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode, rate_problems
 from paramserver.numerics.types import GradientCodec
-from paramserver.worker.api import probe
+from paramserver.worker import probe
 from paramserver.worker.api.arguments import Rank, check_version
-from paramserver.worker.api.model_admin import ModelAdmin
-from paramserver.worker.api.rank_holders import claim_when_free
+from paramserver.worker.api.client.admin import ModelAdmin
+from paramserver.worker.api.model.rank_holders import claim_when_free
 from paramserver.worker.checkpoint.save import Saved
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.cluster.rank_lease import is_kept_by_this_process

@@ -15,9 +15,9 @@ from paramserver.model.spec import NonFinite
 from paramserver.numerics.codecs import first_beyond
 from paramserver.numerics.types import Flat
 from paramserver.worker import errors
-from paramserver.worker.api.model import steps_of
+from paramserver.worker.adapters.shares.rank import SharedRank
+from paramserver.worker.api.model.model import steps_of
 from paramserver.worker.push.gradients import UNSENT, GradientPreparer, Norms, _norm
-from paramserver.worker.shares.rank import SharedRank
 
 
 class Checks:
