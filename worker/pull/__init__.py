@@ -7,5 +7,6 @@ The modules are, in reading order:
 - `blocks.py` verifies and decodes each received block.
 - `destination.py` fills the caller's arrays once all blocks have arrived.
 - `newest.py` finds the newest complete version for a reader without a rank.
+- `recent.py` reads recent weights, whose blocks may differ in version.
 - `parts.py` maps a subset of the tensors to their blocks.
 """

@@ -3,7 +3,7 @@
 A model is split into fixed-size blocks, which are spread over several Raft groups. A gradient takes this path:
 
 1. `ModelSteps.push_pull` (`api/model/steps.py`) has `gradients.py` copy the gradient into a flat buffer and check it.
-2. `Engine.begin` (`engine.py`) creates one `GroupStep` per Raft group.
+2. `Engine.begin` (`engine.py`) creates a `StepInFlight` (`flight.py`), with one `GroupStep` per Raft group.
 3. `GroupStep._frame` (`group_step.py`) encodes one block. This is where the gradient becomes bytes.
 4. `GroupPusher._write` (`stream.py`) sends each frame on the stream to the group's leader.
 5. `LanePushStream.send` (`transport/lane_push_client.py`) passes the frame to a data connection (lane), or to gRPC.
@@ -21,5 +21,6 @@ The other modules add optional features:
 - `error_feedback.py` supports lossy codecs, and `row_step.py` supports embedding tables.
 - `asynchronous.py` implements ASP and SSP. `rounds.py` and `round_buffers.py` implement DiLoCo rounds.
 - `local_update.py` repeats the servers' update on the worker.
+- `diagnostics.py` describes what a step is waiting for.
 - `initial_values.py` uploads the first weights of a new model.
 """

@@ -28,7 +28,10 @@ from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.errors import InvalidArgument, ParameterServerError, ProtocolError, StepPassed
 from paramserver.worker.pull.puller import PulledBlock, PullTarget
-from paramserver.worker.push.engine import ABSENT_HINT, Arrived, Engine, StepInFlight, mark
+from paramserver.worker.pull.recent import Arrived, mark
+from paramserver.worker.push.diagnostics import ABSENT_HINT
+from paramserver.worker.push.engine import Engine
+from paramserver.worker.push.flight import StepInFlight
 from paramserver.worker.push.group_step import GroupStep, ranges
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.tables.lookup import LookupResult

@@ -15,14 +15,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from functools import cached_property
 from typing import Any, TypeVar
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.common.listing import listed
-from paramserver.model import clocks
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode
 from paramserver.numerics.codecs import Codec, Values
@@ -43,11 +40,14 @@ from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, 
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.newest import NewestPuller
 from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
+from paramserver.worker.pull.recent import Arrived, mark, pull_recent
 from paramserver.worker.pull.replicas import ReplicaChooser
+from paramserver.worker.push import diagnostics
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.error_feedback import ErrorFeedback
-from paramserver.worker.push.group_step import GroupStep, ranges
-from paramserver.worker.push.local_update import LocalCopy, LocalStep, ReturnedSum
+from paramserver.worker.push.flight import StepInFlight
+from paramserver.worker.push.group_step import GroupStep
+from paramserver.worker.push.local_update import LocalCopy, ReturnedSum
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.tables.lane_lookups import LaneRowReader
@@ -58,58 +58,6 @@ from paramserver.worker.transport.retry import TRANSFERRED, Budget
 from paramserver.worker.types.consistency import ANY, LINEARIZABLE, NEWEST, Consistency
 
 T = TypeVar("T")
-Arrived = TypeVar("Arrived", bound=Target)
-
-AGAIN_MAX = 8
-"""If training is faster than a pull, some blocks end up more than one version behind the newest block that was pulled.
-The pull reads those blocks again, at most this many times.
-"""
-
-ABSENT_HINT = "absent_ranks() lists the ranks without a worker"
-
-
-@dataclass(slots=True, eq=False)
-class StepInFlight:
-    """A step that has begun.
-
-    Attributes:
-        tensors: The destination of the updated weights, or None if the caller does not want them.
-        parts: The blocks of the step, by Raft group.
-        done: Completes when all groups have applied the step.
-        pending: The groups that have not acknowledged all their blocks.
-        ready: The blocks that may be sent, if the gradient is submitted tensor by tensor.
-        waiters: The number of calls that are waiting for the step.
-        version: The version of every block after the step. It exceeds `step + 1` if the other ranks continued training
-            without this rank.
-    """
-
-    step: int
-    tensors: Target | None
-    parts: dict[int, GroupStep]
-    done: asyncio.Future[None]
-    control: StepControl
-    gradient: bool
-    pending: set[int] = field(default_factory=set)
-    ready: set[int] | None = None
-    local: LocalStep | None = None
-    waiters: int = 0
-    pulled: set[Hashable] = field(default_factory=set)
-    version: int = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.version = self.step + 1
-
-    @property
-    def unacknowledged(self) -> tuple[int, ...]:
-        return tuple(block for part in self.parts.values() for block in part.unacknowledged)
-
-    @property
-    def progress(self) -> int:
-        return len(self.pulled) + sum(part.progress for part in self.parts.values())
-
-    @property
-    def duplicates(self) -> int:
-        return sum(part.duplicates for part in self.parts.values())
 
 
 class Engine:
@@ -627,20 +575,7 @@ class Engine:
         if version is not None:
             return mark(tensors, await self._puller.pull(PullTarget(version), tensors.flat, blocks))
         want = PullTarget(None, min_version or 0, consistency, if_newer_than)
-        got = await self._puller.pull(want, tensors.flat, blocks)
-        stale = [block for block, one in got.items() if not one.fresh]
-        if len(stale) == len(got):
-            return None
-        if stale:
-            got |= await self._puller.pull(replace(want, newer_than=None), tensors.flat, stale)
-        for _ in range(AGAIN_MAX):
-            newest = max(got.values()).version
-            behind = [block for block, one in got.items() if one.version < newest - 1]
-            if not behind:
-                break
-            again = replace(want, newer_than=None, min_version=newest - 1)
-            got |= await self._puller.pull(again, tensors.flat, behind)
-        return mark(tensors, got)
+        return await pull_recent(self._puller, want, tensors, blocks)
 
     async def pull_after(self, flight: StepInFlight, tensors: Arrived) -> None:
         """Pull the weights that resulted from a finished step."""
@@ -713,51 +648,19 @@ class Engine:
 
     def why(self) -> str:
         """Describe in one line what the current step or pull is waiting for. Return "" if no problem is known."""
-        parts = []
-        flight = self._flight
+        flight, unreachable = self._flight, self._watchers.unreachable()
         if flight is not None and not flight.done.done():
-            parts = self._why_pushing(flight)
+            parts, waiting = diagnostics.why_pushing(flight, self._routes, self._pushers, bool(unreachable))
+            if waiting:
+                parts += self._why_incomplete(flight, waiting)
         else:
-            parts = [
-                f"group {group}: {problem}"
-                for group, problem in sorted((self._puller.problems | self.rows.problems).items())
-            ]
-        unreachable = self._watchers.unreachable()
+            parts = diagnostics.why_pulling(self._puller.problems | self.rows.problems)
         if unreachable:
-            nodes = listed(unreachable, ", ")
-            parts.append(f"node{'s' if len(unreachable) > 1 else ''} {nodes} unreachable")
+            parts.append(diagnostics.unreachable_nodes(unreachable))
         return "; ".join(parts)
 
-    def _why_pushing(self, flight: StepInFlight) -> list[str]:
-        parts: list[str] = []
-        leaderless: list[int] = []
-        waiting: list[int] = []
-        for group in sorted(flight.pending):
-            route, pusher = self._routes.get(group), self._pushers[group]
-            if pusher.answering is not None:
-                waiting += flight.parts[group].unacknowledged
-            elif route is None or (route.suspect and not pusher.full):
-                leaderless.append(group)
-            else:
-                parts.append(f"group {group}: {pusher.problem or 'no answer yet'}")
-        if leaderless:
-            several = len(leaderless) > 1
-            groups = listed(leaderless, ", ")
-            whose = " that this worker can reach" if self._watchers.unreachable() else ""
-            parts.append(f"group{'s' if several else ''} {groups} {'have' if several else 'has'} no leader{whose}")
-        return parts + (self._why_incomplete(flight, waiting) if waiting else [])
-
     def _why_incomplete(self, flight: StepInFlight, waiting: list[int]) -> list[str]:
-        parts = [f"step {flight.step} is not complete in block{'s' * (len(waiting) > 1)} {ranges(waiting)}"]
-        if self.awaited.text:
-            parts.append(self.awaited.text)
-        elif self._elastic:
-            parts.append("other workers may not have pushed it")
-        elif self.model.spec.ranks > 1:
-            parts.append(f"other ranks may not have pushed it ({ABSENT_HINT})")
-        if self.model.spec.min_workers > 1:
-            parts.append(f"training pauses with fewer than {self.model.spec.min_workers} workers")
-        return parts
+        return diagnostics.why_incomplete(flight.step, waiting, self.model.spec, self.awaited.text)
 
     async def absent_ranks(self) -> list[int]:
         """Return the ranks that no worker holds. Every step waits for them."""
@@ -815,11 +718,3 @@ class Engine:
         changed = described.placement_epoch != self.model.placement_epoch
         self.model = described
         return changed
-
-
-def mark(tensors: Arrived, got: dict[int, PulledBlock]) -> Arrived:
-    tensors.versions = tuple(got[block].version for block in sorted(got))
-    tensors.version = min(tensors.versions)
-    tensors.clocks = clocks.lowest(one.clocks for one in got.values())
-    tensors.age_ms = max(one.age_ms for one in got.values())
-    return tensors

@@ -30,7 +30,8 @@ from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import FailedPrecondition, Gone
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.control import StepControl
-from paramserver.worker.push.engine import Engine, StepInFlight
+from paramserver.worker.push.engine import Engine
+from paramserver.worker.push.flight import StepInFlight
 from paramserver.worker.tables.gradient import Payloads, summed_rows
 from paramserver.worker.tables.lookup import LookupResult, RowReader
 from paramserver.worker.transport.retry import Budget

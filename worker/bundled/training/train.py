@@ -44,7 +44,7 @@ from paramserver.worker.bundled.training.events import (
 from paramserver.worker.cluster.session import default_path
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import DeadlineExceeded, DeviceOutOfMemory, InvalidArgument, RankTaken
-from paramserver.worker.push.engine import ABSENT_HINT
+from paramserver.worker.push.diagnostics import ABSENT_HINT
 from paramserver.worker.types.spec import mode_of
 from paramserver.worker.types.tensors import Tensors
 

@@ -1,0 +1,61 @@
+"""Describes what a step or a pull is waiting for. `Engine.why` joins these phrases for warnings and errors."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from paramserver.common.listing import listed
+from paramserver.model.spec import Mode, ModelSpec
+from paramserver.worker.cluster.routing import Routes
+from paramserver.worker.push.flight import StepInFlight
+from paramserver.worker.push.group_step import ranges
+from paramserver.worker.push.stream import GroupPusher
+
+ABSENT_HINT = "absent_ranks() lists the ranks without a worker"
+
+
+def why_pushing(
+    flight: StepInFlight, routes: Routes, pushers: Mapping[int, GroupPusher], some_unreachable: bool
+) -> tuple[list[str], list[int]]:
+    """Return the problems of the groups that do not respond, and the open blocks of the groups that do."""
+    parts: list[str] = []
+    leaderless: list[int] = []
+    waiting: list[int] = []
+    for group in sorted(flight.pending):
+        route, pusher = routes.get(group), pushers[group]
+        if pusher.answering is not None:
+            waiting += flight.parts[group].unacknowledged
+        elif route is None or (route.suspect and not pusher.full):
+            leaderless.append(group)
+        else:
+            parts.append(f"group {group}: {pusher.problem or 'no answer yet'}")
+    if leaderless:
+        groups = listed(leaderless, ", ")
+        subject = f"groups {groups} have" if len(leaderless) > 1 else f"group {groups} has"
+        whose = " that this worker can reach" if some_unreachable else ""
+        parts.append(f"{subject} no leader{whose}")
+    return parts, waiting
+
+
+def why_incomplete(step: int, waiting: list[int], spec: ModelSpec, awaited_ranks: str) -> list[str]:
+    """Explain why the leaders have not applied the blocks `waiting`. `awaited_ranks` is their own report, if any."""
+    noun = "blocks" if len(waiting) > 1 else "block"
+    parts = [f"step {step} is not complete in {noun} {ranges(waiting)}"]
+    if awaited_ranks:
+        parts.append(awaited_ranks)
+    elif spec.mode is Mode.ELASTIC:
+        parts.append("other workers may not have pushed it")
+    elif spec.ranks > 1:
+        parts.append(f"other ranks may not have pushed it ({ABSENT_HINT})")
+    if spec.min_workers > 1:
+        parts.append(f"training pauses with fewer than {spec.min_workers} workers")
+    return parts
+
+
+def why_pulling(problems: Mapping[int, str]) -> list[str]:
+    return [f"group {group}: {problem}" for group, problem in sorted(problems.items())]
+
+
+def unreachable_nodes(nodes: Collection[int]) -> str:
+    noun = "nodes" if len(nodes) > 1 else "node"
+    return f"{noun} {listed(nodes, ', ')} unreachable"
