@@ -28,7 +28,7 @@ from paramserver.errors import (
 )
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.cluster.catalogue import Catalogue
-from paramserver.worker.publish import subscriber
+from paramserver.worker.publish import version_reader
 from paramserver.worker.pull.puller import Puller
 from tests.process.small import SMALL
 
@@ -280,7 +280,7 @@ def test_slow_reader_gets_its_version_only_while_holding_it(
     pulled: list[paramserver.Weights] = []
     with paramserver.Publisher(client, f"slow {held}", keep_deltas=0) as publisher:
         publisher.publish(state(1), version=1)
-        monkeypatch.setattr(subscriber, "Puller", Slow)
+        monkeypatch.setattr(version_reader, "Puller", Slow)
         reader = threading.Thread(target=lambda: pulled.append(paramserver.Subscriber(client, f"slow {held}").pull()))
         reader.start()
         assert reading.wait(30)

@@ -33,7 +33,8 @@ from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, RankTa
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import packed
 from paramserver.worker.publish.publishing import Published, Publishing, Retention
-from paramserver.worker.publish.subscriber import NOTHING, VersionReader, Weights
+from paramserver.worker.publish.subscriber import Weights
+from paramserver.worker.publish.version_reader import NOTHING, VersionReader
 
 NAME = "published"
 PUBLISHERS, READERS = 2, 2

@@ -24,7 +24,8 @@ from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, NotFound
 from paramserver.worker.publish.names import unwrapped
-from paramserver.worker.publish.subscriber import LOOK_S, Subscriber, Weights
+from paramserver.worker.publish.subscriber import Subscriber, Weights
+from paramserver.worker.publish.version_reader import LOOK_S
 
 if TYPE_CHECKING:
     import torch

@@ -22,8 +22,9 @@ from paramserver.worker.concurrency.futures import Future, settled
 from paramserver.worker.errors import Cancelled, DeadlineExceeded, NotFound, ParameterServerError, Unavailable
 from paramserver.worker.publish import publisher as blocking
 from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Published, Retention
-from paramserver.worker.publish.subscriber import NOTHING, Waiting, Weights
 from paramserver.worker.publish.subscriber import Subscriber as BlockingSubscriber
+from paramserver.worker.publish.subscriber import Waiting, Weights
+from paramserver.worker.publish.version_reader import NOTHING
 
 if TYPE_CHECKING:
     from paramserver.worker.api.aio import Client

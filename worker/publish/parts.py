@@ -30,7 +30,7 @@ from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFo
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import Packed, packed
 from paramserver.worker.publish.publishing import Published, Publishing, Retention
-from paramserver.worker.publish.subscriber import LOOK_S, LOOK_S_MAX, NEWS_WAIT_MS, NOTHING, VersionReader
+from paramserver.worker.publish.version_reader import LOOK_S, LOOK_S_MAX, NEWS_WAIT_MS, NOTHING, VersionReader
 from paramserver.worker.transport.refusals import LeaseGone
 
 log = logging.getLogger("paramserver")

@@ -18,10 +18,11 @@ from paramserver.numerics.types import BLOCK_BYTES_MAX, Flat
 from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.errors import DeadlineExceeded, NotFound, ProtocolError, Unavailable
-from paramserver.worker.publish import subscriber
+from paramserver.worker.publish import subscriber, version_reader
 from paramserver.worker.publish.contents import NamedTensors, packed
 from paramserver.worker.publish.staging import weights_spec
-from paramserver.worker.publish.subscriber import Subscriber, VersionReader, Weights
+from paramserver.worker.publish.subscriber import Subscriber, Weights
+from paramserver.worker.publish.version_reader import VersionReader
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 from tests.unit.worker.publish.whole_delta import delta_of
 
@@ -73,7 +74,7 @@ async def fake_to_thread(function: Callable[[], Any]) -> Any:
 
 @pytest.fixture
 def connection(monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.setattr(subscriber, "Puller", Puller)
+    monkeypatch.setattr(version_reader, "Puller", Puller)
     built = SimpleNamespace(
         network=None, cluster=None, routes=None, replicas=None, catalogue=Servers(), aside=fake_to_thread
     )
@@ -95,7 +96,7 @@ def test_concurrent_pulls_each_get_their_own_version(connection: Any) -> None:
 
     async def both() -> list[Weights | None]:
         reader = VersionReader(connection, "w")
-        return await asyncio.gather(*(reader.pull(version, 0, subscriber.NOTHING) for version in VERSIONS))
+        return await asyncio.gather(*(reader.pull(version, 0, version_reader.NOTHING) for version in VERSIONS))
 
     for version, weights in zip(VERSIONS, asyncio.run(both()), strict=True):
         assert weights is not None
@@ -196,9 +197,9 @@ def test_polling_for_a_missing_model_backs_off(connection: Any, monkeypatch: pyt
 
     monkeypatch.setattr(connection.catalogue, "published", published)
     monkeypatch.setattr(asyncio, "sleep", sleeping)
-    weights = asyncio.run(VersionReader(connection, "w").pull(None, 0, subscriber.NOTHING))
+    weights = asyncio.run(VersionReader(connection, "w").pull(None, 0, version_reader.NOTHING))
     assert weights is not None
-    assert slept[0] == subscriber.LOOK_S
+    assert slept[0] == version_reader.LOOK_S
     assert sum(slept[:20]) > 15
 
 
@@ -224,7 +225,7 @@ def test_polling_for_a_slow_training_step_backs_off(
         reader._result(reader._step(None, 0, (1, 5), 30.0))
     assert poll_times[-1] == 30.0
     assert len(poll_times) < 60
-    assert max(np.diff(poll_times[:4])) == pytest.approx(subscriber.LOOK_S)
+    assert max(np.diff(poll_times[:4])) == pytest.approx(version_reader.LOOK_S)
 
 
 def publish(monkeypatch: pytest.MonkeyPatch, version: int, **values: int) -> None:
