@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from paramserver.worker.api.client.client import Client, connect
     from paramserver.worker.api.client.locks import Lock
     from paramserver.worker.api.link import Link
+    from paramserver.worker.api.model.handover import Handover
     from paramserver.worker.api.model.model import Model
-    from paramserver.worker.api.model.steps import Handover
     from paramserver.worker.api.model.tables import Table, TableRows, Tables
     from paramserver.worker.api.replaying import replay
     from paramserver.worker.concurrency.futures import Future
@@ -55,7 +55,7 @@ _HOMES = {
     "LINEARIZABLE": "paramserver.worker.types.consistency",
     "bounded": "paramserver.worker.types.consistency",
     "Future": "paramserver.worker.concurrency.futures",
-    "Handover": "paramserver.worker.api.model.steps",
+    "Handover": "paramserver.worker.api.model.handover",
     "Link": "paramserver.worker.api.link",
     "Lock": "paramserver.worker.api.client.locks",
     "LossScale": "paramserver.worker.device.scaling",

@@ -9,7 +9,7 @@ ADAPTERS = ("api/aio.py", "api/link.py")
 """The modules outside `adapters/` that must keep the same rule."""
 EXEMPT = WORKER / "adapters/shares"
 """This package extends the engine, so it works below the step interface."""
-MODEL = ("model.py", "gather.py", "handle.py", "pull.py", "rounds.py", "steps.py")
+MODEL = ("model.py", "gather.py", "handle.py", "handover.py", "loop.py", "pull.py", "rounds.py", "steps.py")
 
 
 @cache

@@ -12,7 +12,8 @@ from pathlib import Path
 from unittest import mock
 
 import paramserver
-from paramserver.worker.api.model.steps import ModelSteps, observers
+from paramserver.worker.api.model.loop import observers
+from paramserver.worker.api.model.steps import ModelSteps
 
 ROOT = Path(__file__).parents[2]
 STEPS = 6

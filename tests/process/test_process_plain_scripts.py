@@ -14,7 +14,6 @@ import pytest
 import paramserver
 from paramserver import aio, errors
 from paramserver.lab.cluster import Cluster
-from paramserver.worker.api.model import steps as model_steps
 from tests.process.small import SMALL
 
 UP = {"w": -np.ones(1)}
@@ -145,7 +144,7 @@ model.push(dict(w=w - 1))
 @pytest.mark.parametrize("ending", ["close", "timeout of the push", "timeout of the exit"])
 def test_a_push_that_cannot_finish_is_logged(client, name, ending, caplog, monkeypatch):
     if ending == "timeout of the exit":
-        monkeypatch.setattr(model_steps, "EXIT_WAIT_S", 0.01)
+        monkeypatch.setattr("paramserver.worker.api.model.loop.EXIT_WAIT_S", 0.01)
     with client.model(name, ranks=2, **MODEL) as model:
         model.push(UP, timeout=0.01 if ending == "timeout of the push" else None)
         if ending == "close":

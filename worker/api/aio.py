@@ -33,9 +33,9 @@ from paramserver.worker.api.client import client as blocking
 from paramserver.worker.api.client.client import SessionPlace
 from paramserver.worker.api.client.locks import AsyncLock
 from paramserver.worker.api.model.gather import Gathered
+from paramserver.worker.api.model.handover import Handover as BlockingHandover
 from paramserver.worker.api.model.model import Model as BlockingModel
 from paramserver.worker.api.model.model import components
-from paramserver.worker.api.model.steps import Handover as BlockingHandover
 from paramserver.worker.checkpoint.change import Change
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved

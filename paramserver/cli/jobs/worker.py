@@ -334,7 +334,7 @@ class EventReporter:
         self._waiting = ""
 
     def __call__(self, event: Event) -> None:
-        from paramserver.worker.api.model.steps import finished
+        from paramserver.worker.api.model.loop import finished
         from paramserver.worker.bundled.training import events
 
         self._write(event)

@@ -14,8 +14,8 @@ import paramserver
 from paramserver.processes.ports import ReservedPorts
 from paramserver.worker import errors
 from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.handover import Handover
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.api.model.steps import Handover
 from paramserver.worker.concurrency.futures import Future
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of, gradients, model_of

@@ -38,9 +38,9 @@ from paramserver.worker.api.client.locks import ClientLocks
 from paramserver.worker.api.model.changes import ModelChanger
 from paramserver.worker.api.model.creation import ModelCreator
 from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.api.model.loop import finish_pushes
 from paramserver.worker.api.model.model import Model, components
 from paramserver.worker.api.model.rank_holders import default_name
-from paramserver.worker.api.model.steps import finish_pushes
 from paramserver.worker.checkpoint.change import Change, declared
 from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.cluster import session as sessions

@@ -15,9 +15,11 @@ from paramserver.model.spec import ModelSpec
 from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.worker.api.model.gather import Gathered, Gathers
 from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.api.model.handover import Handover
+from paramserver.worker.api.model.loop import finish_pushes
 from paramserver.worker.api.model.pull import Pulls
 from paramserver.worker.api.model.rounds import ModelRounds
-from paramserver.worker.api.model.steps import Handover, ModelSteps, finish_pushes
+from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.api.model.tables import Tables
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
 from paramserver.worker.concurrency.callbacks import Progress

@@ -4,28 +4,21 @@
 gradient. `begin` returns a `Handover`, which takes the gradient tensor by tensor. Both pass the gradient to the engine
 (`push/engine.py`), which sends it from the client's event loop.
 
-A gradient is copied unless it comes from `Model.buffer`. Such a buffer must not change until the step is done. Some
-checks, such as `reject_norm`, need the complete gradient. If such a check is enabled, a `Handover` sends nothing before
-`finish` (S10 whole-gradient-decisions).
+A gradient is copied unless it comes from `Model.buffer`. Such a buffer must not change until the step is done.
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
 import math
 import threading
-import time
-from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, TypeVar
-
-import numpy as np
 
 from paramserver.common import rehearsal
 from paramserver.common.checksum import digest
-from paramserver.common.listing import listed
 from paramserver.model.companions import internal
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec
@@ -34,67 +27,30 @@ from paramserver.numerics.types import Flat
 from paramserver.wire.frames import PushKind
 from paramserver.wire.records import Record
 from paramserver.worker.api.arguments import check_version
-from paramserver.worker.api.model.creation import start_over
 from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.api.model.handover import Handover
+from paramserver.worker.api.model.loop import TrainingLoop
 from paramserver.worker.api.model.pull import Pulls
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.within import within
-from paramserver.worker.device.arrays import on_host
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, ParameterServerError
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.probe import StepProbe, adapted, cannot_rehearse
 from paramserver.worker.pull.destination import Delivery, Target
 from paramserver.worker.pull.parts import Part
-from paramserver.worker.push.block_progress import BlockProgress
 from paramserver.worker.push.control import NO_CHECKSUM, Selection, StepControl
 from paramserver.worker.push.gradients import GradientPreparer, PreparedGradient
 from paramserver.worker.push.local_update import Array, ReturnedSum, mean_gradients
 from paramserver.worker.push.rounds import MemberEngine
-from paramserver.worker.tables.gradient import NO_ROWS, Payloads, Rows, checked_rates
-from paramserver.worker.transport.retry import Budget, check_timeout
+from paramserver.worker.tables.gradient import Rows, checked_rates
+from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.param_groups import Hyperparameters, plan_of
 from paramserver.worker.types.tensors import Pushed, StagedWeights, Tensors, shows_flat
 
 T = TypeVar("T")
 
 log = logging.getLogger("paramserver")
-
-EXIT_WAIT_S = 10.0
-"""How long a normal exit waits for pushes. The limit is short, because the other ranks may never push that step."""
-REPEATS_MAX = 100
-REPEATED = (
-    "the loop over model %r has repeated %s %d %d times, because only a push advances it. To skip a batch, push zeros "
-    "instead of using `continue`; with non_finite=NonFinite.SKIP, you can also push a gradient that is not finite"
-)
-
-observers: list[Callable[[str, ModelSteps, int], None]] = []
-"""Callbacks that receive the events of all training loops, as `(event, steps, number)`.
-
-- "step": A step begins.
-- "fetch": A tracked data loader fetches a batch.
-- "epoch": Epoch `number` begins.
-- "end": The loop over `number` steps ends.
-- "push": A gradient is pushed.
-"""
-
-
-def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str = "step") -> str:
-    """Return the warning for a script that is restarted after its training has finished."""
-    return (
-        f"nothing to train: model {name!r} is at {unit} {step} of {until} already. "
-        f"To continue, request more {unit}s; {start_over(name, servers)}"
-    )
-
-
-def finish_pushes(models: Iterable[ModelSteps], error: BaseException | None) -> None:
-    """Wait for the pushes that the script has not waited for, unless it exits because of a failure."""
-    if error is None or (isinstance(error, SystemExit) and not error.code):
-        deadline_s = time.monotonic() + EXIT_WAIT_S
-        for steps in models:
-            if (future := steps.unobserved) is not None:
-                with contextlib.suppress(ParameterServerError):  # Closing the handle logs it.
-                    future._wait(max(0.001, deadline_s - time.monotonic()))
 
 
 class SelectedWeights(StagedWeights):
@@ -110,39 +66,17 @@ class SelectedWeights(StagedWeights):
         self.selection = Selection()
 
 
-@dataclass(slots=True)
-class WorkerSteps:
-    """The progress of an optimizer that runs on the workers and uploads its results to the servers."""
-
-    step: int
-    settle: Callable[[int | None], None]
-    """A callback that waits for the optimizer's current upload. Its argument is the version that the script is about to
-    read, or None for the newest version.
-    """
-    iteration: Callable[[], contextlib.AbstractContextManager[None]]
-    """Returns a context for one iteration of the script's loop, which notices if an exception ends the loop."""
-    grad_norm: float | None = None
-    skipped: bool = False
-
-
-class ModelSteps:
+class ModelSteps(TrainingLoop):
     """The steps of one handle. The public methods of `Model` document the arguments and errors."""
 
     def __init__(self, handle: Handle, pulls: Pulls) -> None:
-        self._handle = handle
+        super().__init__(handle)
         self._pulls = pulls
         self._probe = StepProbe.if_rehearsing(handle.name)
         self.lock = threading.Lock()
-        self.pending: Future[Any] | None = None
-        """The future of the step or contribution that was pushed last."""
         self.pushed = 0
         """One more than the last step that was submitted."""
         self.step_was_read = False
-        self.between_steps: Callable[[], None] | None = None
-        """Called by `until` before it yields each step, and before it returns."""
-        self.when_finished: Callable[[], None] | None = None
-        """Called if a training loop begins with no steps left to run. The callback may raise an error."""
-        self.on_worker: WorkerSteps | None = None
         self._handover: Handover | None = None
         """The step that was begun and is not finished yet."""
         self._given: Tensors | None = None
@@ -169,11 +103,6 @@ class ModelSteps:
     @property
     def closed(self) -> bool:
         return self._handle.closed
-
-    @property
-    def step(self) -> int:
-        self._handle.calls.check_process()
-        return self._handle.engine.step if self.on_worker is None else self.on_worker.step
 
     @property
     def grad_norm(self) -> float | None:
@@ -205,11 +134,6 @@ class ModelSteps:
             return True
         return self.pending is not None and (not self.pending._job.done() or self._handle.engine.in_flight)
 
-    @property
-    def unobserved(self) -> Future[Any] | None:
-        """The future of the last push, if the script has never waited for it."""
-        return None if self.pending is None or self.pending._observed else self.pending
-
     def close(self, release: bool) -> bool:
         """Close the handle as `Handle.close` does, and log a push whose failure the script would not notice."""
         future = self.unobserved
@@ -231,47 +155,6 @@ class ModelSteps:
             raise FailedPrecondition(f"step {self.step} was begun but not finished", "finish() it first")
         if self.in_flight:
             raise FailedPrecondition(f"step {self.step} is still in flight", "wait() for it first")
-
-    def settle(self, version: int | None = None) -> None:
-        """If the optimizer runs on the workers, wait for its upload. Call this before the script reads the model.
-
-        `version` is the version that the script will read, or None for the newest version.
-        """
-        if self.on_worker is not None:
-            self.on_worker.settle(version)
-
-    def warn_finished(self, until: int, unit: str) -> None:
-        if self.when_finished is not None:
-            self.when_finished()
-        log.warning("%s", finished(self._handle.name, self.step, until, self._handle.engine.servers, unit))
-
-    def until(self, until: int, unit: str, *, blocking: bool = True) -> Iterator[int]:
-        if self.step >= until:
-            self.warn_finished(until, unit)
-        last, repeats = None, 0
-        while True:
-            if self.between_steps is not None:
-                self.between_steps()
-            elif blocking and (future := self.unobserved) is not None:
-                future.result()  # Otherwise the loop would compute the same step again.
-            if (step := self.step) >= until:
-                self.report("end", until)
-                self.settle()
-                return
-            position = step, self.preparer.accumulated
-            last, repeats = position, repeats + 1 if position == last else 0
-            if repeats == REPEATS_MAX:
-                log.warning(REPEATED, self._handle.name, unit, step, repeats)
-            self.report("step")
-            with self.iteration():
-                yield step
-
-    def iteration(self) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext() if self.on_worker is None else self.on_worker.iteration()
-
-    def report(self, event: str, number: int = 0) -> None:
-        for observer in observers:
-            observer(event, self, number)
 
     # --- pushing
 
@@ -650,203 +533,6 @@ class ModelSteps:
         return self._handle.calls.start_step(
             work, budget, f"step {self._handle.engine.step} of {self._handle.name!r}", self._handle.engine.why
         )
-
-
-class Handover:
-    """An open step that takes gradients tensor by tensor, as returned by `Model.begin`. It is thread-safe.
-
-    Examples:
-        ```python
-        step = model.begin()
-        for name, gradient in backward_pass():
-            step.put(name, gradient)
-        weights = step.finish().result()
-        ```
-    """
-
-    def __init__(
-        self, handle: Handle, steps: ModelSteps, buffer: Tensors, control: StepControl, target: Target
-    ) -> None:
-        preparer, layout = handle.preparer, handle.engine.layout
-        self.step = handle.engine.step
-        """The step that is pushed."""
-        self.buffer = buffer
-        """A float32 array of each tensor's shape, by name. `put(name)` submits what you wrote here."""
-        self._views = dict(buffer)
-        self.streamed = preparer.piecewise
-        """Whether each block is sent as soon as it is complete; otherwise all are sent when `finish` is called."""
-        self._handle = handle
-        self._steps = steps
-        self._engine = handle.engine
-        self._preparer = preparer
-        self._target = target
-        self._control = control
-        self._buffer_values: tuple[set[int], Flat | None] = set(), None
-        self._rows = NO_ROWS
-        self._pieces = BlockProgress(layout)
-        self._places = {tensor.name: layout.tensor_slice(at) for at, tensor in enumerate(layout.spec.tensors)}
-        self._missing = dict.fromkeys(self._places)
-        self._lock = threading.Lock()
-        self._finished = False
-        for name in preparer.frozen:
-            del self._missing[name]
-        # The blocks that hold buffers are not sent until `finish`, which receives the buffers' values.
-        frozen = [self._places[name] for name in preparer.frozen if self._places[name].start < layout.trained_elements]
-        self._ready = {block for place in frozen for block in self._pieces.add(place, zeros=True)}
-        self._empty = set(self._ready)  # At this point, these are the blocks that hold only frozen tensors.
-        for place in frozen:
-            buffer.flat[place] = 0
-
-    @property
-    def missing(self) -> tuple[str, ...]:
-        """The tensors that have not been put yet, in the model's order."""
-        return tuple(self._missing)
-
-    def put(self, name: str, gradient: Any = None) -> None:
-        """Submit one tensor's final gradient. A block is sent as soon as all its tensors have been put.
-
-        Args:
-            name: The tensor's name.
-            gradient: A float array of the tensor's shape (NumPy, CuPy or DLPack), which is copied. If None,
-                `buffer[name]` is used without a copy, and must not change until the step is done.
-
-        Raises:
-            InvalidArgument: The tensor is unknown or frozen, or the array has the wrong shape or type.
-            NonFinite: The model's policy rejects the values. You can put this tensor again.
-            FailedPrecondition: The tensor was already put, or the step is finished.
-        """
-        self._handle.check()
-        with self._lock:
-            self._check(name)
-            if (given := self.buffer.get(name) if gradient is None else gradient) is not self._views[name]:
-                self._copy(name, given)
-                self.buffer[name] = self._views[name]
-            place = self._places[name]
-            if self.streamed:
-                self._preparer.check_tensor(self.buffer.flat, place, self.step)
-            del self._missing[name]
-            whole = self._pieces.add(place)
-            if whole and self.streamed:
-                self._handle.calls.thread.call_soon(functools.partial(self._engine.hand_over, whole))
-
-    def finish(
-        self,
-        *,
-        partial: bool = False,
-        timeout: float | None = None,
-        buffers: Mapping[str, Any] | None = None,
-        rows: Rows | None = None,
-    ) -> Future[Tensors]:
-        """Finish the step.
-
-        Args:
-            partial: Allow missing tensors, as in `Model.push_pull`.
-            timeout: Seconds, as in `Model.push_pull`.
-            buffers: New values of buffers, as in `Model.push_pull`.
-            rows: The keys and gradients of each table, as in `Model.push_pull`.
-
-        Returns:
-            A future of the weights after the step, like the future of `Model.push_pull`.
-
-        Raises:
-            InvalidArgument: A tensor is missing or an argument is invalid. The step stays open.
-            NonFinite: A check of the complete gradient failed. Nothing was sent, so begin the step again.
-            NormTooLarge: The norm exceeds `reject_norm`. Nothing was sent, so begin the step again.
-            FailedPrecondition: The step is already finished.
-        """
-        self._handle.check()
-        with self._lock:
-            if self._finished:
-                raise FailedPrecondition(f"step {self.step} is already finished", "begin() another one")
-            if self._missing and not partial:
-                named = listed(f"tensor {name!r}: expected a gradient, received nothing" for name in self._missing)
-                raise InvalidArgument(named, "put() it, or finish(partial=True), which counts it as zeros")
-            for name, view in self._views.items():
-                if self.buffer.setdefault(name, view) is not view and name not in self._missing:
-                    self.buffer[name] = view
-                    raise InvalidArgument(
-                        f"tensor {name!r} was replaced in the buffer, but put() has not submitted the new value",
-                        "assign before put(); another finish() pushes the values that were put",
-                    )
-            self._rows = self._preparer.rows(rows, partial=partial, step=self.step)
-            if len(self._missing) == len(self._places) - len(self._preparer.frozen) and not self._rows.batches:
-                raise InvalidArgument("no tensor was put", "expected at least one")
-            if timeout is not None:
-                check_timeout(timeout, f"step {self.step}")
-            self._buffer_values = self._preparer.buffers(buffers)
-            self._steps._catch_up()
-            self._close_missing()
-            self._finished = True
-            return self._steps._finish(self, timeout)
-
-    def _close_missing(self) -> None:
-        self._empty.update(self._pieces.empty)
-        for name in self._missing:
-            self._clear(self._places[name])
-
-    def _clear(self, place: slice) -> None:
-        """Write zeros for a missing tensor in the blocks that it shares with other tensors.
-
-        Blocks that hold only missing tensors are not sent.
-        """
-        layout = self._engine.layout
-        blocks = layout.blocks_of(place)
-        for block in {blocks[0], blocks[-1]} - self._empty:
-            bounds = layout.block_slice(block)
-            self.buffer.flat[max(place.start, bounds.start) : min(place.stop, bounds.stop)] = 0
-
-    def _arrays(self) -> Mapping[str, Any]:
-        """Return the tensors that were put, in the form that `push_pull` accepts."""
-        if not self._missing and not self._preparer.frozen:
-            return self.buffer
-        return {
-            name: array
-            for name, array in self.buffer.items()
-            if name not in self._missing and name not in self._preparer.frozen
-        }
-
-    # --- on the client's event loop
-
-    def _begin(self) -> None:
-        self._control.leave_out(self._positions(self._preparer.frozen))
-        self._engine.begin(
-            self.step, PushKind.GRADIENT, self.buffer.flat, self._target, self._empty, self._ready, self._control
-        )
-
-    def _positions(self, names: Collection[str]) -> set[int]:
-        return {at for at, name in enumerate(self._places) if name in names} if names else set()
-
-    def _hand_over_trained(self) -> None:
-        self._control.leave_out(self._positions(self._preparer.frozen) | self._positions(self._missing))
-        self._engine.hand_over([block for block in self._pieces.open if block < self._engine.layout.trained_blocks])
-
-    def _end(self, rows: Sequence[Payloads] = ()) -> None:
-        given, values = self._buffer_values
-        absent = (self._positions(self._preparer.frozen) | self._positions(self._missing)) - given
-        self._control.submit(absent, values, rows)
-        self._engine.hand_over(self._pieces.open)
-
-    def _check(self, name: str) -> None:
-        if self._finished:
-            raise FailedPrecondition(f"tensor {name!r}: step {self.step} is finished", "begin() another one")
-        if name in self._missing:
-            return
-        if name not in self._places:
-            raise InvalidArgument(f"tensor {name!r}: expected one of the model, received an unknown one")
-        if name in self._preparer.frozen:
-            raise InvalidArgument(f"tensor {name!r}: expected no gradient, because it is frozen")
-        raise FailedPrecondition(
-            f"tensor {name!r} was already put in step {self.step}", "sum the gradients first, and put each tensor once"
-        )
-
-    def _copy(self, name: str, gradient: Any) -> None:
-        array, view = np.asarray(on_host({name: gradient})[name]), self._views[name]
-        if array.shape != view.shape:
-            raise InvalidArgument(f"tensor {name!r}: expected shape {view.shape}, received shape {array.shape}")
-        if array.dtype.kind != "f":
-            raise InvalidArgument(f"tensor {name!r}: expected floats, received {array.dtype}")
-        with np.errstate(all="ignore"):  # Values that overflow float32 become infinite, and are checked later.
-            np.copyto(view, array, casting="same_kind")
 
 
 async def _value(value: T) -> T:

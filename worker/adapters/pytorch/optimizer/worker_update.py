@@ -46,8 +46,8 @@ from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import as_
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.optimizer.weights import loading
 from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, digests_of, placed
+from paramserver.worker.api.model.loop import WorkerSteps
 from paramserver.worker.api.model.shares import Shares
-from paramserver.worker.api.model.steps import WorkerSteps
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.worker.types.param_groups import checked_norm
 

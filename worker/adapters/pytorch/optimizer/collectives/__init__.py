@@ -32,7 +32,7 @@ def is_active() -> bool:
 
 
 def report(model: Model, event: str, number: int = 0) -> None:
-    """Pass an event of the training loop to the backend, if it is active. `model_steps.observers` lists the events."""
+    """Pass an event of the training loop to the backend, if it is active. `api/model/loop.py` lists the events."""
     if is_active():
         steps_of(model).report(event, number)
 

@@ -22,7 +22,8 @@ from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.optimizer.collectives import NAME, unsupported
 from paramserver.worker.adapters.pytorch.optimizer.collectives.exchange import CollectiveExchange, check_size
 from paramserver.worker.adapters.pytorch.optimizer.settings import RESTART_TIMEOUT_S
-from paramserver.worker.api.model import steps as model_steps
+from paramserver.worker.api.model import loop
+from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.environment import LAUNCH, NO_SPAWN, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
@@ -234,8 +235,8 @@ def _create(options: Any, _: Any) -> ServerGroup:
         return ServerGroup(rank, size, None, timeout)
     exchange = exchange_of(rank, size, f'the "{NAME}" backend of torch.distributed')
     exchange.timeout = timeout or RESTART_TIMEOUT_S
-    if _observe not in model_steps.observers:
-        model_steps.observers.append(_observe)
+    if _observe not in loop.observers:
+        loop.observers.append(_observe)
     return ServerGroup(rank, size, exchange)
 
 
@@ -248,7 +249,7 @@ def exchange_of(rank: int, size: int, feature: str) -> CollectiveExchange:
     return _exchanges.setdefault((launch, rank), CollectiveExchange(launch, rank, size))
 
 
-def _observe(event: str, steps: model_steps.ModelSteps, number: int) -> None:
+def _observe(event: str, steps: ModelSteps, number: int) -> None:
     if isinstance(world := dist.group.WORLD, ServerGroup) and world.exchange is not None:
         world.exchange.observe(event, steps, number)
 

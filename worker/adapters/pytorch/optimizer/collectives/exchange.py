@@ -124,7 +124,7 @@ class CollectiveExchange:
             self._closing.close()
 
     def observe(self, event: str, steps: ModelSteps, number: int) -> None:
-        """Handle an event of the training loop. `model_steps.observers` lists the events."""
+        """Handle an event of the training loop. `api/model/loop.py` lists the events."""
         spec = steps.description.spec
         if event == "push":
             self._places.observe(event, steps, number)

@@ -74,7 +74,7 @@ class Places:
         return self._section is _SET_UP
 
     def observe(self, event: str, steps: ModelSteps, number: int) -> None:
-        """Handle an event of the training loop. `model_steps.observers` lists the events."""
+        """Handle an event of the training loop. `api/model/loop.py` lists the events."""
         section, name = self._section, steps.description.spec.name
         if event == "push":
             self._unmarked |= self._current().steps is None

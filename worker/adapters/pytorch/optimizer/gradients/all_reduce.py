@@ -29,8 +29,8 @@ from paramserver.worker.adapters.pytorch.common.staging import Upload
 from paramserver.worker.adapters.pytorch.optimizer.gradients.kept_means import TOO_MANY, KeptMeans
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
 from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.handover import Handover
 from paramserver.worker.api.model.model import Model, steps_of
-from paramserver.worker.api.model.steps import Handover
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, Gone, InvalidArgument, NonFinite
 
 FLAGS = "paramserver.flags"

@@ -32,7 +32,8 @@ from paramserver.worker.adapters.pytorch.optimizer.settings import OptimizerSett
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.optimizer.tables import ModuleTables
-from paramserver.worker.api.model.steps import Handover, ModelSteps, SelectedWeights
+from paramserver.worker.api.model.handover import Handover
+from paramserver.worker.api.model.steps import ModelSteps, SelectedWeights
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.types.tensors import Tensors

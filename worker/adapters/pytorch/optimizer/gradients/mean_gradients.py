@@ -20,7 +20,7 @@ from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.fingerprint import differing
 from paramserver.worker.adapters.pytorch.common.staging import Upload
 from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import GradientCollector, Scaling
-from paramserver.worker.api.model.steps import Handover
+from paramserver.worker.api.model.handover import Handover
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, NonFinite
 from paramserver.worker.types.tensors import Tensors

@@ -1,0 +1,133 @@
+"""Runs a script's training loop, one step at a time, and calls the adapters' hooks in it."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from paramserver.worker.api.model.creation import start_over
+from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.errors import ParameterServerError
+
+log = logging.getLogger("paramserver")
+
+EXIT_WAIT_S = 10.0
+"""How long a normal exit waits for pushes. The limit is short, because the other ranks may never push that step."""
+REPEATS_MAX = 100
+REPEATED = (
+    "the loop over model %r has repeated %s %d %d times, because only a push advances it. To skip a batch, push zeros "
+    "instead of using `continue`; with non_finite=NonFinite.SKIP, you can also push a gradient that is not finite"
+)
+
+observers: list[Callable[[str, Any, int], None]] = []
+"""Callbacks that receive the events of all training loops, as `(event, steps, number)`. `steps` is a `ModelSteps`.
+
+- "step": A step begins.
+- "fetch": A tracked data loader fetches a batch.
+- "epoch": Epoch `number` begins.
+- "end": The loop over `number` steps ends.
+- "push": A gradient is pushed.
+"""
+
+
+def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str = "step") -> str:
+    """Return the warning for a script that is restarted after its training has finished."""
+    return (
+        f"nothing to train: model {name!r} is at {unit} {step} of {until} already. "
+        f"To continue, request more {unit}s; {start_over(name, servers)}"
+    )
+
+
+def finish_pushes(models: Iterable[TrainingLoop], error: BaseException | None) -> None:
+    """Wait for the pushes that the script has not waited for, unless it exits because of a failure."""
+    if error is None or (isinstance(error, SystemExit) and not error.code):
+        deadline_s = time.monotonic() + EXIT_WAIT_S
+        for steps in models:
+            if (future := steps.unobserved) is not None:
+                with contextlib.suppress(ParameterServerError):  # Closing the handle logs it.
+                    future._wait(max(0.001, deadline_s - time.monotonic()))
+
+
+@dataclass(slots=True)
+class WorkerSteps:
+    """The progress of an optimizer that runs on the workers and uploads its results to the servers."""
+
+    step: int
+    settle: Callable[[int | None], None]
+    """A callback that waits for the optimizer's current upload. Its argument is the version that the script is about to
+    read, or None for the newest version.
+    """
+    iteration: Callable[[], contextlib.AbstractContextManager[None]]
+    """Returns a context for one iteration of the script's loop, which notices if an exception ends the loop."""
+    grad_norm: float | None = None
+    skipped: bool = False
+
+
+class TrainingLoop:
+    """The loop over the steps of one handle. Its subclass `ModelSteps` pushes them."""
+
+    def __init__(self, handle: Handle) -> None:
+        self._handle = handle
+        self.pending: Future[Any] | None = None
+        """The future of the step or contribution that was pushed last."""
+        self.between_steps: Callable[[], None] | None = None
+        """Called by `until` before it yields each step, and before it returns."""
+        self.when_finished: Callable[[], None] | None = None
+        """Called if a training loop begins with no steps left to run. The callback may raise an error."""
+        self.on_worker: WorkerSteps | None = None
+
+    @property
+    def step(self) -> int:
+        self._handle.calls.check_process()
+        return self._handle.engine.step if self.on_worker is None else self.on_worker.step
+
+    @property
+    def unobserved(self) -> Future[Any] | None:
+        """The future of the last push, if the script has never waited for it."""
+        return None if self.pending is None or self.pending._observed else self.pending
+
+    def settle(self, version: int | None = None) -> None:
+        """If the optimizer runs on the workers, wait for its upload. Call this before the script reads the model.
+
+        `version` is the version that the script will read, or None for the newest version.
+        """
+        if self.on_worker is not None:
+            self.on_worker.settle(version)
+
+    def warn_finished(self, until: int, unit: str) -> None:
+        if self.when_finished is not None:
+            self.when_finished()
+        log.warning("%s", finished(self._handle.name, self.step, until, self._handle.engine.servers, unit))
+
+    def until(self, until: int, unit: str, *, blocking: bool = True) -> Iterator[int]:
+        if self.step >= until:
+            self.warn_finished(until, unit)
+        last, repeats = None, 0
+        while True:
+            if self.between_steps is not None:
+                self.between_steps()
+            elif blocking and (future := self.unobserved) is not None:
+                future.result()  # Otherwise the loop would compute the same step again.
+            if (step := self.step) >= until:
+                self.report("end", until)
+                self.settle()
+                return
+            position = step, self._handle.preparer.accumulated
+            last, repeats = position, repeats + 1 if position == last else 0
+            if repeats == REPEATS_MAX:
+                log.warning(REPEATED, self._handle.name, unit, step, repeats)
+            self.report("step")
+            with self.iteration():
+                yield step
+
+    def iteration(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext() if self.on_worker is None else self.on_worker.iteration()
+
+    def report(self, event: str, number: int = 0) -> None:
+        for observer in observers:
+            observer(event, self, number)
