@@ -4,6 +4,7 @@ All other code measures durations with an injected monotonic clock, and leases e
 """
 
 import ast
+import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -21,6 +22,8 @@ WALL = {
     ("datetime", "today"),
     ("date", "today"),
 }
+MAY_READ = re.compile("|".join([r"from (?:date)?time import", *(rf"{owner}\.{name}\b" for owner, name in WALL)]))
+"""Finds the few files that are worth parsing. It relies on the formatter, which puts no space around a dot."""
 
 ALLOWED = {
     "paramserver/server/fault_injection/clock.py": "injects clock jumps",
@@ -41,6 +44,8 @@ ALLOWED = {
 
 
 def reads(source: str) -> list[str]:
+    if not MAY_READ.search(source):
+        return []
     clock_reads = []
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.ImportFrom) and any((node.module, name.name) in WALL for name in node.names):
