@@ -27,7 +27,7 @@ one_thread()
 from paramserver.processes import child as processes  # noqa: E402
 from paramserver.processes.child import spawn  # noqa: E402
 from paramserver.processes.patience import Patience  # noqa: E402
-from tests import crashes, gpu, protocols, sampling  # noqa: E402
+from tests import crashes, gpu, protocols, recording, sampling  # noqa: E402
 from tests.mutations import catalogue  # noqa: E402
 from tests.process.forks import Forks  # noqa: E402
 
@@ -58,6 +58,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow: make test-slow runs it; the default outside tests/quick.txt")
     config.pluginmanager.register(crashes)
     config.pluginmanager.register(gpu)
+    config.pluginmanager.register(recording)
     let_children_receive_sigint()
     gc.set_threshold(20_000)
     patch = pytest.MonkeyPatch()
@@ -122,9 +123,7 @@ def pytest_report_header(config: pytest.Config) -> str | None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    reports = (report for outcome in ("passed", "failed") for report in terminalreporter.getreports(outcome))
-    if any("_catalogue_of_scripts.py" in report.nodeid for report in reports):
-        terminalreporter.write_line(sampling.how_to_repeat())
+    terminalreporter.write_line(sampling.how_to_repeat())
 
 
 def let_children_receive_sigint() -> None:

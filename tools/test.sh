@@ -23,7 +23,8 @@ for path in "${paths[@]}"; do
     esac
 done
 
-output=$(mktemp)
+# With CI_LOGS, you can watch this part while it runs.
+output=$(mktemp -p "${CI_LOGS:-}" process-tests.XXXXXX)
 # In a session of its own, one signal ends all of its processes, however this script ends.
 setsid .venv/bin/python -m pytest -n "$files" --dist loadfile --no-loadscope-reorder -m "$marks" "${waiting[@]}" \
     >"$output" 2>&1 </dev/null &

@@ -13,6 +13,10 @@ MAKE = """#!/bin/sh
 for target; do :; done
 echo "$target" >> "$CALLS"
 echo "1.50s call     tests/$target.py::test_one"
+echo "rotating samples: to repeat them, set IT"
+if [ -n "$PYTEST_RECORD" ]; then
+    printf '1.5\\tpassed\\ttests/%s/test_it.py::test_one[a/b]\\n' unit/a/b unit/a process >> "$PYTEST_RECORD.durations"
+fi
 echo "SKIPPED [2] tests/one.py:3: ${SKIP:-this CPU has no avx512}"
 [ "$target" != "$KILLED" ] || kill -9 $PPID
 [ "$target" != "$FAILING" ]
@@ -24,12 +28,13 @@ def documented_targets():
     return sorted(name for row in rows for name in re.findall(r"`(?:make )?([a-z-]+)`", row))
 
 
-def run_ci(directory, **environment):
+def run_ci(directory, *arguments, **environment):
     for program, text in {"make": MAKE, "apt-get": "#!/bin/sh\n"}.items():
         (directory / program).write_text(text)
         (directory / program).chmod(0o700)
     environment |= {"PATH": f"{directory}:{os.environ['PATH']}", "CALLS": str(directory / "calls")}
-    done = subprocess.run(["bash", ROOT / ".ci/run"], env=environment, capture_output=True, text=True)
+    (directory / "calls").write_text("")
+    done = subprocess.run(["bash", ROOT / ".ci/run", *arguments], env=environment, capture_output=True, text=True)
     table = dict(line.split()[:2] for line in done.stdout.partition("=== Targets\n")[2].splitlines())
     return done, table, sorted(set((directory / "calls").read_text().split()) - {"install-ci"})
 
@@ -39,6 +44,47 @@ def test_every_documented_target_runs_and_is_reported(tmp_path):
     assert (done.returncode, called) == (0, documented_targets())
     assert table == dict.fromkeys([*called, "total"], "passed")
     assert "tests/test-slow.py::test_one" in done.stdout.partition("=== The slowest tests")[2]
+
+
+def test_the_two_parts_divide_the_targets(tmp_path):
+    core, core_table, core_called = run_ci(tmp_path, "core", FAILING="test-torch")
+    rest, rest_table, rest_called = run_ci(tmp_path, "integrations", FAILING="test-torch")
+    assert sorted(core_called + rest_called) == documented_targets()
+    assert (core.returncode, sorted(core_table)) == (0, [*core_called, "total"])
+    assert (rest.returncode, sorted(rest_table)) == (1, [*rest_called, "total"])
+
+
+def test_an_unknown_part_runs_nothing(tmp_path):
+    done, _, called = run_ci(tmp_path, "cor")
+    assert (done.returncode, called) == (2, [])
+
+
+def test_the_summary_has_the_time_per_directory_and_file(tmp_path):
+    done, _, called = run_ci(tmp_path, "core")
+    summary = [" ".join(line.split()) for line in done.stdout.partition("=== Time per directory")[2].splitlines()]
+    count = len(called)
+    once, twice = f"{1.5 * count} s {count} tests", f"{3.0 * count} s {2 * count} tests"
+    assert summary[1:4] == [f"{twice} tests/unit/a", f"{once} tests/process", "=== The costliest files"]
+    assert f"{once} tests/unit/a/b/test_it.py" in summary
+    assert summary.count("rotating samples: to repeat them, set IT") == 1
+
+
+def test_kept_logs_do_not_count_in_the_next_run(tmp_path):
+    logs = tmp_path / "kept logs"
+    assert run_ci(tmp_path, CI_LOGS=str(logs))[0].returncode == 0
+    done, table, _ = run_ci(tmp_path, CI_LOGS=str(logs), KILLED="test-cuda")
+    assert (done.returncode, table["test-cuda"]) == (1, "MISSING")
+    assert len((logs / "test-slow.durations").read_text().splitlines()) == 3
+
+
+def test_each_duration_and_failure_is_recorded_once(tmp_path):
+    (tmp_path / "test_it.py").write_text("def test_good(): pass\ndef test_bad(): raise ValueError('the cause')\n")
+    command = [sys.executable, "-m", "pytest", "-p", "xdist", "-p", "tests.recording", "-n1"]
+    environment = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_RECORD": "it"}
+    subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True)
+    rows = [line.split("\t")[1:] for line in (tmp_path / "it.durations").read_text().splitlines()]
+    assert rows == [["passed", "test_it.py::test_good"], ["failed", "test_it.py::test_bad"]]
+    assert "ValueError: the cause" in (tmp_path / "it.failures").read_text()
 
 
 @pytest.mark.parametrize("target", ["test", "test-slow", "test-nvrtc"])
