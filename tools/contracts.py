@@ -42,6 +42,35 @@ class MayImportOnly(Contract):
             output.print_error(f"{where} imports {detail['imported']}; allowed: {allowed}", bold=False)
 
 
+class RecordedImports(Contract):
+    """Within this project, the package `importer` imports exactly the `modules`, apart from its own.
+
+    An entry does not cover the modules below it. An unused entry breaks the contract, so it must be removed.
+    """
+
+    importer: Any = fields.StringField()
+    modules: Any = fields.SetField(subfield=fields.StringField())
+
+    def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
+        own, recorded = {self.importer}, set(self.modules)
+        ours = set(self.session_options["root_packages"])
+        imports = {
+            (source, target)
+            for source in graph.modules
+            if within(source, own)
+            for target in graph.find_modules_directly_imported_by(source)
+            if within(target, ours) and not within(target, own)
+        }
+        unused = recorded - {target for _, target in imports}
+        problems = [f"{source} imports {target}" for source, target in sorted(imports) if target not in recorded]
+        problems += [f"{module} is no longer imported; remove it from the list" for module in sorted(unused)]
+        return ContractCheck(kept=not problems, metadata={"problems": problems})
+
+    def render_broken_contract(self, check: ContractCheck) -> None:
+        for problem in check.metadata["problems"]:
+            output.print_error(problem, bold=False)
+
+
 class NoCycles(Contract):
     """No module imports itself through other modules, even under `TYPE_CHECKING` or in a function.
 

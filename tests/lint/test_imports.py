@@ -28,6 +28,7 @@ WRONG = {
     "consensus: simulation, runtime": ("consensus/storage", "paramserver.consensus.runtime"),
     "each package imports only": ("paramserver/server/rpc", "paramserver.worker.bundled.data"),
     "adapters: the frameworks": ("worker/adapters/shares", "paramserver.worker.adapters.keras"),
+    "the adapters import only": ("worker/adapters/jax", "paramserver.worker.transport.lane_push_client"),
     "PyTorch: the products": ("paramserver/worker/adapters/pytorch/common", "paramserver.worker.adapters.pytorch.run"),
     "Run: the loop": ("worker/adapters/pytorch/run/state", "paramserver.worker.adapters.pytorch.run.job.signals"),
     "server: node, services": ("paramserver/server/shard", "paramserver.server.rpc"),
@@ -73,6 +74,13 @@ def test_every_contract_has_a_test_case() -> None:
         names = [contract["name"] for contract in tomllib.load(file)["tool"]["importlinter"]["contracts"]]
     assert [name for name in names if not name.startswith(tuple(WRONG))] == []
     assert len(names) == len(WRONG)
+
+
+def test_the_list_of_the_adapters_imports_only_shrinks() -> None:
+    """Lower this number when you remove an entry. Raise it only if you split a listed module."""
+    with (ROOT / "pyproject.toml").open("rb") as file:
+        contracts = {contract["id"]: contract for contract in tomllib.load(file)["tool"]["importlinter"]["contracts"]}
+    assert len(contracts["adapter-imports"]["modules"]) <= 90
 
 
 def loaded_by(statement: str) -> set[str]:
