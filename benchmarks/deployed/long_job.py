@@ -40,7 +40,7 @@ def peaks(job: Job, until_s: float) -> dict[str, int]:
     while True:
         job.check()
         for pid, disk in zip(job.pids, disks, strict=True):
-            space = disk.look()
+            space = disk.sample_space()
             assert space is not None
             samples.append(
                 (usage.resident_bytes(pid) / 1e6, usage.descriptors(pid), (space.log + space.snapshots) / 1e6)

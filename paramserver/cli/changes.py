@@ -71,7 +71,7 @@ def admin_of(values: flags.Values) -> Admin:
     return Admin(values["servers"], timeout_s=min(ASK_TIMEOUT_S, values["timeout"]))
 
 
-def look(values: flags.Values) -> ClusterView:
+def fetch_view(values: flags.Values) -> ClusterView:
     """Return the cluster's nodes, groups and replica moves, as the metadata group's leader reports them."""
     from paramserver.admin.requests import AdminError
 

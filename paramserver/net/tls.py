@@ -137,7 +137,7 @@ class Certificates:
         with self._lock:
             if time.monotonic() - self._looked_s >= LOOK_S:
                 self._looked_s = time.monotonic()
-                self._look()
+                self._check_files()
             return self._loaded
 
     def require_node(self, host: str | None = None) -> None:
@@ -157,7 +157,7 @@ class Certificates:
                     _handshake(self._loaded.client, self._loaded.server, host)
                     self._host = host
 
-    def _look(self) -> None:
+    def _check_files(self) -> None:
         stamp = self._stamps()
         if stamp == self._stamp:
             self.rejected = ""

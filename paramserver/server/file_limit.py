@@ -74,10 +74,10 @@ class OpenFiles:
 
     async def run(self) -> None:
         while True:
-            self.look()
+            self.check_descriptors()
             await asyncio.sleep(LOOK_S)
 
-    def look(self) -> None:
+    def check_descriptors(self) -> None:
         before, self._used_up = self._used_up, RESERVE.used_up()
         if not self._used_up:
             self._idle.clear()

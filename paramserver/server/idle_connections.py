@@ -41,11 +41,11 @@ class IdleConnections:
         while True:
             await asyncio.sleep(LOOK_S)
             if len(descriptors()) > self._share:
-                await self.look()
+                await self.check_connections()
             else:
                 self._idle.clear()
 
-    async def look(self) -> None:
+    async def check_connections(self) -> None:
         # Listing thousands of connections on the event loop would delay votes, so it runs on a thread.
         found = await asyncio.to_thread(connections, self._port)
         idle = found - self._served()

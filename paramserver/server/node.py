@@ -353,7 +353,7 @@ class Node:
             self._contribution.sample()
             self._usage.sample()
             self._fault_alarms.log_changes()
-            self._incidents.look(self._transport.connected, self._parts.board.leaderships)
+            self._incidents.record_changes(self._transport.connected, self._parts.board.leaderships)
             for leader in tuple(self._parts.shards.values()):
                 leader.tick(self._clock.now_ms())
 

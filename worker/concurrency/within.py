@@ -17,14 +17,14 @@ async def within(budget: Budget, work: Coroutine[Any, Any, T], why: Callable[[],
     TRANSFERRED.set(blocks)
     timer: asyncio.TimerHandle | None
 
-    def look() -> None:
+    def check_progress() -> None:
         nonlocal timer
         if budget.continues(len(blocks), why):
-            timer = loop.call_later(budget.pause_s, look)
+            timer = loop.call_later(budget.pause_s, check_progress)
         else:
             limit.reschedule(loop.time())
 
-    timer = loop.call_later(budget.pause_s, look) if budget.renews or budget.recovery else None
+    timer = loop.call_later(budget.pause_s, check_progress) if budget.renews or budget.recovery else None
     try:
         async with asyncio.timeout(None if budget.renews else budget.remaining_s) as limit:
             return await work

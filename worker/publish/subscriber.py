@@ -247,7 +247,7 @@ class Subscriber:
                 return start_version(model, least, left)
             return model.pull_later(if_newer_than=least, timeout=left) if least >= 0 else model.pull_later(timeout=left)
 
-        def look() -> Waiting[tuple[list[tuple[Tensors, Description]], Mapping[str, TableReader]]]:
+        def poll_models() -> Waiting[tuple[list[tuple[Tensors, Description]], Mapping[str, TableReader]]]:
             nonlocal edits
             tables: Mapping[str, TableReader] = {}
             if len(self._core.models) > 1:
@@ -262,7 +262,7 @@ class Subscriber:
             edits *= counted is self._trained.get(self.name)  # A new generation counts from 0.
             return [] if tensors is None else [(tensors, described)], tables
 
-        found, tables = yield from look()
+        found, tables = yield from poll_models()
         while not found:
             now = time.monotonic()
             if now >= end:
@@ -270,7 +270,7 @@ class Subscriber:
             pause = min(max(LOOK_S, (now - began) / 4), LOOK_S_MAX)
             yield min(pause, end - now)
             try:
-                found, tables = yield from look()
+                found, tables = yield from poll_models()
             except DeadlineExceeded:
                 # If the pause used up the remaining time, this attempt was bound to time out. Ignore its error, so that
                 # the next iteration reports the real cause: there is no newer step.

@@ -18,8 +18,8 @@ from paramserver.cli.changes import (
     STAGES,
     Verb,
     change,
+    fetch_view,
     group_number,
-    look,
     node_number,
 )
 from paramserver.cli.codes import CommandError
@@ -36,7 +36,7 @@ GROUP = Flag("GROUP", "the group number; 0 is the metadata group", group_number,
 
 
 def _list(values: flags.Values) -> int:
-    view = look(values)
+    view = fetch_view(values)
     if values["json"]:
         print(json.dumps({"groups": [asdict(group) for group in view.groups],
                           "moves": [asdict(move) for move in view.moves],

@@ -62,7 +62,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     until = time.monotonic() + values["wait"]
     committed: dict[int, int] | None = None
     while True:
-        answers, view = look(values["servers"], values["timeout"], values["strict"])
+        answers, view = poll_nodes(values["servers"], values["timeout"], values["strict"])
         verdict = verdict_of(answers, view)
         silent = [answer for answer in answers if isinstance(answer, status.UnreachableNode)]
         # Under load, followers always trail the leader slightly. So a follower counts as caught up if it has all
@@ -95,7 +95,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
     return codes.CHECK_FAILED if status.reached(answers) else codes.UNREACHABLE
 
 
-def look(servers: Sequence[str], timeout_s: float, blocks: bool = False) -> tuple[Sequence[Answer], ClusterView | None]:
+def poll_nodes(
+    servers: Sequence[str], timeout_s: float, blocks: bool = False
+) -> tuple[Sequence[Answer], ClusterView | None]:
     """Query all nodes. Return their responses, and the cluster as the metadata group's leader sees it, or None."""
     from paramserver.admin import status
     from paramserver.admin.requests import Admin, AdminError
@@ -112,7 +114,7 @@ def look(servers: Sequence[str], timeout_s: float, blocks: bool = False) -> tupl
 
 
 def verdict_of(answers: Sequence[Answer], view: ClusterView | None) -> Verdict:
-    """Judge the result of `look`. A removed node is not expected to respond."""
+    """Judge the result of `poll_nodes`. A removed node is not expected to respond."""
     from paramserver.admin.status import NodeSnapshot
     from paramserver.server.observe.verdict import judge
 

@@ -15,7 +15,7 @@ from paramserver.cli.changes import (
     LOOKING,
     Verb,
     change,
-    look,
+    fetch_view,
     node_at,
     node_number,
     node_numbers,
@@ -32,7 +32,7 @@ SOME = "--servers 127.0.0.1:7101"
 
 
 def _list(values: flags.Values) -> int:
-    view = look(values)
+    view = fetch_view(values)
     if values["json"]:
         print(json.dumps({"directory": view.directory, "nodes": [asdict(node) for node in view.nodes],
                           "moves": [asdict(move) for move in view.moves]}))  # fmt: skip

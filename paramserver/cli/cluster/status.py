@@ -50,7 +50,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "status")
     from paramserver.admin import status
 
-    answers, view = health.look(values["servers"], values["timeout"], blocks=True)
+    answers, view = health.poll_nodes(values["servers"], values["timeout"], blocks=True)
     leader = status.leader_of(answers, health.CATALOGUE_GROUP)
     # A run is a published model, whose versions are models named NAME@NUMBER.
     names = {one.name.rpartition("@")[0] for node in status.reached(answers) for one in node.models} - {""}

@@ -82,7 +82,7 @@ class DataFolder:
         cluster, uuid = (bytes.fromhex(found[name]) for name in ("cluster", "uuid"))
         return Identity(cluster=cluster, node=found["node"], node_uuid=uuid), ""
 
-    def look(self, read: Callable[[], T], whole: Callable[[T], bool]) -> T:
+    def read_with_retries(self, read: Callable[[], T], whole: Callable[[T], bool]) -> T:
         """Call `read` and return its result. `whole(result)` must return True if the result shows an intact log.
 
         While a server is using the directory, a concurrent write can cause a false error, so the read is retried.

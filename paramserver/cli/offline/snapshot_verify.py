@@ -44,7 +44,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     def whole(found: list[SnapshotInfo | ProblemLocation]) -> bool:
         return not any(isinstance(each, SnapshotInfo) and each.problem for each in found)
 
-    found = folder.look(read, whole)
+    found = folder.read_with_retries(read, whole)
     files = [each for each in found if isinstance(each, SnapshotInfo)]
     foreign = [each for each in found if isinstance(each, ProblemLocation)]
     ok = whole(found)

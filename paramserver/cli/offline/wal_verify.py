@@ -38,7 +38,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
     folder = DataFolder(path)
     owner, trouble = folder.identity()
-    found = folder.look(lambda: inspect_log(folder.filesystem, folder.wal, owner), lambda found: not found.damage)
+    found = folder.read_with_retries(
+        lambda: inspect_log(folder.filesystem, folder.wal, owner), lambda found: not found.damage
+    )
     if values["json"]:
         print(json.dumps(as_json(found, folder, trouble)))
     else:

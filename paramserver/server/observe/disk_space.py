@@ -35,10 +35,10 @@ class DiskSpace:
 
     async def run(self) -> None:
         while True:
-            self.seen = await asyncio.to_thread(self.look)
+            self.seen = await asyncio.to_thread(self.sample_space)
             await asyncio.sleep(PERIOD_S)
 
-    def look(self) -> Space | None:
+    def sample_space(self) -> Space | None:
         """Measure the disk now. Return None if the file system cannot be queried."""
         try:
             disk = os.statvfs(self._folder)

@@ -27,7 +27,7 @@ class Incidents:
     def add(self, text: str) -> None:
         self._kept.appendleft((self._now_s(), text[:CHARACTERS_MAX]))
 
-    def look(self, connected: Set[int], leaderships: Mapping[int, int]) -> None:
+    def record_changes(self, connected: Set[int], leaderships: Mapping[int, int]) -> None:
         """Add an event for each change since the last call. Call this about once per second.
 
         `connected` holds the connected nodes. `leaderships` counts how often this node has become each group's leader.

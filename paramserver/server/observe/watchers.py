@@ -59,7 +59,7 @@ class Watchers:
         self._page = Answer(page, content_type="text/html; charset=utf-8", headers=headers)
         self._server = HttpServer(
             {
-                "/": self._look,
+                "/": self._overview_page,
                 "/state": self._state,
                 "/metrics": self._figures,
                 "/healthz": self._lives,
@@ -79,7 +79,7 @@ class Watchers:
         if self._looking is not None:
             self._looking.cancel()
 
-    async def _look(self) -> Answer:
+    async def _overview_page(self) -> Answer:
         return self._page
 
     async def _state(self) -> Answer:

@@ -56,7 +56,7 @@ def test_groups_are_not_reported_when_no_server_responds(
 ) -> None:
     """Only the authentication error is printed, because the groups may be healthy for clients that have a token."""
     responses = [UnreachableNode("a:1", "UNAUTHENTICATED: no access token was sent")]
-    monkeypatch.setattr(health, "look", lambda *_: (responses, None))
+    monkeypatch.setattr(health, "poll_nodes", lambda *_: (responses, None))
     assert entry.dispatch(["health", "--servers", "a:1"]) == codes.UNREACHABLE
     assert capsys.readouterr().out == "no response from a:1: UNAUTHENTICATED: no access token was sent\n"
 
@@ -67,6 +67,6 @@ def test_health_fails_without_writes_and_strict_fails_on_a_warning(
 ) -> None:
     """Node 1 leads, and the listed nodes have full disks. Node 2 may stop only if no disk is full."""
     responses = [replace(node, disk_full=node.node in full) for node in healthy_nodes()]
-    monkeypatch.setattr(health, "look", lambda *_: (responses, None))
+    monkeypatch.setattr(health, "poll_nodes", lambda *_: (responses, None))
     for flags, code in (((), plain), (("--strict",), strict), (("--without", "2"), strict)):
         assert entry.dispatch(["health", "--servers", "a:1", *flags]) == code

@@ -192,7 +192,7 @@ def test_the_verdict_stays_visible_on_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With twelve data groups, the summary fits 24 lines, and --all repeats the verdict. A pipe gets every replica."""
-    monkeypatch.setattr(health, "look", lambda *_, **__: (healthy_nodes(groups=13), None))
+    monkeypatch.setattr(health, "poll_nodes", lambda *_, **__: (healthy_nodes(groups=13), None))
     monkeypatch.setenv("LINES", "24")
     monkeypatch.setenv("COLUMNS", "100")
 

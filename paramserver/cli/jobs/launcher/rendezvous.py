@@ -150,7 +150,7 @@ class Rendezvous:
         """
         while True:
             with contextlib.suppress(ParameterServerError):
-                self._look()
+                self._poll_machines()
                 if self._settings.together:
                     self._locate_coordinator()
             with contextlib.suppress(Empty):
@@ -336,7 +336,7 @@ class Rendezvous:
             self._report(f"waiting until the leases of node rank {own.node_rank}'s previous workers have expired")
             time.sleep(POLL_S)
 
-    def _look(self) -> None:
+    def _poll_machines(self) -> None:
         """Report machines that have joined or left, and reacquire the node rank's lock if its lease has expired."""
         own = self._settings
         if not self._lock.held:
@@ -383,7 +383,7 @@ class Rendezvous:
                 if not told:
                     told = True
                     self._say("this machine's workers have finished; its server keeps running until the others finish")
-                self._look()
+                self._poll_machines()
                 if self._passed >= step:
                     return
                 if len(self._present) == own.nodes:

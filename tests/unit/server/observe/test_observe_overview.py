@@ -82,7 +82,7 @@ def test_concurrent_viewers_share_one_request_per_node() -> None:
 def test_incident_history_is_limited() -> None:
     incidents = Incidents(1, lambda: 5.0)
     for second in range(3 * KEPT):
-        incidents.look({2, 3} if second % 2 else {2}, {1: 1 + second // 10})
+        incidents.record_changes({2, 3} if second % 2 else {2}, {1: 1 + second // 10})
     reported = [incident.text for incident in incidents.told()]
     assert len(reported) == KEPT
     assert {"node 3 is disconnected", "node 3 is connected", "node 1 leads group 1"} == set(reported)

@@ -358,9 +358,9 @@ def test_only_idle_connections_above_a_hosts_share_are_closed() -> None:
             busy = {(host, str(port)) for host, port in (connection.getsockname() for connection in many[:2])}
             counters = Counters()
             idle = IdleConnections(port=where[1], share=3, served=lambda: busy, counters=counters)
-            await idle.look()
+            await idle.check_connections()
             assert counters.all() == {}, "the first scan must spare new connections"
-            await idle.look()
+            await idle.check_connections()
             assert counters.all() == {"refused_idle_connection": 3}
             left = connections(where[1])
             assert busy <= left

@@ -95,9 +95,9 @@ class ObjectState(Stateful):
             self.is_source = "loader" in name or hasattr(target, "__next__") or iterable
         self.per_rank = not (self.is_counters or has_state_dict(target) or torch.is_tensor(target))
         self._warned = not name  # An object without a name is only inspected.
-        self._look()
+        self._sample_contents()
 
-    def _look(self, kept: Collection[str] | None = None) -> None:
+    def _sample_contents(self, kept: Collection[str] | None = None) -> None:
         """Note what the object contains at the start, or after a restore that has kept these paths."""
         (encoder := Encoder(self.name, self._others)).encode(None if self._own else self._values)
         self._initial = {path: one for path, one in encoder.items.items() if kept is None or path in kept}
@@ -127,7 +127,7 @@ class ObjectState(Stateful):
             local_part(self.target.detach()).copy_(local_part(state.values))
         else:
             restore(self._values, state.values, kept := set(state.facts or ()))
-            self._look(kept)
+            self._sample_contents(kept)
 
     def templates(self, stored: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:
         return tensors_in(self.get().values)
