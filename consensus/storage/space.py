@@ -1,6 +1,7 @@
 """Exchange the figures from which a node budgets the disk space of its log.
 
-The log's threads and the event loop share one `LogSpace`. Each attribute has one writer and is replaced atomically.
+The log's threads and the event loop share one `LogSpace`. Each attribute is replaced atomically. Only `changed` has
+two writers.
 """
 
 from __future__ import annotations
