@@ -191,6 +191,7 @@ def _layout(
     if key_column is None:
         found = [at for at in named if names[at].lower() in ("key", "keys")]
     elif not (found := [at for at in every if names[at] == key_column]):
+        _check_header(names)
         raise CheckpointError(f"there is no column {key_column!r}", f"there are {_shown(names)}")
     values, certain = _value_columns(spec.dim, names, columns, [at for at in named if at not in found + like_keys])
     if not found:
@@ -206,12 +207,24 @@ def _layout(
                 at for at in named if at not in found + values and not _mostly(_NUMBER, columns[at], if_empty=True)
             ]
     if len(found) != 1:
+        _check_header(names)
         cause = f"cannot tell which column has the keys: {_shown(names[at] for at in found or every)}"
         raise CheckpointError(
             cause, "name the column of keys 'key', or pass key_column= (--key-column) to write or delete"
         )
     unconfirmed = found[0] not in named and key_column is None and len(names) > 1
     return found[0], None if keys_only and not unconfirmed else [at for at in values if at != found[0]]
+
+
+def _check_header(names: Sequence[str]) -> None:
+    """Explain why the keys were not found, if the first line does not look like the only header."""
+    unnamed = sum(not name or name.startswith("Unnamed: ") for name in names)
+    if unnamed > 1:
+        raise CheckpointError(
+            f"the first line leaves {unnamed} of {len(names)} columns without a name, so it may be a title or one of "
+            "several header rows",
+            "keep exactly one header row, and name the column of keys 'key'",
+        )
 
 
 def _value_columns(dim: int, names: Sequence[str], columns: Sequence[Any], among: list[int]) -> tuple[list[int], bool]:
