@@ -42,8 +42,10 @@ def test_a_single_worker_or_a_failed_job_is_not_reported(
 
 
 def test_bundled_worker_uses_the_launchers_session_files(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    """The README's first job trains two ranks together, so it must end without the warning."""
+    """The README's first job trains two ranks together, and warns about neither sessions nor preloading."""
     with Cluster(1) as cluster:
-        flags = ["-n", "2", "--servers", cluster.endpoints, "--session-dir", str(tmp_path), "--cold-restarts"]
+        flags = ["-n", "2", "--servers", cluster.endpoints, "--session-dir", str(tmp_path)]
         assert run(["launch", *flags, "--", *PARAMSERVER, "worker", "--steps", "2"]) == 0
-    assert WARNING not in capfd.readouterr().err
+    printed = capfd.readouterr().err
+    assert WARNING not in printed
+    assert "cannot preload" not in printed

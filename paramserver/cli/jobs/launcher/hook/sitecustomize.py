@@ -274,7 +274,10 @@ class Imports:
                 self._write("skipped")
             elif obstacle:
                 self._stopped = True
-                self._write("stop", name, obstacle)
+                if self._program == "paramserver":  # Users cannot change our own commands, so do not warn them.
+                    self._write("skipped")
+                else:
+                    self._write("stop", name, obstacle)
             else:
                 lists = map(str, self.path), self._own_handlers, _installed_packages()
                 self._write("import", name, path, sys.argv[0], *map("\1".join, lists))
