@@ -25,9 +25,14 @@ def how_to_repeat():
     return f"rotating samples: to repeat them, set {SEED_VARIABLE}={seed()}"
 
 
+def shuffled(values):
+    """Return `values` in an order that differs at each commit."""
+    return random.Random(seed()).sample(list(values), len(values))
+
+
 def rotating(values, count):
-    """Like `sample`, but CI runs other values at each commit."""
-    return sample(random.Random(seed()).sample(list(values), len(values)), count)
+    """Like `sample`, but CI runs other values at each commit. Use it only if all values pass at a similar cost."""
+    return sample(shuffled(values), count)
 
 
 def sample(values, count, rest=pytest.mark.long):

@@ -1,4 +1,4 @@
-"""Checks the mutation catalogue and runs every sixth mutation. `make mutants` runs all of them."""
+"""Checks the mutation catalogue and runs a sixth of the mutations. `make mutants` runs all of them."""
 
 import sys
 
@@ -8,11 +8,15 @@ from tests.mutations import catalogue
 from tests.mutations.catalogue import Mutation
 from tests.mutations.hazards import KNOWN_BUGS, NOT_YET
 from tests.mutations.runner import judge, named_tests, pytest_run, python_for
+from tests.sampling import shuffled
 
 MUTATIONS = catalogue.load_all()
 CORE = [mutation for mutation in MUTATIONS if python_for(mutation.caught_by[0]) == sys.executable]
 """The mutations that need neither PyTorch nor CuPy."""
-SLICE = CORE[::6]
+QUICK_TESTS = ("tests/paper/", "tests/unit/consensus/core/", "tests/unit/server/catalogue/", "tests/unit/server/shard/")
+ROTATING = [mutation for mutation in CORE if all(test.startswith(QUICK_TESTS) for test in mutation.caught_by)]
+"""The mutations of which each commit runs other ones. The remaining mutations differ too much in cost to rotate."""
+SLICE = [mutation for mutation in CORE[::6] if mutation not in ROTATING] + shuffled(ROTATING)[::6]
 
 
 def test_every_hazard_has_a_mutation() -> None:

@@ -12,7 +12,7 @@ from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.run import run_seed
 from paramserver.lab.simulation import run_seed as train_seed
-from tests.sampling import sample
+from tests.sampling import rotating
 from tests.simulation.system_seeds import run_system_seed
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -30,7 +30,7 @@ def test_a_seed_replays_exactly() -> None:
     assert run_seed(3).trace_hash != run_seed(4).trace_hash
 
 
-@pytest.mark.parametrize("seed", sample(range(12), 1))
+@pytest.mark.parametrize("seed", rotating(range(12), 1))
 def test_skipping_the_work_after_calm_ticks_changes_no_trace(seed, monkeypatch) -> None:
     skipping = run_seed(seed).trace_hash
     monkeypatch.setattr(ReplicaCore, "calm", lambda core: False)

@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.sampling import sample
+from tests.sampling import rotating
 from tests.simulation.system_seeds import run_system_seed
 
 
-@pytest.mark.parametrize("seed", sample(range(8), 2))
+@pytest.mark.parametrize("seed", rotating(range(8), 2))
 def test_system_is_bit_identical_to_reference_run(seed: int) -> None:
     run_system_seed(seed).raise_if_failed()
 
