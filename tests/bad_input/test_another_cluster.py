@@ -98,7 +98,6 @@ def test_malformed_cluster_identity_is_rejected(channel: grpc.Channel, name: byt
     assert (rejection.reason, rejection.field) == (Reason.INVALID, "paramserver-cluster-bin")
 
 
-@pytest.mark.slow
 def test_client_detects_recreated_cluster() -> None:
     """The server is wiped and restarted with the same configuration, so the cluster ID stays the same. Calls from
     old clients fail and leave the new cluster's model untouched.

@@ -6,8 +6,6 @@ import pytest
 
 from tests.mutations.servers import BROKEN, Broken, found, run
 
-pytestmark = pytest.mark.slow
-
 ATTEMPTS = 6
 """On a busy machine, a fault can miss the moment that exposes the bug. Every attempt uses the same seed, because
 other seeds may never expose it.

@@ -18,8 +18,6 @@ from paramserver.lab.chaos.result import from_json
 from paramserver.lab.chaos.suites import SLICE
 from paramserver.processes.child import tied
 
-pytestmark = pytest.mark.slow
-
 PLAN = {"version": 1, "margin": 3, "rest_s": [0.3, 0.5], "baseline_s": 1.0, "hang_s": 60.0}
 SLOW_LOAD = {"digits_pace_ms": 200, "counting_pace_ms": 300, "reads_pace_ms": 400, "node_reads_pace_ms": 1000}
 """A slower load for a run that mostly waits for leases to expire. At full speed, it would starve other tests."""

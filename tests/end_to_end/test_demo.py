@@ -103,7 +103,6 @@ def test_bf16_demo_is_bit_identical_to_its_fault_free_run(demo_run: DemoRun) -> 
         assert (weights & 0xFFFF).any(), "servers keep fp32"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["asp", pytest.param("ssp", marks=pytest.mark.long)])
 def test_the_asynchronous_demo_counts_every_push(mode: str) -> None:
     """The final version equals the number of pushes. The verdict detects a flipped bit and a wrong push count."""
@@ -184,7 +183,6 @@ def text_of(path: Path) -> str:
         return ""
 
 
-@pytest.mark.slow
 def test_table_demo_is_bit_identical_after_kills(capsys: pytest.CaptureFixture[str]) -> None:
     """The table demo kills a server and a worker. It passes, and the row count equals admissions minus evictions."""
     assert main(["demo", "--tables", "--steps", "32", "--json"]) == 0
@@ -197,7 +195,6 @@ def test_table_demo_is_bit_identical_after_kills(capsys: pytest.CaptureFixture[s
     )
 
 
-@pytest.mark.slow
 def test_rounds_demo_is_bit_identical_to_replay(tmp_path: Path) -> None:
     """Workers join, die and leave, and a server is killed. Replaying the recorded rounds gives identical weights."""
     out, err = io.StringIO(), io.StringIO()

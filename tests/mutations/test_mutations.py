@@ -29,7 +29,6 @@ def test_each_mutation_has_the_name_of_its_file() -> None:
     assert [mutation.name for mutation in MUTATIONS] == catalogue.names()
 
 
-@pytest.mark.slow
 def test_named_tests_exist() -> None:
     """pytest can collect all the named tests, and each mutation names one that CI runs."""
     result = pytest_run(named_tests(CORE), "--collect-only", seconds=60)
@@ -37,7 +36,6 @@ def test_named_tests_exist() -> None:
     assert [one.name for one in CORE if not any(test in result.stdout for test in one.caught_by)] == []
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("mutation", SLICE, ids=lambda mutation: mutation.name)
 def test_mutation_is_caught(mutation: Mutation) -> None:

@@ -8,8 +8,6 @@ import pytest
 from paramserver.lab.cluster import Cluster, ServerOptions
 from tests.process.restarts import ROOT, SHORT_LEASES, STEPS, restarted_and_undisturbed
 
-pytestmark = pytest.mark.slow
-
 EXAMPLES = {
     f"{page.stem}-{number}": block
     for page in (ROOT / "README.md", *sorted((ROOT / "docs/guide").glob("*.md")))

@@ -25,7 +25,6 @@ def forks(monkeypatch: pytest.MonkeyPatch) -> Iterator[Forks]:
         yield forks
 
 
-@pytest.mark.slow
 def test_fork_has_its_own_environment_output_and_exit_code(
     forks: Forks, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

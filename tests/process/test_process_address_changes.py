@@ -19,8 +19,6 @@ from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).parents[2]
 ZEROS = {"w": np.zeros(1000, np.float32)}
 

@@ -72,7 +72,6 @@ def push_to_first_group(cluster, client, name, rank, step):
     return list(blocks)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.ssp(2)], ids=str)
 def test_every_push_counts_once_while_a_leader_and_a_worker_are_killed(cluster, client, mode, tmp_path):
     """Four ranks push 60 times each through both kills. Every block ends with exactly 60 pushes per rank."""

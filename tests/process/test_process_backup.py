@@ -136,7 +136,6 @@ def test_a_backup_under_load_is_restored_into_a_new_cluster(
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.slow
 def test_weights_that_are_published_in_parts_are_restored(
     tmp_path: Path, options: ServerOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -25,7 +25,6 @@ from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
 ELEMENTS, BACKUPS, LEAST = 60_000, 5, 3
-pytestmark = pytest.mark.slow
 
 OPTIONS = replace(SMALL, flags=(*SMALL.flags, "--groups", "3"))
 ONES = {"w": np.ones(ELEMENTS, np.float32)}

@@ -18,8 +18,6 @@ from tests.process.small import SMALL
 from tests.process.tls_helpers import CLIENT, HOST, certificate_serial, environment, files, flags
 from tests.process.training import PATIENT_S
 
-pytestmark = pytest.mark.slow
-
 ONE = {"w": np.ones(10, np.float32)}
 
 

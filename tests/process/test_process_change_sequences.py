@@ -4,8 +4,6 @@ import pytest
 
 from tests.process import change_sequences
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("seed", "sequences", "nodes"), [(0, 8, 1), pytest.param(1, 25, 3, marks=pytest.mark.long)])

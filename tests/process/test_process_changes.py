@@ -444,7 +444,6 @@ def test_a_checkpoint_of_version_8_has_a_history_and_two_cohorts():
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.slow
 def test_servers_of_0_6_0_reject_only_what_needs_a_record(tmp_path):
     unpack(COMPAT / "release-bf8fb775.tar.xz", tmp_path / "release")
     options = ServerOptions(environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})

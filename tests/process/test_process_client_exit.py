@@ -14,8 +14,6 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.ports import ReservedPorts
 from tests.process.small import SMALL
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).parents[2]
 LONG_LEASES = ServerOptions(flags=(*SMALL.flags, "--lease-ms", "300000"))
 BEGIN = """

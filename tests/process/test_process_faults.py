@@ -61,7 +61,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("hears", [True, False], ids=["it hears the others", "the others hear it"])
 def test_one_way_partitioned_leader_is_replaced_and_rejects_reads(cluster: Cluster, hears: bool) -> None:
     """The leader can only send or only receive. A new leader commits a step, and the old one serves no linearizable
@@ -196,7 +195,6 @@ def test_wall_clock_jump_changes_only_timestamps(training: Cluster) -> None:
         cluster.faults(node).heal()
 
 
-@pytest.mark.slow
 def test_stalled_interpreter_causes_at_most_one_election(training: Cluster) -> None:
     """A leader's interpreter stalls for 2.5 election timeouts. Training continues, and the node later responds."""
     cluster = training

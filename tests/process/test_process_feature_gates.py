@@ -19,8 +19,6 @@ from tests.process.param_groups_helpers import GRADIENTS, grouped, plain
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
-pytestmark = pytest.mark.slow
-
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 TABLES = {"ids": paramserver.table(2, paramserver.sgd(1.0), max_rows=10, init_scale=0.0)}
 

@@ -34,7 +34,6 @@ ONES = {"w": np.ones(10, np.float32)}
 ZEROS = {"w": np.zeros(10, np.float32)}
 
 
-@pytest.mark.slow
 def test_greedy_identity_is_limited_while_another_trains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One token opens too many calls, and one address opens too many idle connections. The server rejects the
     excess, and a client with another token trains normally.

@@ -27,7 +27,6 @@ def large(monkeypatch):
     monkeypatch.setattr(blocks, "BATCH_BYTES", 1 << 20)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("suffix", SUFFIXES)
 def test_large_checkpoint_is_streamed_and_resumes_exactly(client, tmp_path, suffix, large, monkeypatch):
     """Saving and reading use less memory than the largest tensor. Streamed and in-memory loads resume identically."""

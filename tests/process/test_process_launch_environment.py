@@ -12,8 +12,6 @@ from paramserver.lab.cluster import Cluster
 from paramserver.processes.ports import ReservedPorts
 from tests.unit.cli.launchers import Launcher
 
-pytestmark = pytest.mark.slow
-
 LATE_DNS = """
 import os, socket
 resolve = socket.getaddrinfo

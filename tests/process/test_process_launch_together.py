@@ -19,8 +19,6 @@ from paramserver.processes.ports import ReservedPorts
 from paramserver.worker.cluster.locks import list_locks
 from tests.unit.cli.launchers import NO_SERVERS, ROOT, Launcher, is_running
 
-pytestmark = pytest.mark.slow
-
 WORKER = """
 import json, os, signal, sys, time
 import library

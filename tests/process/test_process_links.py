@@ -9,7 +9,6 @@ from paramserver.lab.hosts import Hosts, unavailable
 pytestmark = pytest.mark.skipif(unavailable() is not None, reason=str(unavailable()))
 
 
-@pytest.mark.slow
 def test_stalls_old_worker_and_packet_loss_leave_weights_exact():
     """Four trials use a stopped worker, a very slow worker, an older release and a lossy link. All results are
     exact.

@@ -24,8 +24,6 @@ from paramserver.cli.jobs.launcher.servers import STATE_FILE
 from paramserver.processes.child import tied
 from paramserver.processes.ports import ReservedPorts
 
-pytestmark = pytest.mark.slow
-
 PARAMSERVER = (sys.executable, "-m", "paramserver")
 ENVIRONMENT = {
     "PYTHONPATH": str(Path(__file__).parents[2]),

@@ -300,7 +300,6 @@ def test_the_command_and_its_children_never_outlive_the_lock(cluster, client):
     cluster.wait_for(lambda: all(state_of(pid) == "Z" for pid in sleepers), "the commands' children to end")
 
 
-@pytest.mark.slow
 def test_tokens_rise_across_restore_and_outage_stops_command(tmp_path):
     """A locked command is stopped when its server dies. After a restore, fencing tokens exceed the old cluster's."""
 

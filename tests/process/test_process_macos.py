@@ -32,7 +32,6 @@ sys.exit(main())
 """
 
 
-@pytest.mark.slow
 def test_client_commands_work_without_linux_apis(tmp_path: Path) -> None:
     """Every command module imports, and `worker`, `status` and `backup create` succeed."""
     with Cluster(1, options=SMALL) as cluster:

@@ -15,7 +15,6 @@ from paramserver.worker.cluster.awaited_ranks import FIRST_S, first_s
 from paramserver.worker.transport.retry import TIMEOUT_S
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_seventy_ranks_survive_a_killed_leader():
     result = ranks_failover.measure(quick=True)

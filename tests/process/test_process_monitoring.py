@@ -21,8 +21,6 @@ from tests.process.raw_client import STEADY, caught_up
 from tests.process.small import SMALL
 from tests.process.training import MODEL, RANKS, Training
 
-pytestmark = pytest.mark.slow
-
 STEPS = 10
 
 

@@ -16,8 +16,6 @@ from paramserver.worker.checkpoint import files
 from paramserver.worker.tables.names import shared_name
 from tests.compat.archives import unpack
 
-pytestmark = pytest.mark.slow
-
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 TABLE = paramserver.table(2, paramserver.sgd(1.0), max_rows=20, init_scale=0.0)
 STORED = shared_name(2, "ab")

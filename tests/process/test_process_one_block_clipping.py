@@ -4,15 +4,12 @@ import sys
 from pathlib import Path
 
 import numpy as np
-import pytest
 
 import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions
 from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
-
-pytestmark = pytest.mark.slow
 
 WORKER = """
 import sys

@@ -6,7 +6,6 @@ import resource
 import socket
 
 import numpy as np
-import pytest
 
 import paramserver
 from paramserver.admin import status
@@ -28,7 +27,6 @@ ELEMENTS = 50_000
 STEPS = 60
 
 
-@pytest.mark.slow
 def test_servers_survive_file_descriptor_exhaustion() -> None:
     """Idle connections use up every server's descriptors. The servers raise alarms and close the connections, and
     training completes.

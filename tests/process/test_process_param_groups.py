@@ -14,8 +14,6 @@ from tests.process.param_groups_helpers import GRADIENTS, ONES, grouped, plain
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def cluster():

@@ -14,7 +14,6 @@ from tests.process.unfinished_helpers import COMPLETE, KINDS, NAMES, abandon, cr
 COMPAT = Path(__file__).parents[1] / "compat" / "checkpoint-3.npz"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_an_abandoned_model_is_saved_backed_up_and_resumed(tmp_path: Path) -> None:
     """A step reaches only three of four blocks. Training resumes bit-identically from a checkpoint and from a

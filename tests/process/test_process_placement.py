@@ -23,7 +23,7 @@ BLOCK_BYTES = 64 << 10
 BLOCKS = 48
 ELEMENTS = BLOCKS * BLOCK_BYTES // 4
 ZONES = {1: "east", 2: "west", 3: "west"}
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
+pytestmark = pytest.mark.timeout(90)
 
 
 @pytest.fixture(scope="module")

@@ -19,8 +19,6 @@ from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
-pytestmark = pytest.mark.slow
-
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 ONES = {"w": np.ones(4, np.float32)}
 

@@ -24,8 +24,6 @@ from paramserver.worker.push.engine import Engine
 from tests.compat.archives import unpack
 from tests.process.training import STABLE_OPTIONS
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:

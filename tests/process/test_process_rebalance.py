@@ -19,7 +19,7 @@ from tests.compat.archives import unpack
 from tests.process.membership_helpers import nodes_by_group, run_command
 from tests.process.training import PATIENT_S, STABLE_OPTIONS, Training
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 def members(cluster):

@@ -14,8 +14,6 @@ from paramserver.lab.cluster import Cluster
 from paramserver.worker.checkpoint import files
 from tests.process.small import SMALL
 
-pytestmark = pytest.mark.slow
-
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 OUTER = paramserver.momentum(0.7, 0.9, nesterov=True)
 

@@ -166,7 +166,6 @@ def test_round_completes_without_member_that_cannot_push(cluster: Cluster, monke
     assert np.array_equal(missed.weights["w"], zeros["w"] - 1)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(90)
 def test_member_that_starts_mid_round_aligns_with_others(cluster: Cluster) -> None:
     """A late member is held until the current round ends, and it counts in the next round.

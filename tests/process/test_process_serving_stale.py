@@ -35,7 +35,6 @@ def publish(cluster: Cluster, version: int) -> None:
         publisher.publish({"w": np.full(1, version, np.float32)}, version=version)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_serve_follows_a_restored_cluster_and_reports_a_revoked_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import grpc.aio
 import numpy as np
-import pytest
 
 import paramserver
 from paramserver.admin.status import UnreachableNode, leaders
@@ -33,7 +32,6 @@ class ProxiedNetwork(GrpcNetwork):
         return super()._channel(self._proxy_addresses[address])
 
 
-@pytest.mark.slow
 def test_high_latency_client_trains_pulls_and_saves(tmp_path: Path) -> None:
     """The client's link has a 600 ms delay. Three steps, a pull and a save all succeed."""
     with Cluster(1, folder=tmp_path, options=SMALL) as cluster:
@@ -55,7 +53,6 @@ def test_high_latency_client_trains_pulls_and_saves(tmp_path: Path) -> None:
             links.close()
 
 
-@pytest.mark.slow
 def test_high_latency_servers_fail_over_within_two_terms(tmp_path: Path) -> None:
     """Links have a 200 ms delay, and timeouts follow docs/operate/start.md. A leader kill costs at most two terms."""
     timeout_flags = ("--heartbeat-ms", "200", "--election-timeout-ms", "2000")

@@ -17,8 +17,6 @@ from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
-pytestmark = pytest.mark.slow
-
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 INITIAL = {"w": np.linspace(-1, 1, 9000, dtype=np.float32), "b": np.ones(7, np.float32)}
 

@@ -14,8 +14,6 @@ from paramserver.worker.push.stream import GroupPusher
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
-pytestmark = pytest.mark.slow
-
 COMPAT = Path(__file__).parents[1] / "compat" / "checkpoint-6.npz"
 DENSE = {name: np.ones(1024, np.float32) for name in "abc"}
 TABLES = {

@@ -24,7 +24,6 @@ def result(client):
     return model.pull(version=STEPS).digest(), model.tables["ids"].lookup(KEYS, version=STEPS).tobytes()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_tables_are_bit_identical_across_faults_and_group_counts(tmp_path):
     """A three-group run suffers server kills, a worker kill and a wiped disk. It matches a fault-free one-group run."""

@@ -142,7 +142,6 @@ def test_initial_rows_survive_idle_steps_and_ftrl_rate_changes(client, caplog):
     assert "has initial rows and expire_after_steps=2" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_new_table_rules_apply_once_all_servers_are_upgraded(tmp_path, caplog):
     """During a rolling upgrade, FTRL weights scale with the rate and tables cannot grow. Both limits end after the

@@ -23,8 +23,6 @@ from tests.process.small import SMALL
 from tests.process.tables_helpers import ONES, ones, opened, table
 from tests.process.timeouts import CALM
 
-pytestmark = pytest.mark.slow
-
 KEYS = np.arange(-50, 400)
 PREDICTOR = """
 def predict(weights, keys):

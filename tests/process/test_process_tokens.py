@@ -31,8 +31,6 @@ from tests.process.tokens_helpers import ONES, ZEROS, admin, await_known, is_den
 from tests.process.tokens_helpers import cluster as cluster
 from tests.process.tokens_helpers import folder as folder
 
-pytestmark = pytest.mark.slow
-
 PAGE = Path(__file__).parents[2] / "docs" / "operate" / "security.md"
 COLUMNS = ("reader", "worker", "admin", "node")
 STORED = (

@@ -13,8 +13,6 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from tests.process.raw_client import preferred_leaders
 from tests.process.small import SMALL
 
-pytestmark = pytest.mark.slow
-
 ZEROS = {"w": np.zeros(6 * 1024, np.float32)}
 RATE, MOMENTUM = 0.25, 0.5
 

@@ -19,9 +19,6 @@ from tests.process.small import SMALL
 A, B = "first", "second"
 
 
-pytestmark = pytest.mark.slow
-
-
 @pytest.fixture(scope="module")
 def clusters() -> Iterator[dict[str, Cluster]]:
     with Cluster(2, options=SMALL) as first, Cluster(1, options=SMALL) as second:

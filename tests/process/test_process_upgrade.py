@@ -18,8 +18,6 @@ from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
-pytestmark = pytest.mark.slow
-
 RELEASE = Path(__file__).resolve().parents[1] / "compat/release-344465b.tar.xz"
 STEPS = 28
 STAGE = 4

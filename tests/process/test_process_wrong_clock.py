@@ -16,8 +16,6 @@ from tests.process.small import SMALL
 from tests.process.tls_helpers import CLIENT, HOST, environment, files, flags
 from tests.process.tokens_helpers import ONES, ZEROS, admin, is_denied, made
 
-pytestmark = pytest.mark.slow
-
 DAY_S = 86_400
 
 

@@ -50,13 +50,11 @@ def test_the_gallery_lists_every_example():
     assert set(gallery.BY_NAME) == {path.stem for path in EXAMPLES.glob("*/*.py")}
 
 
-@pytest.mark.slow
 def test_federated_clients_learn_all_digits(run):
     result, _ = run("federated", 4, "round 0/", "--rounds", "30", "--server", "adam", kill_worker=True)
     assert result["federated"] > 85
 
 
-@pytest.mark.slow
 def test_the_ensemble_beats_its_members(run):
     result, _ = run("ensemble", 3, "step 0/", "--steps", "80", kill_worker=True)
     assert min(result["voting"], result["weighted"], result["stacking"]) >= result["members"] > 85

@@ -30,7 +30,6 @@ def test_ssp_reaches_its_limit_and_never_exceeds_it() -> None:
     run_until(1, "read at the staleness limit", "rank killed")
 
 
-@pytest.mark.slow
 def test_asp_continues_and_is_saved_without_a_worker_that_never_returns() -> None:
     run_until(4, "rank gone for good", "checkpoints")
 

@@ -39,14 +39,12 @@ def test_corrupt_follower_is_rebuilt_and_weights_are_bit_identical() -> None:
     run_with_flips(range(6), leads=False)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_corrupt_leader_transfers_leadership_and_is_rebuilt() -> None:
     counts = run_with_flips(range(6), leads=True)
     assert counts["rank: wrong values"] > 0, "a corrupt leader serves wrong values until it is detected"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_corrupt_replica_is_rebuilt_despite_connection_resets() -> None:
     """A connection is reset every 150 ms, which can lose digests and verdicts. Corrupt replicas are still rebuilt."""

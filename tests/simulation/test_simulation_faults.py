@@ -234,7 +234,6 @@ def test_fault_20_full_restart_elects_leader_within_ten_timeouts(seeds: int) -> 
 # --- Workers and corrupt state
 
 
-@pytest.mark.slow
 def test_fault_27_push_of_killed_worker_is_applied_at_most_once() -> None:
     """Workers are killed during training on healthy servers. The weights still match the reference run."""
     killed = acknowledged = 0

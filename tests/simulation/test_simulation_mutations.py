@@ -31,7 +31,6 @@ def any_seed_fails(run: Callable[[int], Report], first: int = 0) -> bool:
         ("read_before_own_commit", 0),
     ],
 )
-@pytest.mark.slow
 def test_ledger_simulation_detects_mutation(name: str, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     catalogue.find(name).install(monkeypatch)
     assert any_seed_fails(run_seed, first)

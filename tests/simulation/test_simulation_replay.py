@@ -37,7 +37,6 @@ def test_skipping_the_work_after_calm_ticks_changes_no_trace(seed, monkeypatch) 
     assert run_seed(seed).trace_hash == skipping
 
 
-@pytest.mark.slow
 def test_trace_does_not_depend_on_python_hash_seed() -> None:
     """A subprocess with another PYTHONHASHSEED produces the same trace hashes as this process."""
     environment = {**os.environ, "PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"}

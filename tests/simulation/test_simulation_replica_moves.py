@@ -45,7 +45,6 @@ REGRESSION_SEEDS = {
 
 
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
-@pytest.mark.slow
 def test_regression_seed_passes(seed: int) -> None:
     run_reshaped_seed(seed).raise_if_failed()
 

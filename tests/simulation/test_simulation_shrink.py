@@ -29,7 +29,6 @@ def failing_seed() -> int:
     return next(seed for seed in seeds if run_case(draw_case(seed)).failure.startswith("Violated: group"))
 
 
-@pytest.mark.slow
 def test_a_failing_case_shrinks_and_replays(monkeypatch: pytest.MonkeyPatch) -> None:
     """The shrunk case has fewer faults and clients, fails in the same way and replays exactly."""
     forget_hard_state(monkeypatch)
@@ -44,7 +43,6 @@ def test_a_failing_case_shrinks_and_replays(monkeypatch: pytest.MonkeyPatch) -> 
     assert run_case(shrunk.case) == shrunk.report
 
 
-@pytest.mark.slow
 def test_sim_command_reports_failure_and_exits_1(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -65,7 +63,6 @@ def test_sim_command_reports_failure_and_exits_1(
     assert "starts life" in out
 
 
-@pytest.mark.slow
 def test_campaign_mixes_kinds_and_is_independent_of_job_count() -> None:
     seeds = range(3, 6)
     first, _, _ = campaign.campaign(seeds)

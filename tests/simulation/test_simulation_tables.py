@@ -47,7 +47,6 @@ def test_snapshot_written_during_training_is_consistent() -> None:
     reach("snapshots of rows that changed meanwhile", 11)
 
 
-@pytest.mark.slow
 def test_a_replica_continues_from_a_snapshot() -> None:
     reach("snapshots restored with rows", 23)
 

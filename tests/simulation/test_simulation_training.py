@@ -56,7 +56,6 @@ def test_seeds_pass_and_cover_required_events() -> None:
 
 
 @pytest.mark.parametrize("what", ["sums logged in BF16", "gradients in BF16", "weights in BF16"])
-@pytest.mark.slow
 def test_missing_rounding_in_reference_is_detected(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A seed that uses bf16 passes. It fails once the reference run omits the rounding."""
     seed = {"sums logged in BF16": 27, "gradients in BF16": 4, "weights in BF16": 8}[what]

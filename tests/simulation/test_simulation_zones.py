@@ -8,7 +8,6 @@ from tests.simulation.zones import run_zone_seed
 
 
 @pytest.mark.parametrize("seed", sample(range(60), 2))
-@pytest.mark.slow
 def test_no_group_stops_when_a_zone_is_lost_during_a_rebalance(seed):
     run_zone_seed(seed).raise_if_failed()
 
