@@ -1,6 +1,6 @@
 """Gradient accumulation: train a linear regression on batches that are computed as several micro-batches.
 
-    python examples/embed_accumulate.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 [STEPS]
+    python examples/custom_loops/embed_accumulate.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 [STEPS]
 
 The client sums the gradients of the micro-batches, and pushes the sum once per step.
 """

@@ -1,6 +1,6 @@
 """Use the asyncio client: two ranks train a linear regression as two tasks in one process.
 
-    python examples/embed_asyncio.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 [STEPS]
+    python examples/custom_loops/embed_asyncio.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 [STEPS]
 
 Both ranks print the same digest, because they finish with identical weights.
 """

@@ -1,6 +1,6 @@
 """Train a small network on a GPU with CuPy, and copy gradients to the host while the backward pass still runs.
 
-    python examples/embed_cupy.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 [STEPS]
+    python examples/custom_loops/embed_cupy.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 [STEPS]
 
 Gradients and weights are sent as bf16, and the GPU does the conversion. Without CuPy or a GPU, the same script runs on
 NumPy.

@@ -1,6 +1,7 @@
-"""Train a small network in JAX on any number of ranks, with the optimizer on the servers.
+r"""Train a small network in JAX on any number of ranks, with the optimizer on the servers.
 
-    paramserver launch -n 2 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python examples/embed_jax.py
+    paramserver launch -n 2 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 \
+        -- python examples/custom_loops/embed_jax.py
 
 Try killing a server or a worker with `kill -9`. The launcher restarts the worker, and the final weights are
 bit-identical to an uninterrupted run. Two optional arguments set the number of steps and the model's name.

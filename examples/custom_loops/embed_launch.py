@@ -1,6 +1,7 @@
-"""Train a linear regression in NumPy on any number of ranks, which `paramserver launch` starts and restarts.
+r"""Train a linear regression in NumPy on any number of ranks, which `paramserver launch` starts and restarts.
 
-    paramserver launch -n 4 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python examples/embed_launch.py
+    paramserver launch -n 4 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 \
+        -- python examples/custom_loops/embed_launch.py
 
 Try killing a worker or a server with `kill -9`: the final weights are bit-identical to an uninterrupted run.
 

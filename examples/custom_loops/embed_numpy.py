@@ -1,6 +1,6 @@
 """Write your own fault-tolerant training loop: two ranks train a linear regression in NumPy.
 
-    python examples/embed_numpy.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 RANK [STEPS]
+    python examples/custom_loops/embed_numpy.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 RANK [STEPS]
 
 Run the script in two terminals, with RANK 0 and 1. Try killing a server or a worker with `kill -9` and starting it
 again: the final weights are bit-identical to an uninterrupted run.

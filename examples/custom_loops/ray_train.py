@@ -1,7 +1,7 @@
 """Run data-parallel training with Ray actors as the workers.
 
     pip install 'paramserver[ray]'
-    python examples/ray_train.py --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 --workers 4
+    python examples/custom_loops/ray_train.py --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 --workers 4
 
 Ray schedules the workers on one or more machines, and restarts any that die. The servers store the weights, so a
 restarted worker resumes at the current step, and the final weights are bit-identical to an uninterrupted run.

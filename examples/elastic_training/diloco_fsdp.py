@@ -6,18 +6,18 @@ With three servers running, start two groups on this machine, each in its own te
 
     export PARAMSERVER_SERVERS=127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 GLOO_SOCKET_IFNAME=lo
     LOOPBACK="--rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0 --local-addr=127.0.0.1"
-    torchrun $LOOPBACK --nproc-per-node=2 examples/diloco_fsdp.py
+    torchrun $LOOPBACK --nproc-per-node=2 examples/elastic_training/diloco_fsdp.py
 
 Each group prints the ID of its first process. Kill one, and torchrun stops that group while the other continues. Then
 start the group again with another size. It resumes with the run's weights and learning rate:
 
     kill -9 PID
-    torchrun $LOOPBACK --nproc-per-node=1 examples/diloco_fsdp.py
+    torchrun $LOOPBACK --nproc-per-node=1 examples/elastic_training/diloco_fsdp.py
 
 Save the result, and load it with `strict=True` into a module that is not sharded:
 
     paramserver model save diloco-fsdp model.safetensors --weights-only
-    python examples/diloco_fsdp.py --evaluate model.safetensors     # needs: pip install safetensors
+    python examples/elastic_training/diloco_fsdp.py --evaluate model.safetensors     # needs: pip install safetensors
 """
 
 import argparse

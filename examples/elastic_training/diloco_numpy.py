@@ -1,6 +1,6 @@
 """Elastic training with DiLoCo in NumPy: workers can join and leave while a next-character model trains.
 
-    python examples/diloco_numpy.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 [--rounds 40]
+    python examples/elastic_training/diloco_numpy.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 [--rounds 40]
 
 In each round, a worker takes 50 local steps and sends the change in its weights to the servers. You can start more
 workers at any time, and kill any worker or one server. The training data is Python's built-in help text.
@@ -9,7 +9,7 @@ The servers record which workers contributed to each round. From that list, you 
 get bit-identical weights:
 
     paramserver model rounds diloco-numpy --servers 127.0.0.1:7101 --json > rounds.json
-    python examples/diloco_numpy.py --replay rounds.json
+    python examples/elastic_training/diloco_numpy.py --replay rounds.json
 """
 
 import argparse

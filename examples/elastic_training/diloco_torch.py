@@ -1,6 +1,7 @@
-"""Elastic training with DiLoCo in PyTorch: any number of workers train a next-character model.
+r"""Elastic training with DiLoCo in PyTorch: any number of workers train a next-character model.
 
-    paramserver launch -n 4 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python examples/diloco_torch.py
+    paramserver launch -n 4 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 \
+        -- python examples/elastic_training/diloco_torch.py
 
 Each worker takes 50 local steps per round, and then synchronizes through the servers. While the job runs, you can kill
 any worker or start more on other machines. The training data is Python's built-in help text.

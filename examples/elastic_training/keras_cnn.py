@@ -1,7 +1,7 @@
 """Train a Keras 3 image classifier with DiLoCo. Each worker has its own share of the data.
 
     pip install 'paramserver[keras,jax,demo]'
-    KERAS_BACKEND=jax paramserver launch --local-servers state -n 2 -- python examples/keras_cnn.py
+    KERAS_BACKEND=jax paramserver launch --local-servers state -n 2 -- python examples/elastic_training/keras_cnn.py
 
 KERAS_BACKEND=torch works too. The default data are scikit-learn's handwritten digits, upscaled from 8 x 8, which need
 no download. `--data mnist.npz` trains on a file in the format of Keras's MNIST instead. Run the command again with

@@ -1,6 +1,7 @@
-"""Train a convolutional network in PyTorch on any number of ranks, with `DistributedOptimizer`.
+r"""Train a convolutional network in PyTorch on any number of ranks, with `DistributedOptimizer`.
 
-    paramserver launch -n 2 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 -- python examples/embed_torch.py
+    paramserver launch -n 2 --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 \
+        -- python examples/pytorch_training/embed_torch.py
 
 The lines marked with `# +` turn a single-process script into a distributed one. Try killing a worker or a server with
 `kill -9`: the losses and the final weights are bit-identical to an uninterrupted run.

@@ -1,7 +1,7 @@
 """Fine-tune DistilGPT2 with ordinary DDP, and let `Run` store the job's state.
 
     pip install 'paramserver[transformers]'
-    paramserver launch --restart-together -n 2 --local-servers state -- python examples/finetune_ddp.py
+    paramserver launch --restart-together -n 2 --local-servers state -- python examples/pytorch_training/finetune_ddp.py
 
 You can kill a worker or a server while it runs, or stop the job and repeat the command. Training resumes from the last
 stored version. Only the three lines that are marked with "Run" differ from a plain DDP script.

@@ -1,7 +1,7 @@
 """Fine-tune GPT-2 with the Hugging Face Trainer, on two workers and three local servers.
 
     pip install 'paramserver[transformers]'
-    paramserver launch -n 2 --local-servers run1 -- python examples/finetune_gpt2.py
+    paramserver launch -n 2 --local-servers run1 -- python examples/pytorch_training/finetune_gpt2.py
 
 You can kill a worker or a server while it runs, or stop the job and repeat the command: training resumes at the same
 step. The result is written to --output and loads with `AutoModelForCausalLM.from_pretrained`.

@@ -1,7 +1,7 @@
 """Train a small GPT with Muon and an exponential moving average (EMA) of its weights, on two workers.
 
     pip install 'paramserver[torch]'
-    paramserver launch -n 2 --local-servers run1 -- python examples/nanogpt_muon.py
+    paramserver launch -n 2 --local-servers run1 -- python examples/pytorch_training/nanogpt_muon.py
 
 The servers do not implement Muon, so the workers run it. You can kill a worker, a server or the whole job and repeat
 the command: the final weights and their average are bit-identical to an uninterrupted run.

@@ -1,14 +1,14 @@
 """Fine-tune a small chat model with TRL and LoRA, on two workers and three local servers.
 
     pip install 'paramserver[transformers]' trl peft
-    paramserver launch -n 2 --local-servers run1 -- python examples/sft_lora.py
+    paramserver launch -n 2 --local-servers run1 -- python examples/pytorch_training/sft_lora.py
 
 You can kill a worker or a server while it runs, or stop the job and repeat the command: training resumes at the same
 step. The adapter is written to --output and loads with `peft.AutoPeftModelForCausalLM.from_pretrained`.
 
 To compare the losses with those of DistributedDataParallel, run TRL unchanged:
 
-    torchrun --standalone --nproc-per-node 2 examples/sft_lora.py --ddp --output smollm-ddp
+    torchrun --standalone --nproc-per-node 2 examples/pytorch_training/sft_lora.py --ddp --output smollm-ddp
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Reinforcement learning with published weights: a NumPy policy learns CartPole from several rollout processes.
+r"""Reinforcement learning with published weights: a NumPy policy learns CartPole from several rollout processes.
 
-    python examples/rollouts.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 [--versions 100] [--plot rollouts.png]
+    python examples/reinforcement_learning/rollouts.py 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 \
+        [--versions 100] [--plot rollouts.png]
 
 The learner publishes each version of the policy. Rollout processes pull the newest version, play episodes with it, and
 send them to the learner. The learner discards episodes from a policy that is more than four versions old.

@@ -88,7 +88,7 @@ def test_guide_code_fragments_run(page: str, steps: int, cluster: Cluster) -> No
 def test_example_without_arguments_prints_usage(name: str) -> None:
     example = [sys.executable, str(ROOT / f"examples/embed_{name}.py")]
     result = subprocess.run(example, env=environment(), capture_output=True, text=True)
-    assert f"python examples/embed_{name}.py {DOCUMENTED}" in result.stderr
+    assert f"python examples/custom_loops/embed_{name}.py {DOCUMENTED}" in result.stderr
     assert "Traceback" not in result.stderr
 
 
