@@ -1,5 +1,5 @@
 site_name: paramserver
-site_description: Fault-tolerant data-parallel training on Raft-replicated parameter servers
+site_description: A fault-tolerant parameter server whose sharded weights are replicated with Raft or Paxos
 
 theme:
   name: material
@@ -69,80 +69,79 @@ nav:
   - Start:
       - Home: README.md
       - Overview and installation: repository/README.md
-      - Choose a mode: when-to-use.md
       - concepts.md
       - examples.md
-      - faults.md
       - stability.md
-      - Benchmarks:
+  - The three uses:
+      - Start servers and workers:
+          - guide/quickstart.md
+          - guide/launch.md
+          - guide/machines.md
+          - models.md
+      - Embed the client:
+          - guide/client.md
+          - guide/gpus.md
+          - guide/learning-rate.md
+          - guide/partial-gradients.md
+          - guide/precision.md
+          - guide/asynchronous.md
+          - guide/diloco.md
+          - guide/tables.md
+          - guide/changes.md
+          - guide/checkpoints.md
+          - guide/locks.md
+          - guide/publish.md
+          - guide/serving.md
+          - guide/export.md
+      - Run a fault benchmark:
+          - faults.md
           - benchmarks.md
-          - benchmarks/run.md
           - benchmarks/faults.md
-          - benchmarks/tables.md
           - benchmarks/push-pull.md
           - benchmarks/real-size.md
           - benchmarks/deployed.md
           - benchmarks/commit.md
           - benchmarks/network.md
-  - Keep your DDP job:
-      - Tutorial: tutorial-run.md
-      - Your script:
-          - DDP or FSDP2: guide/run.md
-          - guide/transformers.md
-          - guide/lightning.md
-          - guide/accelerate.md
-      - Your run:
-          - guide/run-resume.md
-          - Failures and preemption: guide/run-failures.md
-          - guide/versions.md
-  - Train through the servers:
-      - Tutorial: tutorial.md
-      - NumPy, CuPy and JAX:
-          - guide/quickstart.md
-          - guide/client.md
-          - guide/learning-rate.md
-          - guide/partial-gradients.md
-          - guide/jax.md
-          - models.md
-      - PyTorch:
+          - benchmarks/tables.md
+  - Operate a cluster:
+      - operate/sizing.md
+      - operate/start.md
+      - operate/deploy.md
+      - operate/security.md
+      - operate/monitoring.md
+      - operate/runbook.md
+      - operate/nodes.md
+      - operate/backup.md
+      - operate/disks.md
+      - operate/upgrade.md
+      - operate/troubleshooting.md
+  - Integrations:
+      - Choose a mode: when-to-use.md
+      - guide/libraries.md
+      - PyTorch through the servers:
+          - Tutorial: tutorial.md
           - Replace DDP: guide/from-ddp.md
           - DistributedOptimizer: guide/pytorch.md
           - guide/collectives.md
           - guide/optimizers.md
           - guide/frozen.md
           - guide/slow-links.md
-      - Embedding tables:
-          - guide/tables.md
           - guide/tables-pytorch.md
-      - Training:
-          - guide/asynchronous.md
-          - guide/diloco.md
+      - Other frameworks:
+          - guide/jax.md
           - guide/keras.md
           - guide/federated.md
-          - guide/precision.md
-          - guide/checkpoints.md
+          - guide/transformers.md
+          - guide/lightning.md
+          - guide/accelerate.md
           - guide/resuming.md
-  - Both modes:
-      - Jobs:
-          - guide/launch.md
-          - guide/machines.md
-          - guide/gpus.md
-          - guide/libraries.md
-          - guide/locks.md
-      - Inference:
-          - guide/publish.md
-          - guide/serving.md
-          - guide/export.md
-  - Operations:
-      - operate/sizing.md
-      - operate/start.md
-      - operate/deploy.md
-      - operate/security.md
-      - operate/monitoring.md
-      - operate/nodes.md
-      - operate/backup.md
-      - operate/disks.md
-      - operate/troubleshooting.md
+      - Keep DDP with Run:
+          - Tutorial: tutorial-run.md
+          - DDP or FSDP2: guide/run.md
+          - guide/run-resume.md
+          - Failures and preemption: guide/run-failures.md
+          - guide/versions.md
+          - benchmarks/run.md
   - Reference:
       - Python API:
           - Overview: api.md
@@ -162,9 +161,10 @@ nav:
       - repository/CHANGELOG.md
   - Internals:
       - internals/architecture.md
-      - internals/flow-control.md
       - internals/consensus.md
       - internals/paxos.md
+      - internals/policies.md
+      - internals/flow-control.md
       - internals/tables.md
       - internals/publishing.md
       - internals/run.md

@@ -99,7 +99,7 @@ EXAMPLES = (
             "trains.", 2, "torch", result="result"),
     Example("dlrm", "TorchRec's DLRM with [its tables on the servers](guide/tables-pytorch.md).", 2, "torchrec",
             result="result"),
-    Example("three_days", "A recommender that [gains a feature](guide/tables.md#change-a-model) on day 2.", 1,
+    Example("three_days", "A recommender that [gains a feature](guide/changes.md) on day 2.", 1,
             "torchrec", result="day"),
     Example("maddpg", "Multi-agent DDPG with asynchronous updates and shared target networks.", 2, "lab",
             result="result"),
@@ -139,10 +139,11 @@ def seeded(invocation: str) -> list[dict[str, float]]:
 
 def section(example: Example, result: dict[str, Any] | None) -> str:
     needs = f" Extras: `{example.extras}`." if example.extras else ""
-    took = f" It takes about {result['seconds']} s." if result else ""
-    output = f"\n\n```text\n{result['output']}\n```" if result else ""
+    # Other outputs are digests and single losses, which depend on the machine.
+    shown = result["output"] if result and result["output"].startswith("result:") else ""
+    output = f"\n\n```text\n{shown}\n```" if shown else ""
     link = f"[Source](../{example.path.relative_to(results.ROOT)})."
-    return f"### {example.name}.py\n\n{example.summary}{needs}{took} {link}\n\n```sh\n{example.command}\n```{output}"
+    return f"### {example.name}.py\n\n{example.summary}{needs} {link}\n\n```sh\n{example.command}\n```{output}"
 
 
 def page(stored: dict[str, Any]) -> str:

@@ -1,10 +1,8 @@
-"""The figures of the README, from the stored results (`python -m tools.tables write`)."""
+"""The README's table of figures, from the stored results (`python -m tools.tables write`)."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
 from statistics import median
-from typing import Any
 
 from benchmarks.common.markdown import grid
 from benchmarks.common.results import stored
@@ -13,110 +11,75 @@ from benchmarks.faults import report as faults
 from benchmarks.faults.peers import report as peers
 from benchmarks.faults.peers.system import KILL_SERVER
 from benchmarks.push_pull import report as push_pull
-from benchmarks.run import report as run
 from benchmarks.tables import dlrm
 
-EXCHANGING = {
-    "paramserver, 3 replicas": "paramserver, 3 replicas",
-    "paramserver, 1 replica": "1 replica",
-    "floor": "3 replicas without a protocol",
-    "torch-rpc": "torch RPC",
-    "redis": "Redis",
-    "gloo": "gloo all-reduce",
-    "ray": "Ray, shared memory",
-}
-FAILING = {
-    "paramserver": "paramserver",
-    "pysyncobj": "PySyncObj, in memory",
-    "etcd": "etcd",
-    "redis": "Redis with Sentinel",
-    "ray-restarts-checkpoint": "Ray with checkpoints",
-    "torch-rpc-checkpoint": "torch RPC with checkpoints",
-}
-"""The systems that the README shows, and their labels. The manual has the others."""
+Row = tuple[str, str, str | None]
+"""The benchmark, paramserver's figure, and the figures to compare it with."""
+RESULTS = ("push_pull-figures", "faults_ours", "real_size", "deployed", "dlrm-prefetch")
+FAILING = {"etcd": "etcd", "redis": "Redis with Sentinel"}
+"""The other systems whose failover the README shows, and their labels. The manual has more."""
 
 
-def _release(result: dict[str, Any]) -> str:
-    return f" Measured on release {result['versions']['paramserver']}."
+def _throughput() -> Row:
+    rows = stored("push_pull-figures")["rows"]
+    ours = rows[0]
+    rates = {push_pull.label(row): f"{row['mb_per_s']:,.0f}" for row in rows if row["workers"] == ours["workers"]}
+    in_memory = f"torch RPC {rates['torch-rpc']} and gloo {rates['gloo']}"
+    return (
+        f"[Push and pull](docs/benchmarks/push-pull.md) {ours['model_mb']} MB with {ours['workers']} workers",
+        f"{ours['mb_per_s']:,.0f} MB/s on {ours['replicas']} durable replicas ({ours['steps']} steps)",
+        f"{rates['floor']} for the same writes without a protocol; in memory, {in_memory}",
+    )
 
 
-def _table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
-    return "\n".join(grid(head, rows))
+def _killed_leader() -> Row:
+    runs = dict(peers.grouped(KILL_SERVER, peers.episodes(stored("faults_peers"), stored("faults_ours"))))
+    ours = runs["paramserver"]
+    others = (f"{label} {peers.stall(runs[name])} in {len(runs[name])}" for name, label in FAILING.items())
+    return (
+        "Median (worst) [stall](docs/benchmarks/faults.md) of a small model after its leader is killed",
+        f"{peers.stall(ours)} ms in {len(ours)} kills; {peers.lost(ours)} lost updates",
+        "; ".join(others),
+    )
 
 
-def _throughput() -> str:
-    result = stored("push_pull-figures")
-    first = result["rows"][0]
-    rates = {push_pull.label(row): row["mb_per_s"] for row in result["rows"] if row["workers"] == first["workers"]}
-    shown = {label: round(rates[name]) for name, label in EXCHANGING.items() if name in rates}
-    return f"""\
-**[Throughput](docs/benchmarks/push-pull.md).** {first["workers"]} workers push and pull {first["model_mb"]} MB without
-computing (median of {result["rounds"]} runs). Our replicas sync every step to disk, and the other systems write
-nothing.{_release(result)}
-
-{_table(("System", *shown), [("MB/s", *shown.values())])}"""
+def _silent_leader() -> Row:
+    stalls = faults.stalls_ms("pause_leader")
+    figure = f"{median(stalls):,.0f} ({max(stalls):,.0f}) ms in {len(stalls)} pauses"
+    return "The same if the leader falls silent", figure, None
 
 
-def _failover() -> str:
-    ours, frozen = stored("faults_ours"), faults.stalls_ms("pause_leader")
-    others = stored("faults_peers")
-    runs = dict(peers.grouped(KILL_SERVER, peers.episodes(others, ours)))
-    shown = {label: runs[name] for name, label in FAILING.items() if name in runs}
-    rows = ((label, peers.stall(own), peers.lost(own), len(own)) for label, own in shown.items())
-    return f"""\
-**[Failover](docs/benchmarks/faults.md).** The leader, or the only server, is killed while a small model
-trains. {peers.conditions(others)}{_release(ours)}
-
-{_table(("System", "Median (worst) stall, ms", "Lost updates", "Kills"), rows)}
-
-If paramserver's leader falls silent instead, as a lost machine does, the median stall is {median(frozen):,.0f} ms
-(worst of {len(frozen)}: {max(frozen):,.0f} ms)."""
+def _real_size() -> Row:
+    cases = stored("real_size")["cases"]
+    steady, slower = cases["steady"], cases["slow-leader"]
+    return (
+        f"[A step with {steady['mib']} MiB](docs/benchmarks/real-size.md) on emulated disks of 125 MB/s",
+        f"{steady['mean_s']} s (mean of {steady['steps']}, worst {steady['longest_s']})",
+        f"{slower['mean_s']} s if one of the three has 60 MB/s (mean of {slower['steps']})",
+    )
 
 
-def _real_size() -> str:
-    result = stored("real_size")
-    steady, killed = result["cases"]["steady"], result["cases"].get("slow-leader", {})
-    text = f"""\
-**[A real size](docs/benchmarks/real-size.md).** With {steady["mib"]} MiB of weights and disks of 125 MB/s, a step takes
-{steady["mean_s"]} s (mean of {steady["steps"]}). A failover repeats the current step, so it grows with the model."""
-    if "two_steps_after_kill_s" in killed:
-        text += f"""
-With {killed["mib"]} MiB and one disk of 60 MB/s, the two steps after a server is killed take
-{killed["two_steps_after_kill_s"]} s instead of {2 * killed["mean_s"]:.1f} s (one kill)."""
-    return text + _release(result)
+def _deployed() -> Row:
+    ratios = deployed.ratios(stored("deployed"))["both-dense"]
+    return (
+        "A step with [the Helm chart's](docs/benchmarks/deployed.md) twelve groups and TLS",
+        f"{median(ratios):.2f} times as long (median of {len(ratios)})",
+        "Three groups without TLS",
+    )
 
 
-def _deployed() -> str:
-    result = stored("deployed")
-    dense, rows = (deployed.ratios(result)[name] for name in ("both-dense", "both-rows"))
-    return f"""\
-**[As deployed](docs/benchmarks/deployed.md).** The two tables above use three data groups without TLS. With the Helm
-chart's twelve groups and TLS, a step takes {median(dense):.2f} times as long for a dense model, and {median(rows):.2f}
-times as long for an embedding table (median of {len(dense)} runs).{_release(result)}"""
-
-
-def _recommender() -> str:
-    result = stored("dlrm-prefetch")
-    speed, runs = dlrm.speed(result["26"], "prefetch", "torchrec"), len(result["26"]["torchrec"])
-    return f"""\
-**[A recommender](docs/benchmarks/tables.md)** with 26 tables and `prefetch_rows` has {speed:.2f} times the speed of
-TorchRec, which neither replicates nor writes to disk (median of {runs} runs).{_release(result)}"""
-
-
-def _run() -> str:
-    result = stored("run")
-    runs = result["rows"]["three_hosts"].values()
-    failures = sum(len(one["host"]) for one in runs)
-    return f"""\
-**[`Run`](docs/benchmarks/run.md#a-large-job).** A DDP job with 1.5 GB of state trains on three emulated hosts with
-emulated accelerators. A job that stores nothing has a speed of 1. `async_save` is PyTorch's distributed checkpoint with
-a persistent stager. Both may spend 2% of the time on storing. `Run` resumes from memory, and `async_save` from
-a fast shared disk ({len(runs)} runs, with {failures} failures of each kind).
-The costs of a failure differ by less than the spread of the samples.{_release(result)}
-
-{_table(run.LARGE_HEAD, run.large_rows(result))}"""
+def _recommender() -> Row:
+    steps = stored("dlrm-prefetch")["26"]
+    return (
+        "[A recommender](docs/benchmarks/tables.md) with 26 tables",
+        f"{dlrm.speed(steps, 'prefetch', 'torchrec'):.2f} times the speed (median of {len(steps['torchrec'])})",
+        "TorchRec, in memory",
+    )
 
 
 def headline() -> str:
-    """Return the servers' figures, followed by those of `Run`."""
-    return "\n\n".join(part() for part in (_throughput, _failover, _real_size, _deployed, _recommender, _run))
+    """Return the table, followed by the releases that were measured."""
+    rows = [row() for row in (_throughput, _killed_leader, _silent_leader, _real_size, _deployed, _recommender)]
+    releases = sorted({stored(name)["versions"]["paramserver"] for name in RESULTS})
+    table = grid(("Benchmark", "paramserver", "Compared with"), rows)
+    return "\n".join([*table, "", f"Measured on paramserver {' and '.join(releases)}."])

@@ -34,6 +34,22 @@ ROOT = Path(__file__).resolve().parents[1]
 BLOCK = re.compile(r"<!-- (\S+): begin -->\n(.*?)<!-- \1: end -->", re.DOTALL)
 
 
+def command_list() -> str:
+    """Return a line for each command with its summary, or with its subcommands if it has any."""
+    details: dict[str, list[str]] = {}
+    for command in COMMANDS:
+        name, _, subcommand = command.name.partition(" ")
+        details.setdefault(name, []).append(f"`{subcommand}`" if subcommand else command.help)
+    return "\n".join(f"- `{name}`: {', '.join(parts)}" for name, parts in details.items())
+
+
+def decisions() -> str:
+    """Return a link to each decision record, labelled with its heading."""
+    records = sorted((ROOT / "docs/adr").glob("[0-9]*.md"))
+    headings = {record.name: record.read_text().splitlines()[0].removeprefix("# ") for record in records}
+    return "\n".join(f"- [{heading}]({name})" for name, heading in headings.items())
+
+
 BLOCKS: dict[str, Callable[[], str]] = {
     "headline": headline,
     "failover": faults.failover,
@@ -50,8 +66,9 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "export": lambda: export.table(stored("export")),
     "gallery": lambda: gallery.page(stored("gallery")),
     "mutations": catalogue.table,
-    "command-list": lambda: "\n".join(f"- `{one.name}`: {one.help}" for one in COMMANDS),
+    "command-list": command_list,
     "options": options_table.table,
+    "decisions": decisions,
 }
 
 

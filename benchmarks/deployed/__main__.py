@@ -22,7 +22,8 @@ from benchmarks.deployed import job, report, subnormal
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=report.RATIOS, default=list(report.RATIOS))
+    usual = [name for name in report.RATIOS if name != "cpu"]
+    parser.add_argument("--only", nargs="+", choices=report.RATIOS, default=usual, help="[all but `cpu`]")
     parser.add_argument("--turns", type=int, default=3, help="runs per case [3]")
     parser.add_argument("--warm-up", type=int, default=job.WARM_UP, help=f"steps that do not count [{job.WARM_UP}]")
     parser.add_argument("--steps", type=int, default=job.STEPS, help=f"steps that count in each run [{job.STEPS}]")

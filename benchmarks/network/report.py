@@ -9,7 +9,6 @@ from typing import Any
 from benchmarks.common.markdown import grid, sourced
 from benchmarks.network import sizing, training
 from benchmarks.network.steps import Row
-from paramserver.admin.sizing import SERVER_BYTES_PER_S
 
 Result = dict[str, Any]
 
@@ -53,27 +52,7 @@ def servers_needed(_: Result) -> str:
     return "\n".join(grid(("Workers", *map(str, workers)), lines))
 
 
-def large(_: Result) -> str:
-    """Return the table of calculated step times for 64 workers and a 4 GB model."""
-    workers, model_gb, disk_gb_per_s, counts = 64, 4, 0.6, (16, 32, 48, 64)
-    blocks = model_gb * 1e9 / (2 << 20)
-    lines = []
-    for gbit in (25, 100):
-        transfer_s = model_gb * 8 / gbit
-        ours = [sizing.expected(workers, servers, blocks) * transfer_s for servers in counts]
-        lines.append((f"Links of {gbit} Gbit/s", *ours, sizing.HEADERS * sizing.ring_limit(workers) * transfer_s))
-    disk = [sizing.DISK_WRITES * model_gb / servers / disk_gb_per_s for servers in counts]
-    cpu = [2 * workers * model_gb * 1e9 / servers / SERVER_BYTES_PER_S for servers in counts]
-    lines += [("Disks that sync 600 MB/s", *disk, None), ("Server CPU (the GIL)", *cpu, None)]
-    head = ("Seconds per step, by limit", *(f"{servers} servers" for servers in counts), "Ring all-reduce")
-    table = grid(head, ([name, *(one and f"{one:.2f}" for one in times)] for name, *times in lines))
-    even_gbit = sizing.HEADERS * sizing.ring_limit(workers) * model_gb * 8 / cpu[-1]
-    summary = f"With 64 servers, the CPU limit equals all-reduce's time on links of {even_gbit:.0f} Gbit/s."
-    return "\n".join([*table, "", summary])
-
-
 BLOCKS: dict[str, Callable[[Result], str]] = {
     "training": whole_steps,
     "servers": servers_needed,
-    "large": large,
 }

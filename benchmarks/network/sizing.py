@@ -4,8 +4,6 @@ from __future__ import annotations
 
 HEADERS = 1.07
 """The overhead of packet headers: the time of a paced TCP transfer divided by the time of its payload alone."""
-DISK_WRITES = 3 * 1.2
-"""Bytes written per model byte and step: the log and snapshots of three replicas."""
 
 
 def limit(workers: int, servers: int) -> float:

@@ -9,7 +9,7 @@ from benchmarks.push_pull.case import Case
 
 Result: TypeAlias = dict[str, Any]
 Row: TypeAlias = dict[str, Any]
-SPEEDS = ("MB/s", "Median step, ms", "p99, ms")
+SPEEDS = ("MB/s", "Median step, ms", "Steps")
 
 
 def table(result: Result) -> str:
@@ -32,8 +32,7 @@ def servers_cpu_ms(row: Row) -> int | None:
 
 
 def speeds(row: Row) -> list[Any]:
-    step = row["step_ms"]
-    return [round(row["mb_per_s"]), round(step["p50"]), round(step["p99"])]
+    return [round(row["mb_per_s"]), round(row["step_ms"]["p50"]), row["steps"]]
 
 
 def label(row: Row) -> str:

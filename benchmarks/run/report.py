@@ -7,13 +7,7 @@ from typing import Any
 
 from benchmarks.common.markdown import grid, source
 
-LARGE = {"three_hosts": "`Run`", "three_hosts_async_save": "`async_save`, persistent stager"}
-LARGE_HEAD = (
-    "On three hosts",
-    "Speed without faults",
-    "Killed worker: mean cost (worst)",
-    "Lost host: mean cost (worst)",
-)
+LARGE = ("three_hosts", "three_hosts_async_save")
 
 
 def _rounds(result: dict[str, Any], row: str) -> list[dict[str, Any]]:
@@ -27,15 +21,6 @@ def _failures(rounds: list[dict[str, Any]], kind: str, key: str, unit: str = " s
 
 def _large_speed(rounds: list[dict[str, Any]]) -> str | None:
     return f"{fmean(one['speed'] for one in rounds):.3f}" if rounds else None
-
-
-def large_rows(result: dict[str, Any]) -> list[list[str | None]]:
-    """Return the cells for `LARGE_HEAD`. A cell that has not been measured is None."""
-    systems = {label: _rounds(result, row) for row, label in LARGE.items()}
-    return [
-        [label, _large_speed(rounds), *(_failures(rounds, kind, "cost_s") for kind in ("worker", "host"))]
-        for label, rounds in systems.items()
-    ]
 
 
 def _column(rounds: list[dict[str, Any]]) -> dict[str, str | None]:

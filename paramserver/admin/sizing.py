@@ -21,7 +21,7 @@ LOG_BYTES = 52 * MIB
 HEADERS = 1.07
 AMPLE_BYTES = 1 << 60
 SERVER_BYTES_PER_S = 1.6e9
-"""The rate at which one server's CPU can exchange gradients and weights (docs/benchmarks/network.md)."""
+"""The rate at which one server's CPU is assumed to exchange gradients and weights. It is not a measurement."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

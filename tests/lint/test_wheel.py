@@ -115,8 +115,8 @@ def test_the_first_install_names_where_the_package_comes_from() -> None:
             assert "README.md#install-and-first-success" in text, f"{page.name} does not link to the install section"
 
 
-def test_wheel_provides_every_extra_in_the_readme(wheel: zipfile.ZipFile) -> None:
+def test_wheel_provides_every_extra_in_the_manual(wheel: zipfile.ZipFile) -> None:
     extras = set(metadata(wheel).get_all("Provides-Extra", []))
-    (line,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith("**Extras:**"))
-    named = set(re.findall(r"`([a-z]+)`", line))
+    section = (ROOT / "docs/guide/libraries.md").read_text().partition("## Extras\n")[2].partition("\n## ")[0]
+    named = set(re.findall(r"`([a-z0-9]+)`", section))
     assert {"cli", "demo", "gpu", "torch", "jax", "checkpoint", "lab"} <= named <= extras

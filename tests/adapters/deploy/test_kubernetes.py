@@ -212,7 +212,7 @@ def test_an_upgrade_from_pod_names_during_training(node, expected):
     """The upgrade keeps the names that the old certificates cover. The manual's steps then switch to Services."""
     with Namespace(node, "dns-1") as space:
         release = upgraded_during_training(space, "0.6.0")
-        renewal = manual(DEPLOY.parent, "operate/deploy.md", "Switch to stable addresses")
+        renewal = manual(DEPLOY.parent, "operate/upgrade.md", "Switch to stable addresses")
         space.shell(renewal.replace("deploy/", f"{DEPLOY}/"))
         release.await_servers()
         assert release.addresses().startswith("paramserver-1.dns-1.svc:7101,")
