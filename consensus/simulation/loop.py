@@ -143,7 +143,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self, when: float, callback: Any, *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(when, callback, args, self, context)
-        delay_us = max(0, round(when * 1_000_000) - self._now_us())
+        # Time must pass for a deadline in the future. Otherwise, waiting for less than a microsecond would never end.
+        delay_us_min = 1 if when > self.time() else 0
+        delay_us = max(delay_us_min, round(when * 1_000_000) - self._now_us())
 
         def due() -> None:
             if not handle.cancelled():
