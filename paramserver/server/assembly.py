@@ -22,6 +22,7 @@ from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.moved import Told
 from paramserver.server.catalogue.state import AccessToken, NodeRecord
+from paramserver.server.features import TABLE_UNDO
 from paramserver.server.hosting import HostedDirectory, Hosting, Peers
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
@@ -252,7 +253,7 @@ class Assembly:
         if group == CATALOGUE_GROUP:
             self.catalogue.reset()
             return self.catalogue, LeadershipListener(group, self.catalogue_leader, self.board)
-        machine = ShardMachine(group, self._storage.scratch)
+        machine = ShardMachine(group, self._storage.scratch, lambda: not self._network.nodes_without(TABLE_UNDO))
         leader = self.shards[group] = ShardLeader(
             machine=machine,
             replica=replica,

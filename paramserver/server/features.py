@@ -65,6 +65,8 @@ NAMED_TABLES = "named tables"
 """Tables with members, the command `EditRows`, and loads that change a model's spec."""
 HISTORY = "recorded changes"
 """The history of a model's changes, and the optimizer state of layers and tables that a change added or reset."""
+TABLE_UNDO = "undo records"
+"""Snapshots that keep what the last step of a table replaced, so that an unfinished step does not prevent a save."""
 VERDICTS = "verdicts"
 """The message `FitnessReport`. Nodes send it only to peers that have this feature, so it is never required."""
 ASYNCHRONOUS = ("asp", "ssp")
@@ -74,6 +76,7 @@ COMMAND_FEATURES = (
     *(PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, MANY_RANKS, SHIFTED_TABLES),
     NAMED_TABLES,
     HISTORY,
+    TABLE_UNDO,
     VERDICTS,
     *ASYNCHRONOUS,
 )

@@ -52,6 +52,7 @@ from paramserver.server.features import (
     NAMED_TABLES,
     REVISED_TABLES,
     STRIPES,
+    TABLE_UNDO,
     VERDICTS,
     announcement,
     needed,
@@ -87,6 +88,7 @@ from paramserver.server.security.tokens import Tokens
 from paramserver.server.shard.leader.proposer import SUM_THREAD
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.tables.alarms import full_tables
+from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.server.start_errors import CannotStart, cannot_bind
 
 log = logging.getLogger("paramserver")
@@ -586,6 +588,7 @@ class Node:
             names.add(LOCKS)
         names |= {REVISED_TABLES for shard in shards if shard.info.create.revised}
         names |= {NAMED_TABLES for shard in shards if shard.info.create.edits}
+        names |= {TABLE_UNDO for shard in shards if isinstance(shard, TableShard) and shard.undo_in_snapshot}
         if any(shard.info.create.stride for shard in shards):
             names.add(STRIPES)
         return names | {GROUPS for shard in shards if shard.extended}

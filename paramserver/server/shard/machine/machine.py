@@ -14,7 +14,7 @@ An invalid command produces a result and never an exception. An entry with a wro
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from enum import Enum
 from pathlib import Path
@@ -82,10 +82,15 @@ class ShardMachine:
     The mapping `shards` is replaced atomically when a shard is created or deleted. A snapshot or a pinned version (one
     that is kept for a checkpoint) may still need the old values of table rows. Those rows are written to the directory
     `spill`. If `spill` is None, those rows stay in memory.
+
+    `all_read_undo()` returns whether every node can read a snapshot with the tables' undo records (T11 undo-survives).
     """
 
-    def __init__(self, group: GroupId, spill: Path | None = None) -> None:
+    def __init__(
+        self, group: GroupId, spill: Path | None = None, all_read_undo: Callable[[], bool] = lambda: False
+    ) -> None:
         self.group = group
+        self._all_read_undo = all_read_undo
         self._spill = spill
         self.shards: Mapping[int, Shard] = {}
         self._sized = (0, 0)
@@ -146,7 +151,9 @@ class ShardMachine:
         """
         self.end_snapshot()
         self.snapshot_cost = CopyOnWriteCost()
-        return snapshots.dump(tuple(self.shards.values()), self.snapshot_cost, self.deleted)
+        shards = tuple(self.shards.values())
+        with_undo = any(isinstance(shard, TableShard) for shard in shards) and self._all_read_undo()
+        return snapshots.dump(shards, self.snapshot_cost, self.deleted, with_undo=with_undo)
 
     def lent_bytes(self, entry: Entry | None = None) -> int:
         if self.snapshot_cost is None:

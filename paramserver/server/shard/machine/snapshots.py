@@ -61,6 +61,8 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.protos import view_from_proto, view_to_proto
 from paramserver.wire.records import Record
 
+MAGIC_10 = b"PSSHARD\x0a"
+"""Format 10 adds the record that undoes each table's last step. It is written only if every node can read it."""
 MAGIC_9 = b"PSSHARD\x09"
 """Format 9 has the same layout as format 8. It is written once rows were edited, which older servers would forget."""
 MAGIC_8 = b"PSSHARD\x08"
@@ -91,7 +93,11 @@ Chunk: TypeAlias = bytes | memoryview
 
 
 def dump(
-    shards: Sequence[Shard], snapshot_cost: CopyOnWriteCost, deleted: Deleted = NOTHING_DELETED
+    shards: Sequence[Shard],
+    snapshot_cost: CopyOnWriteCost,
+    deleted: Deleted = NOTHING_DELETED,
+    *,
+    with_undo: bool = False,
 ) -> Iterator[Chunk]:
     """Capture the current state and return it as chunks, which any thread may consume later.
 
@@ -106,12 +112,13 @@ def dump(
         for one in shards
     ]
     values = [shard.values for shard in shards]
-    rests = [shard.capture_rest() for shard in shards]
+    rests = [shard.capture_rest(with_undo=with_undo) for shard in shards]
     magic = MAGIC_4 if any(shard.extended for shard in shards) else MAGIC
     magic = MAGIC_6 if any(shard.info.create.parts for shard in shards) else magic
     magic = MAGIC_7 if any(shard.info.create.stride for shard in shards) else magic
     magic = MAGIC_8 if any(shard.info.create.revised for shard in shards) else magic
     magic = MAGIC_9 if any(shard.info.create.edits for shard in shards) else magic
+    magic = MAGIC_10 if with_undo and any(shard.info.create.parts for shard in shards) else magic
 
     def chunks() -> Iterator[Chunk]:
         gone = pb.ShardsDeleted(settled=deleted.settled, models=sorted(deleted.models)).SerializeToString()
@@ -195,7 +202,7 @@ def load(chunks: Iterator[memoryview], spill: Path | None = None) -> tuple[list[
     reader = _Reader(chunks)
     try:
         magic = reader.take(len(MAGIC))
-        if magic not in (MAGIC_9, MAGIC_8, MAGIC_7, MAGIC_6, MAGIC_4, MAGIC, MAGIC_1, MAGIC_2):
+        if magic not in (MAGIC_10, MAGIC_9, MAGIC_8, MAGIC_7, MAGIC_6, MAGIC_4, MAGIC, MAGIC_1, MAGIC_2):
             raise ShardSnapshotCorrupt("not a snapshot of a data group, or of a newer format")
         count, gone = reader.count(SHARDS_MAX), pb.ShardsDeleted()
         if magic >= MAGIC:

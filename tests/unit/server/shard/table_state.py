@@ -98,3 +98,5 @@ if __name__ == "__main__":
     )
     (COMPAT / "shard-6.snapshot").write_bytes(b"".join(map(bytes, stored_node.machine.snapshot())))
     (COMPAT / "shard-8.snapshot").write_bytes(b"".join(map(bytes, revised().machine.snapshot())))
+    stored_node.machine._all_read_undo = lambda: True
+    (COMPAT / "shard-10.snapshot").write_bytes(b"".join(map(bytes, stored_node.machine.snapshot())))

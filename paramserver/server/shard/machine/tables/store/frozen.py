@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import mmap
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -28,10 +29,14 @@ MEMORY_BYTES = 64 << 20
 
 
 class FrozenRows:
-    """The rows at one moment. Only one thread at a time may call `keep`, but any thread may read."""
+    """The rows at one moment. Only one thread at a time may call `keep`, but any thread may read.
 
-    def __init__(self, live: RowArrays, spill: Path | None) -> None:
-        self.used = used = live.used
+    The last `extra` row numbers have no live row. The caller must fill them with `put`.
+    """
+
+    def __init__(self, live: RowArrays, spill: Path | None, extra: int = 0) -> None:
+        self.used = used = live.used + extra
+        self._extra = extra
         self._live = live
         self._spill = spill
         self._row_bytes = 4 * live.spec.width
@@ -80,14 +85,15 @@ class FrozenRows:
 
     def keys(self, rows: Positions | slice) -> tuple[Hashes, npt.NDArray[np.int64]]:
         """Return the hashes and steps of these rows."""
-        hashes, steps = self._live.hashes[rows].copy(), self._live.steps[rows].copy()
+        live = self._live_rows(rows)
+        hashes, steps = self._live.hashes[live].copy(), self._live.steps[live].copy()
         changed, places = self._changed(rows)
         hashes[changed], steps[changed] = self._hashes[places], self._steps[places]
         return hashes, steps
 
     def values(self, rows: Positions) -> Flat:
         """Return the weights and optimizer state of these rows."""
-        values = taken(self._live.values, rows)
+        values = taken(self._live.values, self._live_rows(rows))
         changed, places = self._changed(rows)
         near = places < len(self._values)
         as_items(values)[changed[near]] = as_items(self._values)[places[near]]
@@ -98,6 +104,13 @@ class FrozenRows:
             with mmap.mmap(self._file.number, size, access=mmap.ACCESS_READ) as mapping:
                 as_items(values)[changed[~near]] = np.frombuffer(mapping, f"V{self._row_bytes}")[far]
         return values
+
+    def _live_rows(self, rows: Any) -> Any:
+        """Replace each extra row number with that of any live row. The reader then overwrites it with the copy."""
+        if not self._extra:
+            return rows
+        numbers = np.arange(rows.start, rows.stop, dtype=np.int32) if isinstance(rows, slice) else rows
+        return np.minimum(numbers, len(self._live.hashes) - 1)
 
     def _changed(self, rows: Positions | slice) -> tuple[npt.NDArray[np.intp], Positions]:
         places = self._places[rows].copy()

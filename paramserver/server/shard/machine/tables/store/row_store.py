@@ -95,14 +95,16 @@ class PartView:
     a copy of the admission filter.
     """
 
-    def __init__(self, store: RowStore, spill: Path | None) -> None:
+    def __init__(self, store: RowStore, spill: Path | None, extra_rows: int = 0) -> None:
         self.spec, self.buckets, self.step = store.spec, store.buckets, store.step
         self.counters, self.fingerprint, self.previous = store.counters, store.fingerprint, store.previous
+        self.undo = None if store.undo is None else replace(store.undo)
         self.evictions = tuple(store.evictions.entries)
         self.evictions_from = store.evictions.first_step
         self._store, self._counts_updates = store, store.counts_updates
         self._first_block, self._blocks = store.filter.first_block, store.filter.blocks.copy()
-        self._frozen: FrozenRows | None = FrozenRows(store.arrays, spill)
+        self._frozen: FrozenRows | None = FrozenRows(store.arrays, spill, extra_rows)
+        self._rewound = False
         self._why_lost = "was closed"
         self._removed = [np.empty(0, np.int32)]
         """The numbers of rows that were evicted after this view's step. The store's index no longer finds them."""
@@ -129,14 +131,17 @@ class PartView:
         self._frozen, self._why_lost = None, why
 
     def rewind(self, undo: Undo) -> None:
-        """Move a newly created view back to the previous step."""
+        """Move a newly created view back to the previous step. It needs an extra row for each evicted row."""
         self.step, self.counters, self.fingerprint, self.previous = self.step - 1, undo.counters, undo.fingerprint, None
+        frozen, self.undo, self._rewound = self._rows(), None, True
+        for old in undo.updated_rows:
+            frozen.put(old)
         if undo.evicted:  # Forget the step's expiry, its last entry. Deletions also apply to the previous step.
             entries = [entry for entry in self.evictions if entry[0] <= self.step]
             self.evictions = (*entries[:-1], *self.evictions[len(entries) :])
-        self._removed += undo.evicted
-        for old in undo.rows:
-            self._rows().put(old)
+            extra = np.arange(frozen.used - len(undo.rows[-1].rows), frozen.used, dtype=np.int32)
+            frozen.put(undo.rows[-1]._replace(rows=extra))
+            self._removed.append(extra)
         if undo.blocks is not None:
             self._blocks[undo.blocks[0]] = undo.blocks[1]
 
@@ -194,8 +199,12 @@ class PartView:
         columns = spec.width if state else spec.dim
         rows, stop = self._rows_between(order, start, stop, max(1, max_bytes // (16 + 4 * columns)))
         stop_block = first_block_from(spec, stop) if with_blocks else first_block
+        hashes, steps = frozen.keys(rows)
+        if self._rewound:  # A row that was written after the undone step counts as written before it.
+            steps = np.minimum(steps, self.counters.updates if self._counts_updates else self.step)
         page = Page(
-            *frozen.keys(rows),
+            hashes,
+            steps,
             np.ascontiguousarray(frozen.values(rows)[:, :columns]),
             evicted[: below(evicted, stop)],
             stop if stop < end else None,
@@ -292,7 +301,8 @@ class RowStore:
         """The old weights of the rows that the last step changed, or None before the first step."""
         self.lock = threading.RLock()
         self.views: list[PartView] = []
-        self._undo: Undo | None = None
+        self.undo: Undo | None = None
+        """What the last step replaced. It is None before the first step, and after a snapshot without this record."""
         self._previous_view: PartView | None = None
         self._expiry = Expiry(self.arrays)
         self._cohorts = sorted({one.behind for one in spec.members} or {0})
@@ -416,14 +426,16 @@ class RowStore:
         with self.lock:
             before, self.spec, self.revised = self.spec, spec, True
             self._expiry.forget()
+            if spec != before:
+                self._forget_previous_view("has a smaller max_rows")
             if spec.bucket_rows != before.bucket_rows:
                 self.arrays.reserve(spec.bucket_rows * len(self.buckets))
                 self.evictions.reserve(spec.bucket_rows * len(self.buckets))
                 self.rejecting = False
             if spec.bucket_blocks != before.bucket_blocks:
                 self.filter = AdmissionFilter(spec, self.buckets)
-                if self._undo is not None:
-                    self._undo.blocks = None
+                if self.undo is not None:
+                    self.undo.blocks = None
 
     def view(self, spill: Path | None = None) -> PartView:
         """Return a view of the current step, which the caller must close. It may create a file in `spill`."""
@@ -436,15 +448,23 @@ class RowStore:
         """Return a view of `step` if that is the previous step, or else None. The view becomes invalid when the store
         applies another step.
 
-        The result is also None if the store has applied no step since it was created or restored.
+        The result is also None without an undo record, or if written rows left no room for the step's evicted rows.
         """
         with self.lock:
-            if step != self.step - 1 or self._undo is None:
+            if step != self.step - 1 or (undo := self.undo) is None:
                 return None
-            if self._previous_view is None:
-                self._previous_view = PartView(self, None)
-                self._previous_view.rewind(self._undo)
+            if self._previous_view is None and self._has_room_to_undo(undo):
+                self._previous_view = PartView(self, None, len(undo.rows[-1].rows) if undo.evicted else 0)
+                self._previous_view.rewind(undo)
             return self._previous_view
+
+    def _has_room_to_undo(self, undo: Undo) -> bool:
+        if not undo.evicted:
+            return True
+        rows = self.arrays.bucket_rows + self.arrays.by_bucket(undo.rows[-1].hashes)
+        for old in undo.updated_rows:
+            rows -= self.arrays.by_bucket(old.hashes[(old.rows >= 0) & (old.steps == FREE)])
+        return bool(rows.max() <= self.spec.bucket_rows)
 
     def load(self, page: Page) -> None:
         """Store the rows of a page, replacing any rows with the same keys.
@@ -489,13 +509,9 @@ class RowStore:
             edited = np.concatenate([page.hashes, page.evicted])
             if self.previous is not None:
                 self.previous = tuple(filter(lambda old: len(old.hashes), without(self.previous, edited)))
-            if self._previous_view is not None:
-                self._previous_view.lose("was edited")
-            self._previous_view = None
-            if self._undo is not None and self._undo.evicted and len(page.hashes):
-                self._undo = None  # The written rows may have taken the places of the evicted rows.
-            if self._undo is not None:
-                self._undo.rows = without(self._undo.rows, edited)
+            self._forget_previous_view("was edited")
+            if self.undo is not None:
+                self.undo.rows = without(self.undo.rows, edited)
 
     def _allowed(self, hashes: Hashes, pieces: Sequence[RowGradients], undo: Undo) -> npt.NDArray[np.bool_] | None:
         """Count the new keys in the admission filter, and return whether each key may have a row. None means all."""
@@ -507,11 +523,15 @@ class RowStore:
             self._count(filtered=len(allowed) - int(np.count_nonzero(allowed)))
         return allowed
 
-    def _begin_step(self) -> Undo:
+    def _forget_previous_view(self, why: str) -> None:
         if self._previous_view is not None:
-            self._previous_view.lose("ended with the next step")
-        self._previous_view, self._undo = None, Undo(self.counters, self.fingerprint)
-        return self._undo
+            self._previous_view.lose(why)
+        self._previous_view = None
+
+    def _begin_step(self) -> Undo:
+        self._forget_previous_view("ended with the next step")
+        self.undo = Undo(self.counters, self.fingerprint)
+        return self.undo
 
     def _end_step(self, undo: Undo, now: int | None) -> None:
         """Evict expired rows and advance the step.
@@ -526,10 +546,8 @@ class RowStore:
             self._count(evicted=len(rows))
             self.evictions.add(self.step, evicted.hashes)
             undo.rows.append(evicted)
-            undo.evicted.append(rows)
-        self.previous = tuple(
-            OldWeights(old.hashes, old.values[:, : self.spec.dim]) for old in undo.rows if len(old.rows)
-        )
+            undo.evicted = True
+        self.previous = undo.old_weights(self.spec.dim)
         self.step += 1
 
     def _remove(self, rows: Positions) -> None:

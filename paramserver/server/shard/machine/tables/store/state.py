@@ -75,8 +75,16 @@ class Undo:
     counters: PartCounters
     fingerprint: int
     rows: list[OldRows] = field(default_factory=list)
-    evicted: list[Positions] = field(default_factory=list)
+    evicted: bool = False
+    """Whether the step evicted rows. They are the last item of `rows`, and their row numbers may have been reused."""
     blocks: OldBlocks | None = None
+
+    @property
+    def updated_rows(self) -> list[OldRows]:
+        return self.rows[:-1] if self.evicted else self.rows
+
+    def old_weights(self, dim: int) -> tuple[OldWeights, ...]:
+        return tuple(OldWeights(old.hashes, old.values[:, :dim]) for old in self.rows if len(old.rows))
 
 
 class OldWeights(NamedTuple):
