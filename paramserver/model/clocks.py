@@ -56,6 +56,15 @@ def of_parts(saved: Sequence[Clocks], parts: int) -> Sequence[Clocks]:
     return saved if len(saved) == parts else [tuple(map(max, zip(*saved, strict=True)))] * parts
 
 
+def updates_of_part(updates: int, saved: Sequence[Clocks], own: Clocks) -> int:
+    """Return the number of updates of a loaded part whose clocks are `own`.
+
+    A checkpoint stores only the highest number of any part. A part that lacks a push will count it when it is repeated.
+    """
+    missing = max(map(sum, saved), default=0) - sum(own)
+    return max(0, updates - max(0, missing))
+
+
 def are_valid(clocks: Iterable[float]) -> bool:
     return all(0 <= clock < CLOCK_MAX and clock == int(clock) for clock in clocks)
 

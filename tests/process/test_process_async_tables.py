@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -110,6 +111,9 @@ def test_partial_push_survives_checkpoint_and_is_completed(cluster, client, dens
     assert (successor.tables["ids"].lookup(KEYS) == before).all()
     push(successor).result()
     assert (successor.tables["ids"].lookup(KEYS) == [2, 1, 0]).all()
+    with mock.patch.object(files, "write", wraps=files.write) as write:
+        successor.save(tmp_path / "complete.npz")
+    assert write.call_args.args[1].tables[0].updates == 3, "a part has counted the repeated push twice"
 
 
 def test_partial_push_survives_backup_and_is_completed(tmp_path):

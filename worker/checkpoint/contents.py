@@ -207,6 +207,8 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         if set(map(len, part_clocks)) != ({spec.ranks} if spec.tables and spec.mode.asynchronous else set()):
             raise ValueError("the clocks of the tables do not fit the model")
         table_updates = list(zip(spec.tables, said.get("table_updates", ()), strict=True))
+        if part_clocks:  # After a client of 0.8.0 loaded half a push, some parts have counted that push twice.
+            table_updates = [(table, min(updates, max(map(sum, part_clocks)))) for table, updates in table_updates]
         sound = all(type(one) is int and 0 <= one < STEP_MAX for one in numbers) and isinstance(digests, dict)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise CheckpointError(f"the metadata cannot be read: {error!r}"[:300], "the file is corrupt") from None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -79,9 +80,11 @@ class RowLoader:
 
     async def _send(self, model: Description, epoch: int, position: int, page: Page, part: int) -> None:
         table, group = model.spec.tables[position], model.shards[part].group
-        share = page.within(table, table.part(part, model.parts)).encode()
+        ticks = clocks.of_parts(self._part_clocks, model.parts)[part]
+        updates = clocks.updates_of_part(page.updates, self._part_clocks, ticks)
+        share = replace(page.within(table, table.part(part, model.parts)), updates=updates).encode()
         load = pb.LoadRows(model=model.model, generation=model.generation, epoch=epoch, table=position, page=share)
-        load.clocks = np.array(clocks.of_parts(self._part_clocks, model.parts)[part], "<u8").tobytes()
+        load.clocks = np.array(ticks, "<u8").tobytes()
         request = pb.LoadRowsRequest(cluster=self._cluster.identity, group=group, load=load)
         try:
             await LeaderCalls(self._network, self._cluster, self._routes, group).call(Method.LOAD_ROWS, request)
