@@ -89,8 +89,8 @@ class Editor(SimulatedChanger):
                 await editor.edit(model, 0, Page(hashes[:0], keys[:0], np.empty((0, 1), np.float32), hashes))
             reader = RowReader(**parts, model=partial(replace, model), layout=Layout(model.spec))
             reader.min_edits = await editor.counts(model)
-            if sum(reader.min_edits) != sent[model.model]:
-                raise Violated(f"{sent[model.model]} edits were sent, and {reader.min_edits} applied")
+            if sum(reader.min_edits) != sent[model.model] * model.parts:
+                raise Violated(f"{sent[model.model]} edits were sent to each part, and {reader.min_edits} applied")
             for name, place in places(model.spec.tables).items():
                 found = distinct(place.stored_keys(KEYS))
                 if (found.expand((await reader.read([found.hashes], PullTarget(0))).rows[0])[:, 0] != rows[name]).any():

@@ -54,18 +54,21 @@ class RowEditor:
         return np.concatenate(found)
 
     async def edit(self, model: Description, position: int, page: Page) -> int | None:
-        """Write the page's rows and delete its evicted keys, with one command in each part that they concern.
+        """Write the page's rows and delete its evicted keys, with one command in each part.
+
+        All commands have the same ID, and a part without any of the keys gets an empty page. A rescue can therefore
+        detect an edit that only some parts have (W11 rescued-state-existed).
 
         Return how many of those keys had a row just before, or None if a server is too old to report that.
         """
         table, found = model.spec.tables[position], list[Any]()
+        edit_id = self.new_id(16)
 
         async def send(part: int) -> None:
             share = page.within(table, table.part(part, model.parts))
-            if len(share.hashes) or len(share.evicted):
-                after, stored = await self._find(model, part, position, share.evicted)
-                found.append(stored)
-                await self._edit(model, part, table=position, page=share.encode(), edit_id=self.new_id(16), after=after)
+            after, stored = await self._find(model, part, position, share.evicted)
+            found.append(stored)
+            await self._edit(model, part, table=position, page=share.encode(), edit_id=edit_id, after=after)
 
         await all_of(map(send, range(model.parts)))
         # A change in progress may have copied the rows before this edit. If it succeeds, this raises an error.
