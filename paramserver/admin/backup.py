@@ -5,6 +5,8 @@ moment. That consistent view is called a cut (`cut.py`). The models are read one
 keep (pin) the model versions that belong to the cut. An interrupted backup resumes from a new cut, and reuses only the
 files whose contents have not changed. `backup_folder.py` defines the files.
 
+A model that cannot be read is omitted and reported, so that it does not prevent the backup of the others.
+
 Invariants of a restore:
 
 - Access tokens are restored last.
@@ -15,8 +17,8 @@ Invariants of a restore:
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -58,7 +60,15 @@ from paramserver.worker.checkpoint.file_flat import is_large
 from paramserver.worker.checkpoint.save import needed_rates
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion, Round
 from paramserver.worker.cluster.companions import owner_of
-from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, NotFound, RankTaken
+from paramserver.worker.errors import (
+    CheckpointError,
+    DeadlineExceeded,
+    FailedPrecondition,
+    Gone,
+    NotFound,
+    ParameterServerError,
+    RankTaken,
+)
 from paramserver.worker.publish.connection import connection_of
 from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.publisher import KEEP_MAX, Publisher
@@ -100,7 +110,8 @@ def part_digests(checkpoint: Checkpoint, spec: ModelSpec, parts: int) -> dict[in
                 rows[part] += len(share.hashes)
                 fingerprints[part] += fingerprint_of(share.hashes, share.steps, share.values)
         for part in range(parts):
-            counters = PartCounters(rows=rows[part], admitted=rows[part], updates=table.updates)
+            updates = clocks.updates_of_part(table.updates, checkpoint.part_clocks, ticks[part])
+            counters = PartCounters(rows=rows[part], admitted=rows[part], updates=updates)
             digest = digest_of(versions[part], fingerprints[part] % HASHES_END, counters)
             digests.setdefault(part, []).append(digest)
     found = {}
@@ -164,14 +175,56 @@ def _patiently(name: str, work: Callable[[], T], report: BackupProgress) -> T:
 # --- create
 
 
+class _Failures:
+    """The models that could not be read from the current cut, by model id."""
+
+    def __init__(self, admin: Admin) -> None:
+        self._admin = admin
+        self.found: dict[int, tuple[Description, ParameterServerError]] = {}
+        self._before: set[int] = set()
+
+    @contextmanager
+    def noting(self, model: Description) -> Iterator[None]:
+        try:
+            yield
+        except (NotFound, FailedPrecondition, CheckpointError) as error:
+            self.found[model.model] = model, error
+        except DeadlineExceeded as error:
+            _led(self._admin)  # If the cluster has stopped, leave the backup unfinished so that it can be resumed.
+            self.found[model.model] = model, error
+            self._before.add(model.model)
+
+    def next_cut(self) -> None:
+        """Try all models again, except those that have used up their timeout."""
+        self._before = set(self.found)
+        self.found = {model: one for model, one in self.found.items() if isinstance(one[1], DeadlineExceeded)}
+
+    def reason_to_retry(self) -> str:
+        """Return why another cut may help, or an empty string if the previous cut had the same failures."""
+        if not self.found or self.found.keys() == self._before:
+            return ""
+        return next(iter(self.found.values()))[1].cause
+
+    def omit(self, to: BackupWriter, report: BackupProgress) -> None:
+        for model, error in self.found.values():
+            hint = error.hint or "run the backup again, into a new directory"
+            if isinstance(error, Gone) and model.spec.tables:
+                hint = "if its job ended in the middle of a step, resume the job for one step"
+            report.line(f"{model.spec.name}: NOT INCLUDED, because {error.cause}; {hint}")
+            to.omitted += (model.spec.name,)
+            to.failed += (model.spec.name,)
+        if self.found and not to.manifest.files:
+            raise BackupError("no model could be saved", GO_ON)
+
+
 def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, report: BackupProgress) -> Manifest:
     """Write a backup to `to`, or resume the unfinished backup there.
 
     `timeout_s` applies to each model and each published version. Raises `BackupError`, `AdminError` or
     `ParameterServerError`. Files that were completed before an error are kept, so the next call resumes.
     """
-    view = _led(admin)
-    for _ in range(CUTS_MAX):
+    view, failures = _led(admin), _Failures(admin)
+    for cuts_left in reversed(range(CUTS_MAX)):
         try:
             cut = _patiently("the backup", lambda: Cut(client), report)
         except NotFound:
@@ -179,14 +232,23 @@ def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, 
         with cut:
             to.begin(client.cluster, [one.node_uuid for one in view.nodes])
             try:
-                return _write(client, to, cut, timeout_s, report)
-            except (NotFound, Gone, FailedPrecondition) as error:
-                # A model was deleted or loaded, or this process stalled until its leases expired.
-                report.line(f"restarting from a new point in time: {error.cause}")
+                _write(client, to, cut, timeout_s, report, failures)
+            except (NotFound, FailedPrecondition) as error:
+                reason = error.cause
+            else:
+                reason = failures.reason_to_retry()
+                if not reason or not cuts_left:
+                    failures.omit(to, report)
+                    return to.finish()
+        # A model may have been deleted or loaded, or this process may have stalled until its leases expired.
+        report.line(f"restarting from a new point in time: {reason}")
+        failures.next_cut()
     raise BackupError(f"models were deleted or loaded during each of {CUTS_MAX} attempts", GO_ON)
 
 
-def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report: BackupProgress) -> Manifest:
+def _write(
+    client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report: BackupProgress, failures: _Failures
+) -> None:
     # An edit of rows keeps the step, so the earlier file of an edited model may be out of date.
     earlier = {one.model for one in to.manifest.models}
     same = [one for one in cut.trained if one.model in earlier and not _is_edited(client, one)]
@@ -197,9 +259,13 @@ def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report:
     wanted = {
         model.spec.name: [one for one in model.published if (one.weights and not is_run([one])) or cut.holds(one)]
         for model in cut.published
+        if model.model not in failures.found
     }
-    for name in [name for name, versions in wanted.items() if is_run(versions)]:
-        wanted[name] = _run_to_save(client, name, wanted[name][-1], timeout_s, report)
+    for model in cut.published:
+        if is_run(wanted.get(name := model.spec.name, [])):
+            newest = wanted.pop(name)[-1]
+            with failures.noting(model):
+                wanted[name] = _run_to_save(client, name, newest, timeout_s, report)
     to.omitted = tuple(name for name, versions in wanted.items() if not versions)
     digests = {one.digest.hex() for versions in wanted.values() for one in versions}
     there = to.manifest
@@ -220,14 +286,16 @@ def _write(client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report:
     # Save published versions first, because the servers drop them sooner than pinned models.
     files = {one.digest: one.stored for one in kept.published}
     found: list[StoredVersion] = []
-    for model in cut.published:
-        found += _versions(client, to, cut, model, wanted[model.spec.name], files, timeout_s, report)
+    for model in (one for one in cut.published if one.spec.name in wanted):
+        with failures.noting(model):
+            found += _versions(client, to, cut, model, wanted[model.spec.name], files, timeout_s, report)
         to.put(replace(to.manifest, published=tuple(dict.fromkeys((*found, *kept.published)))))
     to.put(replace(to.manifest, published=tuple(found)))
     for model in cut.trained:
-        if all(one.model != model.model for one in to.manifest.models):
-            to.put(replace(to.manifest, models=(*to.manifest.models, _save(client, to, cut, model, timeout_s, report))))
-    return to.finish()
+        if model.model not in failures.found and all(one.model != model.model for one in to.manifest.models):
+            with failures.noting(model):
+                saved = _save(client, to, cut, model, timeout_s, report)
+                to.put(replace(to.manifest, models=(*to.manifest.models, saved)))
 
 
 def _is_edited(client: Client, model: Description) -> bool:

@@ -97,7 +97,8 @@ class StoredModel:
     """A saved model.
 
     `model` is its id in the original cluster. `rounds` lists its latest rounds of elastic training. `rates` is a copy
-    of the learning rate changes that are stored in the model's file.
+    of the learning rate changes that are stored in the model's file. If a rescue combined parts of different steps,
+    `mixed` gives the reason.
     """
 
     name: str
@@ -107,6 +108,7 @@ class StoredModel:
     stored: StoredFile
     rounds: tuple[StoredRound, ...] = ()
     rates: tuple[tuple[int, float], ...] = ()
+    mixed: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +155,10 @@ class Manifest:
     tokens: tuple[StoredToken, ...] = ()
     lock_token: int = 0
     """The last fencing token that a lock issued, or 0 if the cluster never used locks."""
+    rescued: bool = False
+    """True if the backup was made from the data directories of stopped servers."""
+    omitted: tuple[str, ...] = ()
+    """What the cluster had and the backup lacks."""
 
     @property
     def files(self) -> tuple[StoredFile, ...]:
@@ -176,9 +182,11 @@ class BackupWriter:
     _made: bool = False
     """True if this process created the directory."""
     omitted: tuple[str, ...] = ()
-    """The runs whose files this process cannot open."""
+    """What could not be saved. `finish` records it in the manifest."""
+    failed: tuple[str, ...] = ()
+    """The omitted models that the servers could not provide. The others are runs whose storage is inaccessible."""
 
-    def begin(self, cluster: str, folders: Iterable[str]) -> None:
+    def begin(self, cluster: str, folders: Iterable[str], *, rescued: bool = False) -> None:
         """Start the backup, or resume the unfinished one.
 
         Raises `WrongFolder` if the unfinished backup belongs to another cluster. A recreated cluster may have the same
@@ -186,12 +194,14 @@ class BackupWriter:
         also match the backup.
         """
         found, folders = self.manifest, tuple(sorted(folders))
+        if found.rescued and not rescued:
+            raise WrongFolder(f"{str(self.folder)!r} contains a failed rescue", "choose another directory")
         if found.cluster and (found.cluster != cluster or not set(found.folders) & set(folders)):
             raise WrongFolder(
                 f"{str(self.folder)!r} contains an unfinished backup of another cluster, {found.cluster[:12]}",
                 "choose another directory",
             )
-        self.put(replace(found, cluster=cluster, folders=folders, begun=found.begun or _now()))
+        self.put(replace(found, cluster=cluster, folders=folders, begun=found.begun or _now(), rescued=rescued))
 
     def put(self, manifest: Manifest) -> None:
         """Record `manifest`, which lists the files that are durable so far. Delete the backup files that it omits.
@@ -206,7 +216,7 @@ class BackupWriter:
                 path.unlink(missing_ok=True)
 
     def finish(self) -> Manifest:
-        self.put(replace(self.manifest, finished=_now()))
+        self.put(replace(self.manifest, finished=_now(), omitted=self.omitted))
         with _writing(self.folder / MANIFEST):
             (self.folder / UNFINISHED).rename(self.folder / MANIFEST)
             sync(self.folder)
@@ -293,7 +303,7 @@ def _writing(path: Path) -> Iterator[None]:
 
 
 GO_ON = "run the same command again to resume"
-_NAME_BACKUP = "pass the directory that backup create wrote"
+_NAME_BACKUP = "pass the directory that backup create or backup rescue wrote"
 
 
 # --- reading
@@ -305,10 +315,21 @@ def read(folder: Path) -> Manifest:
     if not folder.is_dir():
         raise WrongFolder(f"{shown} {'is not a directory' if folder.exists() else 'does not exist'}", _NAME_BACKUP)
     if not (folder / MANIFEST).exists():
+        if _is_failed_rescue(folder):
+            raise WrongFolder(
+                f"the rescue into {shown} failed or was interrupted", "run backup rescue again, into a new directory"
+            )
         if (folder / UNFINISHED).exists():
             raise WrongFolder(f"the backup in {shown} was not finished", "run backup create again to resume")
         raise WrongFolder(f"{shown} is not a backup: it has no {MANIFEST}", _NAME_BACKUP)
     return _read(folder / MANIFEST)
+
+
+def _is_failed_rescue(folder: Path) -> bool:
+    try:
+        return _read(folder / UNFINISHED).rescued
+    except BackupError:
+        return False
 
 
 def check(folder: Path, manifest: Manifest, progress: Progress) -> None:
@@ -367,8 +388,12 @@ def _read(path: Path) -> Manifest:
 
 def _text(manifest: Manifest) -> str:
     contents = asdict(manifest)
-    if not manifest.lock_token:
-        del contents["lock_token"]
+    for optional in ("lock_token", "rescued", "omitted"):
+        if not contents[optional]:
+            del contents[optional]
+    for model in contents["models"]:
+        if not model["mixed"]:
+            del model["mixed"]
     return json.dumps({"kind": KIND, "version": VERSION, "sha256": _named(contents), "backup": contents}, indent=1)
 
 

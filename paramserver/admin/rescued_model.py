@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
 from paramserver.admin.backup_folder import BackupError
+from paramserver.admin.rescue_replay import Limit
 from paramserver.model import clocks
 from paramserver.model.layout import Layout
 from paramserver.model.table_limits import grown, limits_of
@@ -54,13 +56,28 @@ class RescuedModel:
             if key != RUN_KEY
         ]
 
-    def has(self, step: int) -> bool:
-        """Return whether exactly this step can be saved. A dense block also keeps its previous weights."""
-        return self._spec.mode.asynchronous or (
-            all(block.at(step) for block, _ in self._blocks.values())
-            and all(one.block_versions[-1].version == step for one in self._parts)
-            and all(own[0].step <= step or len(own) < RECORDS_KEPT for _, own in self._tracked)
-        )
+    def problem_at(self, limit: Limit) -> str:
+        """Return why the model cannot be saved exactly at this limit, or an empty string."""
+        if self._spec.mode.asynchronous:
+            reached = clocks.lowest(self._clocks) == limit.clocks
+        else:
+            # A dense block also keeps its previous weights, and a table can undo its last step.
+            reached = all(block.at(limit.step) for block, _ in self._blocks.values()) and all(
+                store.step == limit.step or store.previous_view(limit.step) is not None
+                for part in self._parts
+                for store in part.stores
+            )
+        if not reached:
+            return f"its parts are at versions {self.lowest} to {self.highest}"
+        for _, own in self._tracked:
+            step = limit.step_of(own[0].rank)
+            if own[0].step > step and len(own) >= RECORDS_KEPT:
+                return f"the tracked state of step {step} did not survive"
+        return ""
+
+    @property
+    def _clocks(self) -> list[clocks.Clocks]:
+        return [block.clocks for one in self._shards for block in one.block_versions]
 
     def weights(self, step: int = -1) -> Flat:
         """Return each block's weights at `step`, or else its newest weights."""
@@ -83,7 +100,7 @@ class RescuedModel:
                 flat[layout.block_slice(number)] = values
         ahead = runs_of(number for number, (block, _) in sorted(self._blocks.items()) if block.version > step)
         unfinished = ahead and exact and not isinstance(spec.optimizer, Replace)
-        ticks = clocks.lowest(block.clocks for one in self._shards for block in one.block_versions)
+        ticks = clocks.lowest(self._clocks)
         steps = ticks or (records_step,) * spec.ranks
         records = (values.newest(one.key, one.rank, steps[one.rank]) for values, (one, *_) in self._tracked)
         rates = max((one.info.steps for one in self._shards), key=lambda one: one.rate_number).rates
@@ -98,14 +115,28 @@ class RescuedModel:
             records=tuple(filter(None, records)),
             unfinished=PartialStep(ahead, self.weights()) if unfinished else None,
             tables=tuple(
-                asyncio.run(spooled(table, self._pages(at), scratch, lambda _: None, weights_only=False))
+                asyncio.run(spooled(table, self._pages(at, step), scratch, lambda _: None, weights_only=False))
                 for at, table in enumerate(spec.tables)
             ),
             part_clocks=() if exact else tuple(one.block_versions[-1].clocks for one in self._parts),
         )
 
-    async def _pages(self, table: int) -> AsyncIterator[Page]:
+    def mixed_checkpoint(self, records_step: int, scratch: Path) -> Checkpoint:
+        """Return the newest state of every block, labeled with the highest step so that training can resume."""
+        checkpoint = self.checkpoint(self.highest, records_step, scratch)
+        if not self._spec.mode.asynchronous:
+            return checkpoint
+        # Every block gets each rank's highest clock, so that the rank can resume (Y2 half-a-push).
+        highest = tuple(map(max, zip(*self._clocks, strict=True)))
+        for number, (_, private) in self._blocks.items():
+            checkpoint.scalars[number, : len(private.scalars)] = clocks.ending(private.scalars, highest)
+        newest = (values.newest(one.key, one.rank, highest[one.rank]) for values, (one, *_) in self._tracked)
+        part_clocks = (highest,) * len(self._parts)
+        return replace(checkpoint, step=sum(highest), part_clocks=part_clocks, records=tuple(filter(None, newest)))
+
+    async def _pages(self, table: int, step: int) -> AsyncIterator[Page]:
         for store in sorted((one.stores[table] for one in self._parts), key=lambda one: one.buckets.start):
-            with store.view(None) as view:
+            previous = None if self._spec.mode.asynchronous else store.previous_view(step)
+            with previous or store.view(None) as view:
                 for page in view.drain() if store.buckets else ():
                     yield page

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import re
+import time
 from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from paramserver.admin.backup_folder import BackupError, WrongFolder
@@ -24,6 +27,8 @@ from paramserver.server import directory
 
 M = TypeVar("M", bound=StateMachine)
 FILES = ReadOnlyFileSystem()
+SAME_AGE_S = 5
+"""Directories whose last writes are at most this far apart count as equally old."""
 
 
 class _Copy(NamedTuple):
@@ -52,6 +57,10 @@ class _Copy(NamedTuple):
             machine.restore(files.read(self.log.group, self.log.snapshot.snapshot_id))
 
 
+def _known_commit(copies: Sequence[_Copy]) -> int:
+    return max(max(one.log.hard_state.commit, one.start[1]) for one in copies)
+
+
 class Survivors:
     """The logs in some data directories of one cluster. The constructor raises `BackupError`."""
 
@@ -65,6 +74,23 @@ class Survivors:
         for path, (cluster, uuids) in known.items():
             if cluster != self.cluster or not uuids & self.uuids:
                 raise WrongFolder(f"{path!r} belongs to another cluster than the other directories", "leave it out")
+        self._report_ages(paths)
+
+    def _report_ages(self, paths: Sequence[str]) -> None:
+        """Report when each log was last written and how far it is behind, and warn if the directories differ."""
+        written_s = {path: max(file.stat().st_mtime for file in Path(path, "wal").iterdir()) for path in paths}
+        behind = dict.fromkeys(paths, 0)
+        for copies in self._copies.values():
+            commit = _known_commit(copies)
+            for copy in copies:
+                behind[copy.path] += max(0, commit - copy.positions()[-1][1])
+        for path in paths:
+            when = datetime.fromtimestamp(written_s[path], UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+            age = timedelta(seconds=max(0, round(time.time() - written_s[path])))
+            lacks = f"; it lacks {behind[path]} committed entries that others have" if behind[path] else ""
+            self._report(f"{path}: age {age}, last written {when}{lacks}")
+        if any(behind.values()) or max(written_s.values()) - min(written_s.values()) > SAME_AGE_S:
+            self._report("WARNING: the directories differ in age; a model that needs an older one loses later steps")
 
     def _read(self, path: str) -> tuple[str, set[str]]:
         """Read a directory's log. Return its cluster's id, and the ids of the data directories that it knows."""
@@ -109,7 +135,7 @@ class Survivors:
                 except StorageError as error:
                     self._report(f"group {group}: a copy is unusable: {error}")
                     continue
-                commit = max(max(one.log.hard_state.commit, one.start[1]) for one in copies)
+                commit = _known_commit(copies)
                 self._report(f"group {group}: replayed {tail.path} to index {last}; known commit index: {commit}")
                 return machine
         self._report(f"group {group}: no usable copy survives")

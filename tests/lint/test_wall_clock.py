@@ -34,6 +34,7 @@ ALLOWED = {
     "worker/publish/runs/file_store.py": "dates a run's versions",
     "paramserver/cli/models/runs.py": "shows the age of a run's versions",
     "worker/adapters/pytorch/run/job/opening.py": "continues the interval between uploads after a restart",
+    "paramserver/admin/survivors.py": "shows the age of data directories",
     "paramserver/admin/backup_folder.py": "dates backups",
     "paramserver/server/security/clock.py": "access tokens have an expiry date",
     "paramserver/net/tls_chain.py": "shows the time when a certificate is out of date",

@@ -3,7 +3,9 @@
 It leaves them unchanged (W10 rescue-only-reads).
 """
 
+import os
 import random
+import re
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -151,6 +153,38 @@ def test_a_second_survivor_makes_up_for_a_corrupt_snapshot(root, tmp_path, capsy
     assert "table: NOT INCLUDED, because its data in group 2 did not survive" in capsys.readouterr().out
     assert rescue(tmp_path / "both", broken, root / "2") == 0
     assert everything(tmp_path / "both") == everything(root / "online")
+
+
+def test_directories_of_different_ages_cause_a_warning(root, tmp_path, monkeypatch, capsys):
+    """The second directory is a day older, or it lacks committed entries."""
+    first, second = (shutil.copytree(root / "1", tmp_path / name) for name in ("first", "second"))
+
+    def report():
+        survivors.Survivors([str(first), str(second)], print)
+        return capsys.readouterr().out
+
+    assert "WARNING" not in report()
+    with monkeypatch.context() as patch:
+        change_logs(patch, lambda groups, name: name == "second" and groups[1]._drop_from(groups[1].last - 35))
+        assert re.search(r"second: age .* lacks \d+ committed entries.*\nWARNING: the directories differ", report())
+    for file in (second / "wal").iterdir():
+        os.utime(file, (day_before := file.stat().st_mtime - 86_400, day_before))
+    assert re.search(r"second: age 1 day, .*\nWARNING: the directories differ in age", report())
+
+
+def test_the_fragments_of_a_run_stop_at_the_same_turn(tmp_path):
+    """Fragment 1 has one round, as if its group were behind. Fragment 0 then keeps two of its four rounds."""
+    with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints) as client:
+        for index, rounds in enumerate((4, 1)):
+            ones = {f"w{index}": np.ones(8, np.float32)}
+            options = {"optimizer": paramserver.sgd(1), "mode": paramserver.rounds(), "initial": ones}
+            (model := client.model(f"run.{index}", ones, **options)).join()
+            for _ in range(rounds):
+                model.contribute(ones).result()
+        client.close()
+        cluster.kill(1)
+        assert rescue(tmp_path, cluster.data_folder(1)) == 0
+    assert [(one.name, one.step) for one in backup_folder.read(tmp_path).models] == [("run.0", 2), ("run.1", 1)]
 
 
 def test_trained_models_survive_without_the_metadata_group(root, tmp_path, monkeypatch):

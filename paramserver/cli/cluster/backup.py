@@ -97,6 +97,8 @@ def _create(values: flags.Values) -> int:
         with connected(values, ASK_TIMEOUT_S) as client:
             made = backup.create(client, admin_of(values), to, timeout_s=values["timeout"], report=report)
     _end(values, made, f"the backup in {escape(values['DIR'])} is {'partial' if to.omitted else 'complete'}")
+    if to.failed:
+        raise CommandError(f"the backup can be restored, but lacks {', '.join(to.omitted)}", "see the lines above")
     if to.omitted and not values["allow_partial"]:
         hint = "set PARAMSERVER_STORAGE to their storage, or back that up separately and pass --allow-partial"
         raise CommandError(f"the backup can be restored, but lacks these runs: {', '.join(to.omitted)}", hint)
@@ -140,6 +142,7 @@ def _verify(values: flags.Values) -> int:
             for one in made.published
         ]
         print("\n".join(listing(("name", "kind", "version", "bytes", "file"), rows)))
+        _warn_of_defects(made, ProgressLines(sys.stdout))
     _end(values, made, f"intact backup of cluster {made.cluster[:12]}, started {made.begun}, finished {made.finished}")
     return codes.OK
 
@@ -153,6 +156,15 @@ def _checked(values: flags.Values, report: ProgressLines) -> Manifest:
         with report.progress("checking") as progress:
             backup_folder.check(folder, made, progress)
     return made
+
+
+def _warn_of_defects(made: Manifest, report: ProgressLines) -> None:
+    """Report the models that the backup lacks, and those that mix several steps."""
+    for model in made.models:
+        if model.mixed:
+            report.line(f"{model.name}: MIXED STEPS, a state that training never had: {model.mixed}")
+    if made.omitted:
+        report.line(f"NOT INCLUDED in this backup: {', '.join(made.omitted)}")
 
 
 def _restore(values: flags.Values) -> int:
@@ -169,6 +181,7 @@ def _restore(values: flags.Values) -> int:
     if behind:
         nodes = ", ".join(map(str, behind))
         print(f"! nodes {nodes} do not have the tokens yet; they get them when they reconnect", file=sys.stderr)
+    _warn_of_defects(made, report)
     _end(values, made, "restored")
     return codes.OK
 

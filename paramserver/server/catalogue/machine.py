@@ -130,6 +130,11 @@ class CatalogueMachine:
     # --- reading, from any thread
 
     @property
+    def next_model(self) -> ModelId:
+        """The id that the next model gets. Every lower id has been used."""
+        return self._next_model
+
+    @property
     def nodes(self) -> Mapping[NodeId, NodeRecord]:
         return self.placement.nodes
 

@@ -303,8 +303,14 @@ def test_the_example_ends_with_the_same_weights_after_kills(servers, tmp_path):
 
 
 @pytest.mark.long
-def test_a_rescued_directory_resumes_exactly(expected, tmp_path):
-    """The ranks die before an upload of their state, and the server is killed. `backup rescue` moves both runs."""
+@pytest.mark.parametrize("mixed", [False, True])
+def test_a_rescued_directory_resumes(mixed, expected, tmp_path, monkeypatch):
+    """The ranks die before an upload of their state, and the server is killed. `backup rescue` moves both runs.
+
+    They resume exactly. If the rescue cannot return to the step of that state, the mixed models still train.
+    """
+    if mixed:
+        monkeypatch.setattr("paramserver.admin.rescue.Rescue._problem", lambda *_: "its snapshots are too new")
     with Cluster(1) as cluster, Cluster(1) as other:
         kills = [(0, 4, "state"), (1, 4, "state")]
         runs = {place: Run(cluster.endpoints, kills=list(kills), **PLACES[place]) for place in PLACES}
@@ -312,9 +318,12 @@ def test_a_rescued_directory_resumes_exactly(expected, tmp_path):
             run.restarts = False
             run.train(STEPS)
         cluster.kill(1)
-        assert entry.run(["backup", "rescue", str(tmp_path), "--data-dir", str(cluster.data_folder(1))]) == 0
+        flags = ["--data-dir", str(cluster.data_folder(1)), *["--mixed-steps"] * mixed]
+        assert entry.run(["backup", "rescue", str(tmp_path), *flags]) == 0
         assert entry.run(["backup", "restore", str(tmp_path), "--servers", other.endpoints]) == 0
         for place, run in runs.items():
             run.servers = other.endpoints
             run.acknowledged.clear()
-            assert_same(run.train(STEPS)[0], expected[place])
+            result = run.train(STEPS)[0]
+            if not mixed:
+                assert_same(result, expected[place])
