@@ -21,6 +21,7 @@ from paramserver.server.catalogue.commands import UrgentCommand, decode
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.moved import Told
+from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S
 from paramserver.server.catalogue.state import AccessToken, NodeRecord
 from paramserver.server.features import TABLE_UNDO
 from paramserver.server.hosting import HostedDirectory, Hosting, Peers
@@ -115,6 +116,7 @@ class Options:
     lease_ms: int
     leader: LeaderOptions
     limits: Limits | None = None
+    target_patience_s: float = TARGET_PATIENCE_S
 
 
 class Assembly:
@@ -183,6 +185,7 @@ class Assembly:
             reported_addresses=network.reported_addresses,
             lacking=network.nodes_without,
             check_streams=self._capacity.check_shrinking,
+            target_patience_s=options.target_patience_s,
         )
         self.busy = OverloadPolicy(limits)
         self._watchers = Quota(limits.watchers_max, "clients watch this node", limits, self.busy)

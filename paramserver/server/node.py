@@ -308,6 +308,7 @@ class Node:
         if self._certificates is not None:
             self._tasks.append(self._wall.follow(self._peer_addresses, self._open_channel))
         self._recovery.starting = False
+        await asyncio.to_thread(self._usage.measure_volume)  # A move to this node is checked against its first status.
         await self._server.start()
         if not self._parts.waiting:
             self._transport.start()

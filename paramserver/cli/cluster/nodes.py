@@ -9,7 +9,7 @@ import json
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from paramserver.cli import codes, flags
+from paramserver.cli import changes, codes, flags
 from paramserver.cli.changes import (
     CHANGING,
     LOOKING,
@@ -26,7 +26,7 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.text import escape, listing
 
 if TYPE_CHECKING:
-    from paramserver.admin.requests import ClusterView, NodeView
+    from paramserver.admin.requests import ClusterView, NodeView, RequestRejected
 
 SOME = "--servers 127.0.0.1:7101"
 
@@ -80,14 +80,42 @@ def _replace(values: flags.Values) -> int:
     from paramserver.v1 import paramserver_pb2 as pb
 
     old, (new, address) = values["OLD"], values["NEW"]
+    wanted = pb.ReplaceNode(node=old, by=new, address=address)
 
     def done(view: ClusterView) -> bool:
-        if any(move.from_node == old for move in view.moves):
+        if any(move.from_node in (old, new) for move in view.moves):
             return False
         gone = view.node(old)
-        return old == new or (gone is not None and gone.state == "removed")
+        if old != new and not (_is_empty(view, old) and gone is not None and gone.state == "removed"):
+            return False
+        # A group lists a voter even if its data directory is lost. Only a new plan shows whether replicas are missing.
+        remaining = changes.admin_of(values).change(pb.ReshapeRequest(replace=wanted), dry_run=True)
+        if any(step.startswith("group ") for step in remaining.steps):
+            raise _cancelled(f"node {new} lacks some of its replicas")
+        return True
 
-    return change(values, pb.ReshapeRequest(replace=pb.ReplaceNode(node=old, by=new, address=address)), done)
+    return change(values, pb.ReshapeRequest(replace=wanted), done)
+
+
+def _is_empty(view: ClusterView, node: int) -> bool:
+    """Return whether the node holds no replica. Raises `RequestRejected` if it keeps a voter that no move removes."""
+    if any(move.from_node == node for move in view.moves):
+        return False
+    held = [group for group in view.groups if node in group.nodes()]
+    for group in held:
+        # Without a leader, the members may be out of date.
+        if group.leader_node and any(one.node == node and one.role == "voter" for one in group.members):
+            raise _cancelled(f"node {node} still holds its replica of group {group.group}")
+    return not held
+
+
+def _cancelled(consequence: str) -> RequestRejected:
+    from paramserver.admin.requests import RequestRejected
+
+    return RequestRejected(
+        f"a move was cancelled, so {consequence}",
+        "check with paramserver status that the target is running and has room, then repeat the command",
+    )
 
 
 def _check_replace(values: flags.Values, problems: list[str]) -> None:
@@ -110,8 +138,7 @@ def _drain(values: flags.Values) -> int:
             return not any(move.cancelled for move in view.moves)
         if leaders_only:
             return not any(group.leader_node in nodes for group in view.groups)
-        moving = any(move.from_node in nodes for move in view.moves)
-        return not moving and not any(node in nodes for group in view.groups for node in group.nodes())
+        return _is_empty(view, nodes[0])
 
     drains = [pb.DrainNode(node=node, leaders_only=leaders_only, undo=undo) for node in nodes]
     return change(values, [pb.ReshapeRequest(drain=one) for one in drains], done)

@@ -23,6 +23,7 @@ from paramserver.server import assembly
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import ModelRecord, NodeRecord
+from paramserver.server.hosting import HostedDirectory
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.fault_alarms import FaultAlarms
 from paramserver.server.observe.resource_usage import ResourceUsage
@@ -194,7 +195,7 @@ class SimulatedServer:
 
         self.loop = virtual_loop(later, lambda: scheduler.now_us)
         addresses = {peer: address_of(peer) for peer in system.cluster.nodes}
-        identity = ClusterIdentity(CLUSTER, frozenset(map(uuid_of, addresses)))
+        identity = ClusterIdentity(CLUSTER, self._known_uuids())
         caller = Caller(
             system.cluster,
             f"n{node}",
@@ -205,7 +206,7 @@ class SimulatedServer:
         )
         runtime: Any = _Runtime(self, host)
         self.catalogue = Watched(tuple(group for group in layout if group != CATALOGUE_GROUP), system)
-        counters = Counters()
+        counters, directory = Counters(), self._data_directory()
         self._usage = ResourceUsage(
             host.runtime,
             peers=lambda: addresses.keys() - {node},
@@ -218,7 +219,7 @@ class SimulatedServer:
                 node=node,
                 address=address_of(node),
                 cluster=CLUSTER,
-                node_uuid=uuid_of(node),
+                node_uuid=directory.uuid,
                 incarnation=self.life,
                 version="simulated",
                 durability="fsync",
@@ -231,7 +232,7 @@ class SimulatedServer:
                 now_ms=lambda: scheduler.now_us // MS,
                 wall=ClusterClock(local=lambda: scheduler.now_us / 1e6),
             ),
-            storage=assembly.Storage(directory=_Folder(uuid_of(node)), save=self._save, run_blocking=_at_once),
+            storage=assembly.Storage(directory=directory, save=self._save, run_blocking=_at_once),
             network=assembly.Network(
                 addresses=addresses,
                 peers=_Everybody(),
@@ -246,11 +247,20 @@ class SimulatedServer:
                     alarms=self._fault_alarms.lines, disk_full=host.runtime.disk_full, pace=self._usage.now
                 ),
             ),
-            options=assembly.Options(layout=layout, lease_ms=system.lease_ms, leader=system.leader_options),
+            options=self._options(layout),
         )
         self.shards = self._parts.shards
         calls = MethodHandlers(counters, check=checker(lambda: identity, address_of(node)))
         self.service = Service(self.loop, self._parts.handlers(calls, calls))
+
+    def _data_directory(self) -> HostedDirectory:
+        return _Folder(uuid_of(self._node))
+
+    def _known_uuids(self) -> frozenset[bytes]:
+        return frozenset(map(uuid_of, self._system.cluster.nodes))
+
+    def _options(self, layout: Mapping[GroupId, Configuration]) -> assembly.Options:
+        return assembly.Options(layout=layout, lease_ms=self._system.lease_ms, leader=self._system.leader_options)
 
     def begin(self) -> None:
         """Start managing this node's replicas. This is called after the node has added all replicas that it found on

@@ -60,6 +60,7 @@ class SystemLoad:
     fixed_steps: type[Training] = WholeSteps
     """The reference run of a model with fixed ranks."""
     changer: type[SimulatedChanger] = SimulatedChanger
+    server_type: type[SimulatedServer] = SimulatedServer
     compare_ms = 1000
     """How often replicas compare their states."""
     counted: tuple[str, ...] = (
@@ -157,7 +158,7 @@ class SystemLoad:
         server = self._servers.get(node)
         if server is None or server.life != self.cluster.nodes[node].life:
             layout = {spec.group: spec.configuration for spec in self.cluster.groups}
-            server = self._servers[node] = SimulatedServer(self, node, layout)
+            server = self._servers[node] = self.server_type(self, node, layout)
             self._all_servers.append(server)
         return server
 

@@ -60,7 +60,7 @@ from paramserver.server.catalogue.placement.moved import Told, find
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey
 from paramserver.server.catalogue.placement.planning import PlacementPlan
 from paramserver.server.catalogue.placement.records import Reshape
-from paramserver.server.catalogue.placement.replica_moves import Mover
+from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S, Mover
 from paramserver.server.catalogue.ranks.leases import LeaseClock, LeaseKey
 from paramserver.server.catalogue.reconciler import Execute, Report, ShardReconciler
 from paramserver.server.catalogue.rounds.coordinator import RoundCoordinator
@@ -142,6 +142,7 @@ class CatalogueLeader:
         reported_addresses: Callable[[], tuple[Told, Container[NodeId]]] | None = None,
         lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
         check_streams: CheckStreams = lambda *_: None,
+        target_patience_s: float = TARGET_PATIENCE_S,
     ) -> None:
         """Connect the leader to the rest of the server.
 
@@ -162,6 +163,7 @@ class CatalogueLeader:
                 `placement.moved`).
             lacking: Returns the nodes that may not support the named feature, optimizer or codec.
             check_streams: Rejects a drain or rebalance that leaves too few nodes for a model's push streams.
+            target_patience_s: How long a move waits for a target that cannot hold the new replica.
         """
         self._machine = machine
         self._propose = propose
@@ -175,6 +177,7 @@ class CatalogueLeader:
         self._reported_addresses = reported_addresses
         self.lacking = lacking
         self._check_streams = check_streams
+        self._target_patience_s = target_patience_s
         self._leases = LeaseClock(lease_ms)
         self._leadership: Leadership | None = None
         self._held: dict[ModelId, int] = {}
@@ -530,8 +533,9 @@ class CatalogueLeader:
         async def commit(command: Command) -> CommandResult:
             return await self._commit(CommandEnvelope(command))
 
-        mover = Mover(lambda: self._machine.placement, lambda: self._machine.groups, node_client, commit)
-        return Administration(self._machine, node_client, mover, self._cluster, self._check_streams)
+        machine = self._machine
+        mover = Mover(lambda: machine.placement, lambda: machine.groups, node_client, commit, self._target_patience_s)
+        return Administration(machine, node_client, mover, self._cluster, self._check_streams)
 
     def _administering(self) -> Administration:
         administration = self.require_leadership().administration

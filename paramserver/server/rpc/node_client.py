@@ -15,7 +15,7 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.configuration import decode_configuration, encode_configuration
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, NodeId, ReplicaId
 from paramserver.consensus.core.protocols import RAFT
-from paramserver.consensus.transport.fitness import State
+from paramserver.consensus.transport.fitness import Cause, State
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement.records import Placement
@@ -82,6 +82,9 @@ class GrpcNodeClient:
             volumes={node: status.pace.volume_bytes for node, status in answers.items()},
             volume_sizes={node: status.pace.volume_size_bytes for node, status in answers.items()},
             unfit=frozenset(node for node, status in answers.items() if _is_unfit(status)),
+            full=frozenset(node for node, status in answers.items() if _is_full(status)),
+            starting=frozenset(node for node, status in answers.items() if _is_starting(status)),
+            broken=frozenset((one.group, n) for n, status in answers.items() for one in status.groups if one.problem),
         )
 
     async def look(self, group: GroupId) -> ObservedGroup:
@@ -132,9 +135,14 @@ class GrpcNodeClient:
                 f"the server at {address} runs {protocol}, but this cluster runs {self._protocol}",
                 hint=f"start it with --protocol {self._protocol}, on a version that has this flag",
             )
-        waiting = found.state == WAITING
         return UnregisteredNode(
-            found.node, found.node_uuid, found.cluster, found.address, waiting, found.memory_capacity
+            found.node,
+            found.node_uuid,
+            found.cluster,
+            found.address,
+            waiting=found.state == WAITING,
+            memory=found.memory_capacity,
+            volume=found.pace.volume_bytes,
         )
 
     async def _ask(self, node: NodeRecord) -> pb.NodeStatus | None:
@@ -251,3 +259,12 @@ def _newer(seen: ObservedGroup, known: ObservedGroup | None) -> bool:
 
 def _is_unfit(status: pb.NodeStatus) -> bool:
     return status.disk_full or status.pace.verdict.state == name_of(State.UNFIT)
+
+
+def _is_full(status: pb.NodeStatus) -> bool:
+    return status.pace.verdict.cause == name_of(Cause.FULL_DISK)
+
+
+def _is_starting(status: pb.NodeStatus) -> bool:
+    """A node without replicas judges itself as empty once it runs."""
+    return not status.groups and status.pace.verdict.state == name_of(State.UNKNOWN)

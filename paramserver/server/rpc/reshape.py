@@ -44,8 +44,9 @@ class ReshapeService:
     async def members(self, request: pb.MembersRequest, context: Context = None) -> pb.MembersDescription:
         await self._leader.confirmed()
         mover = self._leader.mover
+        before = self._machine.placement
         survey = await self._leader.survey()
-        placement = self._machine.placement
+        placement = self._machine.placement.with_moves_of(before)
         return pb.MembersDescription(
             directory=placement.directory,
             nodes=[protos.from_node(node) for _, node in sorted(placement.nodes.items())],

@@ -11,6 +11,7 @@ from paramserver.admin.requests import AdminError, ClusterView, GroupView, Membe
 PLANNED = PlannedChange(
     ("group 1: node 1 hands over",), ("group 1 has 3 voters on nodes 1, 2, 3 and needs 2; up: 1, 2",), (7,)
 )
+NOTHING = PlannedChange(("nothing: node 3 is already registered",), (), ())
 
 
 def node(number: int, **fields: Any) -> NodeView:
@@ -58,6 +59,8 @@ class ScriptedAdmin:
 
     views: Sequence[ClusterView | AdminError] = (HEALTHY,)
     answer: PlannedChange | AdminError = PLANNED
+    after_change: PlannedChange = NOTHING
+    """The response to a dry run that follows a change."""
     changes: list[tuple[Any, bool]] = field(default_factory=list)
     asked: int = 0
 
@@ -72,4 +75,4 @@ class ScriptedAdmin:
         self.changes.append((request, dry_run))
         if isinstance(self.answer, AdminError):
             raise self.answer
-        return self.answer
+        return self.after_change if dry_run and not self.changes[0][1] else self.answer

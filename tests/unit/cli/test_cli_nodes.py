@@ -102,7 +102,7 @@ EMPTIED = replace(HEALTHY, groups=(group(1, 1, 1, 2, 4),))
             replace(HEALTHY, nodes=(node(1), node(2), node(3, state="removed", up=False, knows_directory=False))),
         ),
         (("replace", "3", "3=h:9"), replace(HEALTHY, moves=(move(7, 1, 3, 3),)), HEALTHY),
-        (("replace", "3", "4"), HEALTHY, replace(EMPTIED, nodes=(node(1), node(2), node(3, state="removed")))),
+        (("replace", "3", "4"), EMPTIED, replace(EMPTIED, nodes=(node(1), node(2), node(3, state="removed")))),
         (("drain", "3"), MOVING, EMPTIED),
         (("drain", "1", "--leaders-only"), HEALTHY, replace(HEALTHY, groups=(group(1, 2, 1, 2, 3),))),
         (("drain", "3", "--undo"), replace(HEALTHY, moves=(move(7, 1, 3, 4, cancelled=True),)), HEALTHY),
@@ -121,6 +121,18 @@ def test_command_waits_until_the_change_is_complete(
     assert command("node", *args) == codes.OK
     assert admin.asked == 3
     assert capsys.readouterr().out.endswith("done\n")
+
+
+@pytest.mark.parametrize("args", [("replace", "3", "3=h:3"), ("replace", "3", "4"), ("drain", "3")], ids=" ".join)
+def test_command_fails_if_its_moves_were_cancelled(
+    admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str], args: tuple[str, ...]
+) -> None:
+    """The moves disappear without creating their replicas. The command neither prints `done` nor keeps waiting."""
+    admin.views, admin.after_change = (MOVING, HEALTHY), PLANNED
+    assert command("node", *args, "--timeout", "5") == codes.REFUSED
+    captured = capsys.readouterr()
+    assert "a move was cancelled" in captured.err
+    assert "done" not in captured.out
 
 
 def test_timeout_reports_that_the_change_continues(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:

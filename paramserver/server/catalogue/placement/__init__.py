@@ -2,7 +2,7 @@
 
 `records` is the replicated state. The other modules run on the catalogue's leader:
 - `administration` handles an operator's request, starting with a survey of the cluster (`observations`).
-- `planning`, `draining` and `rebalancing` turn the request into a plan, and `balance` chooses the nodes.
+- `planning`, `replacing`, `draining` and `rebalancing` turn the request into a plan, and `balance` chooses the nodes.
 - `replica_moves` carries out the recorded moves.
 - `moved` detects nodes whose address has changed.
 """

@@ -21,11 +21,11 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Home, NodeId
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models.footprint import Footprints
-from paramserver.server.catalogue.placement import draining, planning, rebalancing
+from paramserver.server.catalogue.placement import draining, planning, rebalancing, replacing
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement.planning import LeaderTransfer, PlacementPlan, Regroup
 from paramserver.server.catalogue.placement.rebalancing import Rebalance
-from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Leftover, Reshape
+from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Leftover, Placement, Reshape
 from paramserver.server.catalogue.placement.replica_moves import Mover
 from paramserver.server.catalogue.sessions import CommandResult
 from paramserver.server.catalogue.state import ModelRecord, NodeRecord
@@ -108,23 +108,30 @@ class Administration:
         self._check_streams = check_streams
         self.mover = mover
         self._footprints = Footprints()
-        self._rebalancing = asyncio.Lock()
+        self._turn = asyncio.Lock()
 
     def turn(self, request: AdminRequest) -> contextlib.AbstractAsyncContextManager[None]:
-        """Return the lock to hold from `plan` through `carry_out`, so that concurrent rebalances take turns."""
-        return self._rebalancing if isinstance(request, Rebalance) else contextlib.nullcontext()
+        """Return the lock to hold from `plan` through `carry_out`, so that repeated requests take turns."""
+        return self._turn if isinstance(request, Rebalance | ReplaceNode) else contextlib.nullcontext()
 
     async def survey(self) -> Survey:
         return await self._node_client.survey(self._machine.nodes.values(), self._machine.groups)
+
+    async def observe(self) -> tuple[Placement, Survey]:
+        """Return what a plan is made from: the placement, and a survey that includes the sizes of the groups."""
+        before = self._machine.placement
+        survey = await self.survey()
+        models = self._machine.models.values()
+        reserved, stored = self._footprints.total(models), self._footprints.total(models, on_disk=True)
+        return self._machine.placement.with_moves_of(before), replace(survey, reserved=reserved, stored=stored)
 
     async def plan(self, request: AdminRequest, *, dry_run: bool = False) -> PlacementPlan:
         """Survey the cluster and plan the request. Raises `Refusal` if the request is not possible."""
         newcomer = await self._newcomer(request)
         before = self._machine.placement
-        survey = await self.survey()
-        placement = self._machine.placement
-        memory = {**survey.memory, newcomer.node: newcomer.memory} if newcomer is not None else survey.memory
-        survey = replace(survey, memory=memory, reserved=self._footprints.total(self._machine.models.values()))
+        placement, survey = await self.observe()
+        if newcomer is not None:
+            survey = survey.with_capacity_of(newcomer)
         match request:
             case Rebalance():
                 if before.directory != placement.directory:  # The cluster changed during the survey.
@@ -136,7 +143,7 @@ class Administration:
                 return planning.remove(placement, survey, node)
             case ReplaceNode(node, by, address):
                 new = NodeRecord(by, address, newcomer.node_uuid) if newcomer is not None else self._node(by)
-                return planning.replace_node(placement, survey, node, new)
+                return replacing.replace_node(placement, survey, node, new)
             case DrainNode(node, undo=True):
                 return planning.undo_drain(placement, survey, node)
             case DrainNode(node, leaders_only=True):
@@ -152,6 +159,10 @@ class Administration:
 
     async def carry_out(self, plan: PlacementPlan, commit: Callable[[Reshape], Awaitable[CommandResult]]) -> list[int]:
         """Record the plan and transfer leaderships. Return the numbers of the moves that now run in the background."""
+        if plan.obsolete:
+            # A group has one move at a time, so the plan cannot be recorded yet. The caller's retry plans again.
+            self.mover.give_up(plan.obsolete, "a replacement supersedes it")
+            raise Refusal(Reason.NOT_READY, "earlier moves of these replicas are being cancelled", retry_after_ms=100)
         moves: list[int] = []
         # First delete the replicas that have left their groups, and change the voters. Once `plan.reshape` is
         # committed, a retry of the request skips planning and would not repeat these steps.

@@ -40,26 +40,34 @@ Layout: TypeAlias = Mapping[GroupId, Voters]
 class NodeCapacity:
     """A node as the balancer sees it.
 
-    `room` is how many bytes of state the node can hold. `leaving` means that all its replicas must move elsewhere.
-    `leads` means that the node may lead groups.
+    `room` is how many bytes of state the node can hold in memory, and `disk_room` how many bytes of snapshots its
+    volume allows. A `full` node receives no replica. `leaving` means that all its replicas must move elsewhere. `leads`
+    means that the node may lead groups.
     """
 
     zone: str = ""
     room: int = UNLIMITED
+    disk_room: int = UNLIMITED
+    full: bool = False
     up: bool = True
     leaving: bool = False
     leads: bool = True
 
 
 def rounds(
-    hosts: Mapping[NodeId, NodeCapacity], layout: Layout, sizes: Mapping[GroupId, int], *, drain_only: bool = False
+    hosts: Mapping[NodeId, NodeCapacity],
+    layout: Layout,
+    sizes: Mapping[GroupId, int],
+    stored: Mapping[GroupId, int] | None = None,
+    *,
+    drain_only: bool = False,
 ) -> list[Layout]:
     """Plan all rounds, and return the changed groups of each round with their new voters.
 
-    `sizes` gives the bytes of one replica of each group.
+    `sizes` gives the bytes of one replica of each group in memory, and `stored` those in its snapshot.
     """
     found: list[Layout] = []
-    while changes := Balance(hosts, layout, sizes).next_round(drain_only=drain_only):
+    while changes := Balance(hosts, layout, sizes, stored).next_round(drain_only=drain_only):
         found.append(changes)
         layout = {**layout, **changes}
     return found
@@ -68,16 +76,25 @@ def rounds(
 class Balance:
     """Plans one round, and tracks how its moves change the load of each node."""
 
-    def __init__(self, hosts: Mapping[NodeId, NodeCapacity], layout: Layout, sizes: Mapping[GroupId, int]) -> None:
+    def __init__(
+        self,
+        hosts: Mapping[NodeId, NodeCapacity],
+        layout: Layout,
+        sizes: Mapping[GroupId, int],
+        stored: Mapping[GroupId, int] | None = None,
+    ) -> None:
         self._hosts = hosts
         self._layout = layout
         self._sizes = {group: sizes.get(group, 0) for group in layout}
+        self._stored = Counter(stored)
         self._weights = {group: size + GROUP_BYTES if group else 0 for group, size in self._sizes.items()}
         self._zones = {node: host.zone or f"#{node}" for node, host in hosts.items()}
         self.targets = [node for node, host in sorted(hosts.items()) if host.up and not host.leaving]
         """The nodes that can receive replicas."""
         self.used: Counter[NodeId] = Counter()
         """The bytes on each node, including replicas that move away in this round."""
+        self.on_disk: Counter[NodeId] = Counter()
+        """The same for the bytes in snapshots."""
         self._kept: Counter[NodeId] = Counter()
         self._load: Counter[NodeId] = Counter()
         for group, voters in layout.items():
@@ -106,15 +123,19 @@ class Balance:
     def count(self, group: GroupId, source: NodeId, target: NodeId) -> None:
         """Account for a move. `source` is 0 for an additional replica."""
         self.used[target] += self._sizes[group]
+        self.on_disk[target] += self._stored[group]
         for node, sign in ((source, -1), (target, 1)):
             self._kept[node] += sign * self._sizes[group]
             self._load[node] += sign * self._weights[group]
 
     def fits(self, group: GroupId, node: NodeId) -> bool:
-        return not self._sizes[group] or self.used[node] + self._sizes[group] <= self._hosts[node].room
+        host, size, stored = self._hosts[node], self._sizes[group], self._stored[group]
+        in_memory = not size or self.used[node] + size <= host.room
+        on_disk = not stored or self.on_disk[node] + stored <= host.disk_room
+        return in_memory and on_disk and not host.full
 
     def best_move(self, group: GroupId, sources: Sequence[NodeId]) -> tuple[int, NodeId, NodeId] | None:
-        """Return (resulting crowding, source, target) for the best move that fits in memory, or None if none fits."""
+        """Return (resulting crowding, source, target) for the best move that fits, or None if none fits."""
         voters = self._layout[group]
         options = (
             (self.crowding(_moved(voters, source, target)), self._load[target] - self._load[source], source, target)

@@ -19,11 +19,11 @@ from paramserver.server.catalogue.state import NodeState
 
 
 def drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
-    """Plan a move for every replica of the node. Raises `Refusal` if there are too few nodes or too little memory."""
+    """Plan a move for every replica of the node. Raises `Refusal` if there are too few nodes or too little room."""
     node = planning.known_node(placement, number)
     planning.nothing_arrives(placement, number)
     hosts, layout = planning.hosts_of(placement, survey, (number,)), planning.layout_of(placement, survey)
-    balance = Balance(hosts, layout, survey.reserved)
+    balance = Balance(hosts, layout, survey.reserved, survey.stored)
     staying = sum(not host.leaving for host in hosts.values())
     moves, regroups, steps, arithmetic = [], [], [], []
     final = dict(layout)
@@ -51,7 +51,7 @@ def drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan
             if best is None:
                 free = [one for one in balance.targets if one not in voters]
                 if free:
-                    raise planning.no_room(survey, balance.used, group, free)
+                    raise planning.no_room(survey, balance.used, balance.on_disk, group, free)
                 raise _too_few_nodes(placement, survey, observed, number, len(balance.targets))
             crowding, _, target = best
             balance.count(group, number, target)

@@ -8,7 +8,7 @@ configuration differs.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import field
+from dataclasses import field, replace
 from typing import Protocol
 
 from paramserver.consensus.core.configuration import members_of, next_replica_of, node_of
@@ -103,6 +103,44 @@ class Survey:
     """The size of each node's whole volume, including the space that other files take, or 0 if unknown."""
     unfit: frozenset[NodeId] = frozenset()
     """The nodes that respond, but are full or have another lasting fault."""
+    full: frozenset[NodeId] = frozenset()
+    """The nodes whose disks are full."""
+    stored: Mapping[GroupId, int] = field(default_factory=dict)
+    """The bytes in a snapshot of each group, according to the models' specs."""
+    starting: frozenset[NodeId] = frozenset()
+    """The nodes that respond, but have not started their replicas yet."""
+    broken: frozenset[tuple[GroupId, NodeId]] = frozenset()
+    """The entries of `replicas` that cannot run."""
+
+    def volume_of(self, node: NodeId) -> int:
+        """Return the bytes that the node may store, or 0 if unknown. An unfit node reports only its volume's size."""
+        return self.volumes.get(node) or self.volume_sizes.get(node, 0)
+
+    def with_capacity_of(self, newcomer: UnregisteredNode) -> Survey:
+        """Add the memory and volume of a server that may not have been surveyed."""
+        memory, volumes = {newcomer.node: newcomer.memory}, {newcomer.node: newcomer.volume}
+        return replace(self, memory={**self.memory, **memory}, volumes={**self.volumes, **volumes})
+
+    def voters_on(self, node: NodeId) -> dict[GroupId, ReplicaId]:
+        """Return the voter that each group has on the node."""
+        return {
+            group: voter
+            for group, observed in sorted(self.groups.items())
+            for voter in observed.configuration.voters
+            if observed.node_of(voter) == node
+        }
+
+    def lost_voters(self, node: NodeRecord) -> dict[GroupId, ReplicaId]:
+        """Return the node's voters that were stored in an earlier data directory."""
+        reports = node.node in self.up - self.starting
+
+        def is_lost(group: GroupId, voter: ReplicaId) -> bool:
+            if uuid := self.groups[group].uuid_of(voter):
+                return uuid != node.node_uuid
+            # No group records the directories of its initial members, so only the node itself can tell.
+            return reports and self.replicas.get((group, node.node)) != voter
+
+        return {group: voter for group, voter in self.voters_on(node.node).items() if is_lost(group, voter)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +153,7 @@ class UnregisteredNode:
     address: str
     waiting: bool
     memory: int = 0
+    volume: int = 0
 
 
 class NodeClient(Protocol):

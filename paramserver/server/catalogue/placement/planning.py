@@ -15,6 +15,7 @@ from dataclasses import field, replace
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
+from paramserver.consensus.runtime.policies.disk_budget import volume_bytes_min
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, gigabytes
 from paramserver.server.catalogue.placement.balance import UNLIMITED, Layout, NodeCapacity, Voters
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
@@ -24,6 +25,7 @@ from paramserver.server.catalogue.state import NodeRecord, NodeState
 LINES_SHOWN = 2
 """The maximum number of groups that one error message describes. Groups that would lose their quorum come first."""
 MORE_MEMORY = "add nodes or memory, or delete models; paramserver plan estimates what a model needs"
+MORE_DISK = "enlarge the volume, free space on it, or add nodes; paramserver plan estimates what a model needs"
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +72,8 @@ class PlacementPlan:
     progress: RebalanceProgress | None = None
     layout: Layout = field(default_factory=dict)
     """For a drain or rebalance, the nodes of each group's voters once all moves are complete."""
+    obsolete: tuple[int, ...] = ()
+    """The numbers of the moves that must be cancelled before this plan can be recorded."""
 
 
 # --- quorums
@@ -130,7 +134,7 @@ def add(placement: Placement, survey: Survey, newcomer: UnregisteredNode, addres
         f"record node {node.node} at {address}, data directory {node.node_uuid.hex()}, in group 0",
         f"notify {nodes_of(sorted(survey.up | {node.node}))}",
     ]
-    return PlacementPlan(Reshape(f"add node {node.node}", (node,)), (), tuple(steps), _unchanged(survey))
+    return PlacementPlan(Reshape(f"add node {node.node}", (node,)), (), tuple(steps), unchanged(survey))
 
 
 def remove(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
@@ -151,55 +155,7 @@ def remove(placement: Placement, survey: Survey, number: NodeId) -> PlacementPla
         f"record in group 0 that data directory {node.node_uuid.hex()} of node {number} is permanently excluded",
         f"notify {nodes_of(sorted(survey.up))}",
     )
-    return PlacementPlan(Reshape(f"remove node {number}", (gone,)), (), steps, _unchanged(survey))
-
-
-def replace_node(placement: Placement, survey: Survey, old: NodeId, new: NodeRecord) -> PlacementPlan:
-    """Plan to replace node `old`. `new` is either another node, or the same node with a new data directory."""
-    leaving = known_node(placement, old)
-    nodes: list[NodeRecord] = []
-    if new.node == old:
-        if new.node_uuid == leaving.node_uuid:
-            return _replaced_already(placement, survey, old)
-        nodes = [new]
-        up = survey.up - {old}
-    else:
-        target = placement.nodes.get(new.node)
-        if target is None or target.node_uuid != new.node_uuid:
-            nodes = [new]
-        elif target.state not in (NodeState.ACTIVE, NodeState.NO_LEADERS):
-            raise Refusal(
-                Reason.CONFLICT, f"node {new.node} is {target.state.name.lower()} and cannot receive replicas"
-            )
-        elif new.node not in survey.up:
-            raise Refusal(Reason.QUORUM, f"node {new.node} does not respond", hint="start it first")
-        nothing_arrives(placement, old)
-        nodes.append(replace(leaving, state=NodeState.DRAINING, then_remove=True))
-        up = survey.up
-    moves, steps, arithmetic = [], [], []
-    for group, observed in all_groups(survey):
-        moving = placement.move_of(group)
-        if moving is not None and (moving.from_node, moving.to_node) == (old, new.node):
-            steps.append(f"group {group}: its replica is already moving to node {new.node}")
-            continue
-        for replica in observed.at(old):
-            if new.node != old and observed.at(new.node):
-                raise Refusal(
-                    Reason.CONFLICT,
-                    f"node {new.node} already holds a replica of group {group} ({standing(observed, up)})",
-                    group=group,
-                    hint=f"replace node {old} with a new node, or drain it: paramserver node drain {old}",
-                )
-            one_at_a_time(placement, group)
-            arithmetic.append(change_possible(observed, up))
-            moves.append(wanted_move(observed, replica, old, leaving.node_uuid, new.node))
-            steps.append(swap_step(observed, replica, old, new.node))
-    _check_room(placement, survey, new.node, [one.group for one in moves])
-    first = [f"record node {new.node} at {new.address}, data directory {new.node_uuid.hex()}"] if new in nodes else []
-    last = [f"remove node {old}"] if new.node != old else []
-    why = f"replace node {old} by node {new.node}" if new.node != old else f"replace the data directory of node {old}"
-    plan = Reshape(why, tuple(nodes), tuple(moves))
-    return PlacementPlan(plan, (), (*first, *steps, *last), tuple(arithmetic))
+    return PlacementPlan(Reshape(f"remove node {number}", (gone,)), (), steps, unchanged(survey))
 
 
 def drain_leaders(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
@@ -246,7 +202,7 @@ def undo_drain(placement: Placement, survey: Survey, number: NodeId) -> Placemen
     steps = [f"group {group}: cancel its move" for group in cancel]
     steps.append(f"record that node {number} may hold replicas and lead again")
     return PlacementPlan(
-        Reshape(f"node {number} is active again", (active,), (), cancel), (), tuple(steps), _unchanged(survey)
+        Reshape(f"node {number} is active again", (active,), (), cancel), (), tuple(steps), unchanged(survey)
     )
 
 
@@ -283,7 +239,7 @@ def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId
         )
     one_at_a_time(placement, group)
     arithmetic = change_possible(observed, survey.up)
-    _check_room(placement, survey, to_node, [group])
+    check_room(placement, survey, to_node, [group])
     wanted = wanted_move(observed, held[0], from_node, source.node_uuid, to_node)
     return PlacementPlan(
         Reshape(f"move group {group} from node {from_node} to node {to_node}", (), (wanted,)),
@@ -301,7 +257,7 @@ def cancel(placement: Placement, survey: Survey, group: GroupId) -> PlacementPla
         f"group {group}: cancel the move to node {moving.to_node}, unless its replica {moving.replica} is already a "
         "voter"
     )
-    return PlacementPlan(Reshape(f"cancel the move of group {group}", cancel=(group,)), (), (step,), _unchanged(survey))
+    return PlacementPlan(Reshape(f"cancel the move of group {group}", cancel=(group,)), (), (step,), unchanged(survey))
 
 
 def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: NodeId) -> PlacementPlan:
@@ -328,7 +284,7 @@ def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: Node
     return PlacementPlan(None, (LeaderTransfer(group, voters[0], to_node),), (step,), (standing(observed, survey.up),))
 
 
-# --- memory and zones
+# --- memory, volumes and zones
 
 
 def hosts_of(placement: Placement, survey: Survey, leaving: Collection[NodeId] = ()) -> dict[NodeId, NodeCapacity]:
@@ -337,6 +293,8 @@ def hosts_of(placement: Placement, survey: Survey, leaving: Collection[NodeId] =
         number: NodeCapacity(
             zone=survey.zones.get(number, ""),
             room=survey.memory[number] - PROCESS_BYTES if survey.memory.get(number) else UNLIMITED,
+            disk_room=_disk_room(survey, number),
+            full=number in survey.full,
             up=number in survey.up,
             leaving=number in leaving or node.state in (NodeState.DRAINING, NodeState.REMOVED),
             leads=node.state is NodeState.ACTIVE and number not in leaving,
@@ -367,24 +325,60 @@ def hosted(placement: Placement, survey: Survey) -> dict[NodeId, set[GroupId]]:
     return found
 
 
-def no_room(survey: Survey, used: Mapping[NodeId, int], group: GroupId, nodes: Iterable[NodeId]) -> Refusal:
-    """Return the error for a replica that fits on none of `nodes`. `used` gives the bytes that each already holds."""
-    size = survey.reserved.get(group, 0)
-    needed = {node: PROCESS_BYTES + used.get(node, 0) + size for node in nodes}
-    full = [node for node, total in needed.items() if 0 < survey.memory.get(node, 0) < total]
-    shown = [f"node {n} would need {gigabytes(needed[n])} and has {gigabytes(survey.memory[n])}" for n in full[:3]]
-    shown += ["the other nodes are in the zones of its other replicas"] * (len(full) < len(needed))
-    message = f"too little memory for a replica of group {group} ({gigabytes(size)}): {'; '.join(shown)}"
+def _disk_room(survey: Survey, node: NodeId) -> int:
+    """Return the bytes of snapshots that the node's volume allows."""
+    volume, fixed = survey.volume_of(node), volume_bytes_min(0)
+    if not volume or volume >= volume_bytes_min(sum(survey.stored.values())):
+        return UNLIMITED  # The free space changes all the time, which would defeat the cache of `rebalancing`.
+    return (volume - fixed) // (volume_bytes_min(1) - fixed)
+
+
+def no_room(
+    survey: Survey, used: Mapping[NodeId, int], on_disk: Mapping[NodeId, int], group: GroupId, nodes: Sequence[NodeId]
+) -> Refusal:
+    """Return the error for a replica that fits on none of `nodes`.
+
+    `used` and `on_disk` give the bytes that each node already holds in memory and in snapshots.
+    """
+    memory = {node: _lacks_memory(survey, node, used.get(node, 0), group) for node in nodes}
+    disk = {node: _lacks_disk(survey, node, on_disk.get(node, 0), group) for node in nodes}
+    causes = [cause for node in nodes if (cause := memory[node] or disk[node])]
+    shown = causes[:3] + ["the other nodes are in the zones of its other replicas"] * (len(causes) < len(nodes))
+    if any(disk.values()) and not any(memory.values()):
+        message = f"too little disk space for a replica of group {group}: {'; '.join(shown)}"
+        return Refusal(Reason.CONFLICT, message, group=group, hint=MORE_DISK)
+    size = gigabytes(survey.reserved.get(group, 0))
+    message = f"too little memory for a replica of group {group} ({size}): {'; '.join(shown)}"
     return Refusal(Reason.CONFLICT, message, group=group, hint=MORE_MEMORY)
 
 
-def _check_room(placement: Placement, survey: Survey, node: NodeId, arriving: Sequence[GroupId]) -> None:
-    used = sum(survey.reserved.get(group, 0) for group in hosted(placement, survey).get(node, set()) - set(arriving))
+def _lacks_memory(survey: Survey, node: NodeId, used: int, group: GroupId) -> str:
+    size, memory = survey.reserved.get(group, 0), survey.memory.get(node, 0)
+    needed = PROCESS_BYTES + used + size
+    if size and 0 < memory < needed:
+        return f"node {node} would need {gigabytes(needed)} and has {gigabytes(memory)}"
+    return ""
+
+
+def _lacks_disk(survey: Survey, node: NodeId, on_disk: int, group: GroupId) -> str:
+    if node in survey.full:
+        return f"the disk of node {node} is full"
+    size, volume = survey.stored.get(group, 0), survey.volume_of(node)
+    needed = volume_bytes_min(on_disk + size)
+    if size and 0 < volume < needed:
+        return f"node {node} would need a volume of {gigabytes(needed)} and has {gigabytes(volume)}"
+    return ""
+
+
+def check_room(placement: Placement, survey: Survey, node: NodeId, arriving: Sequence[GroupId]) -> None:
+    """Raise `Refusal` unless the node has the memory and the volume for replicas of the arriving groups."""
+    held = hosted(placement, survey).get(node, set()) - set(arriving)
+    used, on_disk = (sum(sizes.get(group, 0) for group in held) for sizes in (survey.reserved, survey.stored))
     for group in arriving:
-        size = survey.reserved.get(group, 0)
-        if size and 0 < survey.memory.get(node, 0) < PROCESS_BYTES + used + size:
-            raise no_room(survey, {node: used}, group, [node])
-        used += size
+        if _lacks_memory(survey, node, used, group) or _lacks_disk(survey, node, on_disk, group):
+            raise no_room(survey, {node: used}, {node: on_disk}, group, [node])
+        used += survey.reserved.get(group, 0)
+        on_disk += survey.stored.get(group, 0)
 
 
 def regroup(observed: ObservedGroup, nodes: Voters) -> Regroup:
@@ -489,20 +483,6 @@ def _leader(observed: ObservedGroup) -> str:
     return f"node {observed.leader_node}" if observed.leader_node else "the current leader"
 
 
-def _unchanged(survey: Survey) -> tuple[str, ...]:
+def unchanged(survey: Survey) -> tuple[str, ...]:
     """Describe the quorums of all groups, for a plan that does not change them."""
     return tuple(standing(observed, survey.up) for _, observed in sorted(survey.groups.items()))
-
-
-def _replaced_already(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
-    """Handle a request to replace a node's data directory with one that is already registered.
-
-    An earlier request has recorded any necessary moves, so the returned plan only reports on those moves.
-    """
-    moving = [one.group for one in placement.moves.values() if one.from_node == one.to_node == number]
-    if moving:
-        return PlacementPlan(steps=tuple(f"group {group}: its replica is already being replaced" for group in moving))
-    return PlacementPlan(
-        steps=(f"nothing: node {number} is already registered with its current data directory",),
-        arithmetic=_unchanged(survey),
-    )

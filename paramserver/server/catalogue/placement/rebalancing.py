@@ -56,7 +56,8 @@ def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: b
         move.group for move in placement.moves.values() if hosts[move.to_node].leaving and not move.cancelled
     )
     layout = planning.layout_of(placement, survey, cancel)
-    ahead = _rounds(tuple(hosts.items()), tuple(layout.items()), tuple(survey.reserved.items()), request.drain_only)
+    sizes, stored = tuple(survey.reserved.items()), tuple(survey.stored.items())
+    ahead = _rounds(tuple(hosts.items()), tuple(layout.items()), sizes, stored, request.drain_only)
     layouts = [layout]
     for changes in ahead:
         layouts.append({**layouts[-1], **changes})
@@ -104,10 +105,11 @@ def _rounds(
     hosts: tuple[tuple[NodeId, NodeCapacity], ...],
     layout: tuple[tuple[GroupId, Voters], ...],
     sizes: tuple[tuple[GroupId, int], ...],
+    stored: tuple[tuple[GroupId, int], ...],
     drain_only: bool,
 ) -> list[Layout]:
     """Plan all rounds. The result is cached, because the caller polls and planning can take half a second."""
-    return rounds(dict(hosts), dict(layout), dict(sizes), drain_only=drain_only)
+    return rounds(dict(hosts), dict(layout), dict(sizes), dict(stored), drain_only=drain_only)
 
 
 def _check_nodes(
@@ -135,8 +137,8 @@ def _check_nodes(
 
 
 def _check_result(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: Layout, request: Rebalance) -> list[str]:
-    """Check the final layout, and return warnings. Raises `Refusal` if nodes, memory or zones are insufficient."""
-    balance = Balance(hosts, final, survey.reserved)
+    """Check the final layout, and return warnings. Raises `Refusal` if nodes, room or zones are insufficient."""
+    balance = Balance(hosts, final, survey.reserved, survey.stored)
     targets = balance.targets
     for group, voters in sorted(final.items()):
         stuck = [node for node in voters if hosts[node].leaving]
@@ -149,7 +151,8 @@ def _check_result(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: L
                 hint="run paramserver node add N=host:port, or drain fewer nodes",
             )
         if stuck or len(voters) < balance.size(group, drain_only=request.drain_only):
-            raise planning.no_room(survey, balance.used, group, [node for node in targets if node not in voters])
+            free = [node for node in targets if node not in voters]
+            raise planning.no_room(survey, balance.used, balance.on_disk, group, free)
     crowded = [group for group, voters in sorted(final.items()) if len(voters) > 2 and balance.crowding(voters)]
     if not request.drain_only:
         for node in targets:
@@ -163,7 +166,7 @@ def _check_result(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: L
         if crowded and not request.allow_shared_zones:
             zones = sorted({hosts[node].zone or f"none (node {node})" for node in targets})
             cause = (
-                f"too little memory in the other zones to separate the voters of group {crowded[0]}"
+                f"too little memory or disk space in the other zones to separate the voters of group {crowded[0]}"
                 if balance.can_spread(DATA_REPLICAS)
                 else f"too few zones: a group needs {DATA_REPLICAS} to survive the loss of one, but the nodes have "
                 f"{len(zones)} ({', '.join(zones)})"

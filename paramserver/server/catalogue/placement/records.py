@@ -178,6 +178,10 @@ class Placement:
     def move_of(self, group: GroupId) -> Move | None:
         return next((move for move in self.moves.values() if move.group == group), None)
 
+    def with_moves_of(self, earlier: Placement) -> Placement:
+        """Add the moves that have ended since `earlier`, which a survey taken meanwhile may show as unfinished."""
+        return replace(self, moves={**earlier.moves, **self.moves})
+
 
 def register(placement: Placement, node: NodeRecord) -> Placement:
     """Add one of the cluster's initial nodes, unless it is already recorded."""

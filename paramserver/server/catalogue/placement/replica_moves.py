@@ -11,20 +11,25 @@ The next step is always derived from the group's current configuration, so a new
 previous one stopped. A replica is deleted only after a configuration without it has been committed. Every change names
 the configuration that it is based on, so a stale leader cannot change anything.
 
+A move is cancelled if its target stays unable to hold the new replica (I5 moves-end). That decision is not recorded: a
+new leader either finds the learner removed, or watches the target again.
+
 `Mover` also sends the directory, which lists the nodes, group members and access tokens, to every node.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import re
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
 from paramserver.common.errors import Reason, Refusal
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Home, NodeId, ReplicaId
-from paramserver.server.catalogue.placement.observations import NodeClient, ObservedGroup
+from paramserver.server.catalogue.placement.observations import NodeClient, ObservedGroup, Survey
 from paramserver.server.catalogue.placement.records import (
     GroupMembers,
     Leftover,
@@ -49,6 +54,18 @@ BACK_OFF_MS = (50, 100, 250, 500, 1000)
 """The delays between failed attempts. The last delay repeats."""
 REMOVAL_NOTICE_ATTEMPTS = 5
 """The number of attempts to notify a removed node, which may be gone permanently."""
+TARGET_PATIENCE_S = 60.0
+"""How long a move waits for a target that cannot hold the new replica. A restart usually takes less."""
+TARGET_CHECKS = 12
+"""How often the target is checked during that time."""
+
+
+@dataclass(slots=True)
+class _TargetWatch:
+    """When a move's target was last checked, and since when every check has found a fault."""
+
+    checked_s: float
+    faulty_since_s: float | None = None
 
 
 class Mover:
@@ -60,11 +77,16 @@ class Mover:
         groups: Callable[[], tuple[GroupId, ...]],
         node_client: NodeClient,
         commit: Callable[[PlacementCommand], Awaitable[object]],
+        patience_s: float = TARGET_PATIENCE_S,
     ) -> None:
         self._placement = placement
         self._groups = groups
         self._node_client = node_client
         self._commit = commit
+        self._patience_s = patience_s
+        self._watches: dict[int, _TargetWatch] = {}
+        self._given_up: set[int] = set()
+        """The moves that this leader cancels, although no operator has."""
         self._tasks: dict[object, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(MOVES_AT_ONCE)
         self._told: dict[NodeId, int] = {}
@@ -99,6 +121,13 @@ class Mover:
         for node in self._placement().nodes.values():
             if node.state is not NodeState.REMOVED:
                 self._start(("directory", node.node), lambda node=node.node: self._tell(node))  # type: ignore[misc]
+
+    def give_up(self, moves: Iterable[int], why: str) -> None:
+        """Cancel the moves with these numbers, unless their new replicas are already voters."""
+        for move in map(self._placement().moves.get, moves):
+            if move is not None and move.move not in self._given_up:
+                self._given_up.add(move.move)
+                log.warning("group %d: cancelling the move to node %d: %s", move.group, move.to_node, why)
 
     def end(self) -> None:
         """Cancel all tasks, because this node is no longer the leader."""
@@ -169,6 +198,8 @@ class Mover:
             while True:
                 move = self._placement().moves.get(number)
                 if move is None:
+                    self._watches.pop(number, None)
+                    self._given_up.discard(number)
                     return True
                 if not await self._next(move):
                     await asyncio.sleep(POLL_MS / 1000)
@@ -186,7 +217,7 @@ class Mover:
             if move.old in observed.members:
                 return await self._swap(move, observed)
             await self._end(move, observed, done=True)
-        elif move.cancelled:
+        elif move.cancelled or move.move in self._given_up:
             if member:
                 learners = tuple(one for one in configuration.learners if one != move.replica)
                 await self._node_client.change(observed, voters=configuration.voters, learners=learners)
@@ -194,14 +225,43 @@ class Mover:
                 await self._end(move, observed, done=False)
         elif member:
             await self._advance(move, Stage.LEARN)
-            return await self._swap(move, observed)
+            async with self._watching_target(move, observed):
+                return await self._swap(move, observed)
         elif move.replica < observed.next_replica:
             # The replica is not a member, and the group has already moved past its id. Either the replica was added and
             # then removed, or its id was skipped. In both cases it can never become a member, so abandon the move.
             await self._end(move, observed, done=False)
         else:
-            await self._create(move, observed)
+            async with self._watching_target(move, observed):
+                await self._create(move, observed)
         return True
+
+    @contextlib.asynccontextmanager
+    async def _watching_target(self, move: Move, observed: ObservedGroup) -> AsyncIterator[None]:
+        """Check the target from time to time while the enclosed step fails."""
+        try:
+            yield
+        except Refusal:
+            now_s = asyncio.get_running_loop().time()
+            watch = self._watches.setdefault(move.move, _TargetWatch(now_s))
+            if now_s - watch.checked_s >= self._patience_s / TARGET_CHECKS:
+                watch.checked_s = now_s
+                if not (fault := await self._check_target(move, observed)):
+                    watch.faulty_since_s = None
+                elif watch.faulty_since_s is None:
+                    watch.faulty_since_s = now_s
+                elif now_s - watch.faulty_since_s >= self._patience_s:
+                    self.give_up([move.move], fault)
+            raise
+
+    async def _check_target(self, move: Move, observed: ObservedGroup) -> str:
+        """Return why the target cannot hold the new replica, or "". Delete a former member that is in its way."""
+        survey = await self._node_client.survey([self._placement().nodes[move.to_node]], ())
+        held = survey.replicas.get((move.group, move.to_node), 0)
+        if held not in (0, move.replica, *observed.members) and held < observed.next_replica:
+            with contextlib.suppress(Refusal):
+                await self._node_client.delete(_target(move), move.group, held)
+        return _fault_of_target(move, survey)
 
     async def _create(self, move: Move, observed: ObservedGroup) -> None:
         configuration = observed.configuration
@@ -337,6 +397,17 @@ def _named(key: object) -> str:
     return {"move": "move", "directory": "notifying node", "remove": "removing node"}.get(
         what, str(what)
     ) + f" {number}"
+
+
+def _fault_of_target(move: Move, survey: Survey) -> str:
+    place = (move.group, move.to_node)
+    if move.to_node not in survey.up:
+        return "the node does not respond, or has lost its data directory"
+    if move.to_node in survey.unfit:
+        return "the node is unfit"
+    if survey.replicas.get(place) != move.replica or place in survey.broken:
+        return "the new replica does not run there"
+    return ""
 
 
 def _target(move: Move) -> Home:

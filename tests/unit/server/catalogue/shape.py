@@ -67,6 +67,7 @@ class FakeCluster:
         self.zones: dict[int, str] = {}
         self.memory: dict[int, int] = {}
         self.volumes: dict[int, int] = {}
+        self.full: set[int] = set()
         self.older: set[int] = set()
         self.directory_versions: dict[bytes, int] = {}
         self.calls = 0
@@ -118,6 +119,8 @@ class FakeCluster:
             zones={node: self.zones.get(node, "") for node in up},
             replicas={(group, node): replica for node in up for group, replica in self.replicas[self.folders[node]]},
             volumes=self.volumes,
+            full=up & self.full,
+            unfit=up & self.full,
             older=up & self.older,
         )
 
@@ -149,7 +152,7 @@ class FakeCluster:
     async def identify(self, address: str) -> UnregisteredNode:
         for node, at in self.addresses.items():
             if at == address and node not in self.down:
-                return UnregisteredNode(node, self.folders[node], b"c", address, True)
+                return UnregisteredNode(node, self.folders[node], b"c", address, True, volume=self.volumes.get(node, 0))
         raise Refusal(Reason.NOT_READY, f"nobody answers at {address}")
 
     async def tell(self, node: NodeRecord, placement: Placement) -> None:
@@ -161,6 +164,8 @@ class FakeCluster:
         if (home.uuid, group, replica) in self.tombstones:
             raise Refusal(Reason.CONFLICT, "that replica was deleted here")
         assert replica not in members_of(configuration)
+        if any(held == group and other != replica for held, other in self.replicas.get(home.uuid, ())):
+            raise Refusal(Reason.NOT_READY, "another replica of the group must be deleted first")
         self.replicas.setdefault(home.uuid, set()).add((group, replica))
         self._event("created")
 

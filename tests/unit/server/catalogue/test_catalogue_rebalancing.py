@@ -1,12 +1,14 @@
 """Rebalances, drains and memory checks at the metadata group's leader, on a mock cluster."""
 
 import asyncio
+import re
 from collections import Counter
 
 import pytest
 
 import paramserver
 from paramserver.common.errors import Reason, Refusal
+from paramserver.consensus.core.interface import Configuration
 from paramserver.server.catalogue.commands import CommandEnvelope, CreateModel
 from paramserver.server.catalogue.models.lifecycle import MemoryAdmission
 from paramserver.server.catalogue.models.sharding import ShardingRule
@@ -19,6 +21,7 @@ from paramserver.server.catalogue.placement.administration import (
 )
 from paramserver.server.catalogue.placement.rebalancing import Rebalance
 from paramserver.server.catalogue.placement.records import Reshape
+from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from tests.unit import skipping
@@ -63,6 +66,7 @@ async def request(cluster, admin, wanted):
         except Refusal as refusal:
             if refusal.reason is not Reason.NOT_READY:
                 raise
+            await asyncio.sleep(0.1)
 
 
 def finish(cluster, *wanted, requests=200):
@@ -207,6 +211,82 @@ def test_replicas_do_not_move_to_a_node_with_too_little_memory(wanted):
     create(cluster, dense("m", 3))
     cluster.memory = {4: 2 * GB}
     assert "node 4 would need 2.2 GB and has 2.0 GB" in rejected(cluster, wanted)
+
+
+@pytest.mark.parametrize("wanted", [DrainNode(3), Rebalance((3,)), Rebalance((3,), True), ReplaceNode(3, 4)], ids=repr)
+def test_replicas_do_not_move_to_a_node_with_too_small_a_volume(wanted):
+    """Node 4 has room for the snapshots and the log of two groups, but not of the third."""
+    cluster = cluster_of(3, added=(4,))
+    create(cluster, dense("m", 3))
+    cluster.volumes = {4: 6 * GB}
+    assert re.search(
+        "too little disk space .* node 4 would need a volume of 7.. GB and has 6.0", rejected(cluster, wanted)
+    )
+    cluster.volumes = {4: 8 * GB}
+    assert finish(cluster, wanted)
+
+
+def test_volume_of_a_server_that_waits_to_be_admitted_is_checked():
+    cluster = cluster_of(3)
+    create(cluster, dense("m", 3))
+    cluster.start(3, life=1)
+    cluster.volumes = {3: GB}
+    assert "node 3 would need a volume of" in rejected(cluster, ReplaceNode(3, 3, "h:3"))
+
+
+def test_node_that_is_wiped_during_its_rebuild_is_rebuilt_by_one_request():
+    """The second replacement cancels the moves to the lost directory at once, and starts new ones."""
+    cluster = cluster_of(3)
+    cluster.slow = {3}
+    cluster.start(3, life=1)
+    finish(cluster, ReplaceNode(3, 3, "h:3"))
+    assert all(group.configuration.learners for group in cluster.groups.values())
+    cluster.slow = set()
+    wiped = cluster.start(3, life=2)
+    finish(cluster, ReplaceNode(3, 3, "h:3"))
+    assert cluster.quiet()
+    assert {group for group, _ in cluster.replicas[wiped.node_uuid]} == set(cluster.groups)
+    cluster.check()
+
+
+def test_no_replica_moves_to_a_full_node():
+    cluster = cluster_of(3, added=(4,))
+    cluster.full = {4}
+    assert "the disk of node 4 is full" in rejected(cluster, MoveReplica(0, 3, 4))
+
+
+def test_move_is_cancelled_if_its_target_stays_full():
+    """The learner never catches up. The move waits for longer than its patience, until the target's disk is full."""
+    cluster = cluster_of(3, added=(4,))
+    cluster.slow = {4}
+
+    async def scenario():
+        admin = administration(cluster)
+        await request(cluster, admin, MoveReplica(1, 3, 4))
+        await asyncio.sleep(2 * TARGET_PATIENCE_S)
+        assert cluster.placement.moves
+        cluster.full = {4}
+        await asyncio.sleep(2 * TARGET_PATIENCE_S)
+        admin.mover.end()
+
+    skipping.run(scenario())
+    assert cluster.quiet()
+    assert cluster.observed(1).nodes == (1, 2, 3)
+
+
+def test_move_deletes_a_former_member_that_is_in_its_way():
+    """Node 4 was down when the metadata group shrank, so it still stores its old replica."""
+    cluster = cluster_of(4)
+    cluster.groups[0].configuration = Configuration((1, 2, 3), next_replica=5)
+
+    async def scenario():
+        admin = administration(cluster)
+        await request(cluster, admin, MoveReplica(0, 3, 4))
+        await asyncio.sleep(TARGET_PATIENCE_S)
+        admin.mover.end()
+
+    skipping.run(scenario())
+    assert cluster.nodes_of(0) == {1, 2, 4}
 
 
 def test_memory_check_counts_moves_in_progress():

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.server.catalogue.placement import draining, planning, replica_moves
+from paramserver.server.catalogue.placement import draining, planning, replacing, replica_moves
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Reshape, WantedMove
 from paramserver.server.catalogue.state import NodeState
 from tests.unit.server.catalogue.shape import FakeCluster, uuid
@@ -196,7 +196,7 @@ def test_a_dead_node_is_replaced_by_another_and_removed() -> None:
 
     async def scenario() -> None:
         survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
-        plan = planning.replace_node(cluster.placement, survey, 3, fourth)
+        plan = replacing.replace_node(cluster.placement, survey, 3, fourth)
         assert plan.reshape is not None
         assert cluster.reshape(plan.reshape).ok
         await drive(cluster, lambda: cluster.placement.nodes[3].state is NodeState.REMOVED)
@@ -217,7 +217,7 @@ def test_wiped_node_rejoins_with_same_id_and_new_replicas() -> None:
     async def scenario() -> None:
         survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
         assert survey.up == {1, 2}
-        plan = planning.replace_node(cluster.placement, survey, 3, wiped)
+        plan = replacing.replace_node(cluster.placement, survey, 3, wiped)
         assert plan.reshape is not None
         assert cluster.reshape(plan.reshape).ok
         await drive(cluster)
@@ -273,12 +273,12 @@ def test_placement_stays_consistent_under_random_changes_and_crashes(seed: int) 
                     fresh = cluster.start(first + 1 + number)
                     cluster.down.add(node)
                     survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
-                    plan = planning.replace_node(cluster.placement, survey, node, fresh)
+                    plan = replacing.replace_node(cluster.placement, survey, node, fresh)
                 else:
                     incarnations[node] = incarnations.get(node, 0) + 1
                     fresh = cluster.start(node, incarnations[node])
                     survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
-                    plan = planning.replace_node(cluster.placement, survey, node, fresh)
+                    plan = replacing.replace_node(cluster.placement, survey, node, fresh)
             except Refusal as refusal:
                 if refusal.reason not in (Reason.QUORUM, Reason.CONFLICT):
                     raise
