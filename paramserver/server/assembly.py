@@ -117,6 +117,7 @@ class Options:
     leader: LeaderOptions
     limits: Limits | None = None
     target_patience_s: float = TARGET_PATIENCE_S
+    heal_after_s: float = 0.0
 
 
 class Assembly:
@@ -186,6 +187,7 @@ class Assembly:
             lacking=network.nodes_without,
             check_streams=self._capacity.check_shrinking,
             target_patience_s=options.target_patience_s,
+            heal_after_s=options.heal_after_s,
         )
         self.busy = OverloadPolicy(limits)
         self._watchers = Quota(limits.watchers_max, "clients watch this node", limits, self.busy)

@@ -105,6 +105,8 @@ class NodeConfig:
     """
     slowdown_max: int = defaults.SLOWDOWN_MAX
     """Training waits for a server that is at most this many times slower than the others. With 1, it never waits."""
+    heal_after: int = defaults.HEAL_AFTER
+    """The seconds for which a server may be silent before its replicas move to other servers. 0 turns healing off."""
     lease_ms: int = defaults.LEASE_MS
     """How long a silent worker keeps its rank."""
     token_trust_ms: int = defaults.TOKEN_TRUST_MS
@@ -202,6 +204,8 @@ class NodeConfig:
             problems.append("data_dir is missing: choose a directory for this node's log and snapshots")
         if not LEASE_MS_MIN <= self.lease_ms <= LEASE_MS_MAX:
             problems.append(f"lease_ms is {self.lease_ms}; expected {LEASE_MS_MIN} to {LEASE_MS_MAX}")
+        if self.heal_after < 0:
+            problems.append(f"heal_after is {self.heal_after}; expected a number of seconds, or 0 to turn healing off")
         if 0 < self.token_trust_ms < TOKEN_TRUST_MS_MIN:
             problems.append(f"token_trust_ms is {self.token_trust_ms}; expected 0, or at least {TOKEN_TRUST_MS_MIN}")
         problems += self._durability_problems()

@@ -266,6 +266,7 @@ class Node:
                 lease_ms=config.lease_ms,
                 leader=config.leader_options(),
                 limits=limits,
+                heal_after_s=config.heal_after,
             ),
         )
         self._contribution = Contribution(
@@ -540,6 +541,7 @@ class Node:
                 catalogue=lambda: parts.catalogue.models.values(),
                 groups=self._groups.layout,
                 nodes=self._groups.addresses,
+                healing=parts.catalogue_leader.healing_state,
             )
             return Watchers(
                 config.metrics_listen,

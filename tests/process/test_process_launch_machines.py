@@ -104,10 +104,11 @@ def job(cluster, request):
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-def test_host_that_loses_its_disk_is_rebuilt(machines):
+def test_host_that_loses_its_disk_is_rebuilt(machines, monkeypatch):
     """Two of three hosts lose their disks in turn and are rebuilt, and the result is correct. Launchers with a
     duplicate node rank or a wrong secret are rejected.
     """
+    monkeypatch.setenv("PARAMSERVER_HEAL_AFTER", "8")
     hosts, directory = machines.hosts(3), machines.directory
     for step in (2, 4):
         (directory / f"hold-{step}").touch()

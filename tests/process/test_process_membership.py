@@ -5,13 +5,14 @@ planned-transfer).
 """
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from paramserver.admin.requests import Admin
 from paramserver.admin.status import NodeSnapshot
-from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster
+from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster, ServerOptions
 from tests.process.membership_helpers import nodes_by_group, run_command
 from tests.process.training import PATIENT_S, STABLE_OPTIONS, Training
 
@@ -23,6 +24,10 @@ def started(cluster: Cluster) -> Training:
     training = Training(cluster, STEPS, gated=True)
     training.until(3)
     return training
+
+
+def healing_after(seconds: int) -> ServerOptions:
+    return replace(STABLE_OPTIONS, flags=(*STABLE_OPTIONS.flags, f"--heal-after={seconds}"))
 
 
 def states(cluster: Cluster) -> dict[int, str]:
@@ -41,7 +46,7 @@ def hosted(cluster: Cluster, node: int) -> set[int]:
 @pytest.mark.timeout(200)
 def test_wiped_node_is_replaced_during_training(tmp_path: Path) -> None:
     """A node returns with an empty disk. `node add` fails and suggests `node replace`, which restores its replicas."""
-    with Cluster(folder=tmp_path, options=STABLE_OPTIONS) as cluster:
+    with Cluster(folder=tmp_path, options=healing_after(0)) as cluster:
         training = started(cluster)
         dead = cluster.leader_of(1)
         training.lose(dead)

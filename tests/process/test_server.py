@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import grpc
@@ -232,7 +233,7 @@ def test_follower_redirects_push_to_leader(cluster: Cluster, anna: Client) -> No
 
 def test_wiped_node_cannot_rejoin_under_old_id(tmp_path: Path) -> None:
     """Node 2 starts with an empty directory. It suggests `node replace` and does not become ready, even on restart."""
-    with Cluster(3, folder=tmp_path, options=SMALL) as cluster:
+    with Cluster(3, folder=tmp_path, options=replace(SMALL, flags=(*SMALL.flags, "--heal-after=0"))) as cluster:
         cluster.kill(2)
         shutil.rmtree(cluster.data_folder(2))
         cluster.servers[2].start()

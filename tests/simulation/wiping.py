@@ -66,7 +66,9 @@ class WipeableServer(SimulatedServer):
         return frozenset(DataDirectory(node, wipes).uuid for node in nodes for wipes in range(WIPES_MAX))
 
     def _options(self, layout: Mapping[GroupId, Configuration]) -> assembly.Options:
-        return replace(super()._options(layout), target_patience_s=TARGET_PATIENCE_S)
+        return replace(
+            super()._options(layout), target_patience_s=TARGET_PATIENCE_S, heal_after_s=self._load.heal_after_s
+        )
 
 
 class UnhurriedWorker(SimulatedWorker):
@@ -85,6 +87,7 @@ class ScriptedLoad(SystemLoad):
     """Trains while `script` runs. The first `founders` of the nodes start with replicas."""
 
     server_type: type[SimulatedServer] = WipeableServer
+    heal_after_s = 0.0
 
     def __init__(self, seed: int, *, nodes: int, founders: int, groups: int) -> None:
         super().__init__(seed=seed, load_ms=1000)
@@ -167,6 +170,11 @@ class ScriptedLoad(SystemLoad):
 
     def _steps_done(self) -> int:
         return sum(course.steps for course in self._courses.values())
+
+    def reported(self) -> str:
+        """Return the alarms of the metadata group's leader."""
+        leader = self.cluster.leader_of(CATALOGUE_GROUP)
+        return "" if leader is None else "; ".join(self._servers[leader]._parts.catalogue_leader.troubles())
 
     def wipe(self, node: NodeId) -> None:
         """Restart the node with an empty disk."""

@@ -95,6 +95,9 @@ COMMON = _section(
     Flag("--zone", "this server's location, such as a rack; paramserver rebalance puts a group's replicas into "
          "different zones, and workers can prefer their own zone for pulls",
          flags.name_value, metavar="LABEL"),
+    Flag("--heal-after", "move the replicas of a server that is silent for this long to other servers; 0 turns healing "
+         "off, including the rebuilding of a server that returns empty; the same on every node",
+         flags.integer(0, 10**9), metavar="SECONDS"),
     _address("--listen", "address to bind [this node's address in --members]"),
     _address("--peer-listen", "address to bind for traffic between nodes [a free port on the host of --listen]"),
     _address("--lane-listen", "address to bind for workers' data connections (lanes), which carry gradients and "

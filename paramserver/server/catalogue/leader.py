@@ -56,6 +56,7 @@ from paramserver.server.catalogue.placement.administration import (
     DrainNode,
     TransferTo,
 )
+from paramserver.server.catalogue.placement.healer import Healer
 from paramserver.server.catalogue.placement.moved import Told, find
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey
 from paramserver.server.catalogue.placement.planning import PlacementPlan
@@ -121,6 +122,7 @@ class Leadership:
     administration: Administration | None
     cuts: Cuts | None
     tasks: list[asyncio.Task[None]]
+    healer: Healer | None = None
 
 
 class CatalogueLeader:
@@ -143,6 +145,7 @@ class CatalogueLeader:
         lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
         check_streams: CheckStreams = lambda *_: None,
         target_patience_s: float = TARGET_PATIENCE_S,
+        heal_after_s: float = 0.0,
     ) -> None:
         """Connect the leader to the rest of the server.
 
@@ -164,6 +167,7 @@ class CatalogueLeader:
             lacking: Returns the nodes that may not support the named feature, optimizer or codec.
             check_streams: Rejects a drain or rebalance that leaves too few nodes for a model's push streams.
             target_patience_s: How long a move waits for a target that cannot hold the new replica.
+            heal_after_s: How long a node may be silent before its replicas move. 0 turns healing off.
         """
         self._machine = machine
         self._propose = propose
@@ -178,6 +182,7 @@ class CatalogueLeader:
         self.lacking = lacking
         self._check_streams = check_streams
         self._target_patience_s = target_patience_s
+        self._heal_after_s = heal_after_s
         self._leases = LeaseClock(lease_ms)
         self._leadership: Leadership | None = None
         self._held: dict[ModelId, int] = {}
@@ -225,7 +230,11 @@ class CatalogueLeader:
                 asyncio.create_task(self._follow(node_client, self._reported_addresses), name="moved nodes of group 0")
             )
         cuts = Cuts(self._machine, node_client, reconciler, self._take_cut) if node_client is not None else None
-        self._leadership = Leadership(term, reconciler, administration, cuts, tasks)
+        healer = None
+        if administration is not None and self._heal_after_s:
+            healer = Healer(administration, lambda: self._machine.placement, self._commit_own, self._heal_after_s)
+            tasks.append(asyncio.create_task(healer.run(), name="healing"))
+        self._leadership = Leadership(term, reconciler, administration, cuts, tasks, healer)
         self._carry_out()
 
     def deposed(self, term: int) -> None:
@@ -500,7 +509,14 @@ class CatalogueLeader:
         if leadership is None:
             return []
         moving = leadership.administration.mover.troubles() if leadership.administration is not None else []
-        return leadership.reconciler.troubles() + moving
+        healing = leadership.healer.lines() if leadership.healer is not None else []
+        return leadership.reconciler.troubles() + moving + healing
+
+    def healing_state(self) -> str:
+        """Return "off" or the `Healer.state`, or an empty string if this node does not lead."""
+        if self._leadership is None:
+            return ""
+        return "off" if self._leadership.healer is None else self._leadership.healer.state
 
     # --- methods that the features call (`interface.py`)
 
@@ -651,14 +667,18 @@ class CatalogueLeader:
             found = await find(self._machine.nodes, *told(), node_client)
             if found is None:
                 continue
-            secret = hashlib.sha256(os.urandom(32)).digest()
             try:
-                session = await self.open_session(os.urandom(16), secret, "group 0")
-                await self.commit_for(SessionProof(session, 1, secret), found)
+                await self._commit_own(found)
             except Refusal as refusal:
                 log.warning("%s: not recorded: %s", found.why, refusal.message)
             else:
                 log.info("%s", found.why)
+
+    async def _commit_own(self, reshape: Reshape) -> CommandResult:
+        """Commit a change that no client requested. The state machine accepts it only in a session."""
+        secret = hashlib.sha256(os.urandom(32)).digest()
+        session = await self.open_session(os.urandom(16), secret, "group 0")
+        return await self.commit_for(SessionProof(session, 1, secret), reshape)
 
     async def _quietly(self, command: Command) -> bool:
         """Commit a command and return whether it succeeded. A failure is only logged, because this leader or a later

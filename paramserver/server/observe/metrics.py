@@ -62,6 +62,7 @@ class Metrics:
         catalogue: Returns the models in this node's replica of the metadata group (group 0).
         groups: All groups of the cluster, so that alerts can detect a missing group.
         nodes: All nodes of the cluster, so that alerts can detect a missing node.
+        healing: Returns the state of healing, or an empty string if this node does not lead the metadata group.
 
     Raises:
         ImportError: The package prometheus_client is not installed.
@@ -81,6 +82,7 @@ class Metrics:
         catalogue: Callable[[], Iterable[ModelRecord]] = tuple,
         groups: Collection[int] = (),
         nodes: Collection[int] = (),
+        healing: Callable[[], str] = str,
     ) -> None:
         from prometheus_client import ProcessCollector, generate_latest
 
@@ -95,6 +97,7 @@ class Metrics:
         self._catalogue = catalogue
         self._groups = groups
         self._nodes = nodes
+        self._healing = healing
         self._process = ProcessCollector(registry=None)
         self._encode = generate_latest
 
@@ -112,6 +115,8 @@ class Metrics:
         yield from _pace(status.pace)
         yield from _counts(self._counters())
         yield _gauge("cluster_nodes", "Nodes in the cluster, including those that are down.", len(self._nodes))
+        text = "1 for the state of healing, on the metadata group's leader: off, idle, waiting or repairing."
+        yield _gauge("healing", text, {state: 1} if (state := self._healing()) else {}, ["state"])
         yield from _groups(status.groups, self._leaderships, self._groups)
         yield from self._models()
         yield from _tables(status.groups)

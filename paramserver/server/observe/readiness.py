@@ -3,6 +3,9 @@
 A node is ready if it is a member of the cluster, each of its groups has an active leader, and it has caught up. It has
 caught up once it has applied everything that the leaders had committed when the check queried them.
 
+A node that is being rebuilt is not ready until it votes in all of its groups. Otherwise, replacing machines one after
+another could wipe a majority.
+
 Before a node is ready for the first time, every running peer must be connected to it (C8 ready-when-reachable). A peer
 may still have the node's old address in a DNS cache.
 
@@ -15,7 +18,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
 from paramserver.common.errors import Refusal
-from paramserver.consensus.core.interface import GroupId
+from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.node_client import STATUS
 from paramserver.server.rpc.unary_client import UnaryClient
@@ -62,11 +65,25 @@ class Readiness:
         ]
         if problems:
             return problems
-        committed, cut_off = await asyncio.gather(self._committed(me), self._cut_off(me))
+        committed, cut_off, missing = await asyncio.gather(self._committed(me), self._cut_off(me), self._missing(me))
         problems = [f"group {one.group} has no active leader" for one in me.groups if one.group not in committed]
-        problems = problems or cut_off or await self._behind(committed)
+        problems = missing or problems or cut_off or await self._behind(committed)
         self._was_ready |= not problems
         return problems
+
+    async def _missing(self, me: pb.NodeStatus) -> list[str]:
+        """Name the groups that have a member on this node which the node does not hold."""
+        held = {one.group: one.replica for one in me.groups}
+
+        def lacks(group: GroupId, places: Iterable[tuple[ReplicaId, NodeId]]) -> bool:
+            return any(node == me.node and replica != held.get(group) for replica, node in places)
+
+        suspects = [group for group in self._groups.layout if lacks(group, self._groups.places(group))]
+        # This node is not told of every change in a group that it has left, so the group's leader has the last word.
+        answers = await asyncio.gather(*map(self._ask, self._groups.addresses.keys() - {me.node} if suspects else ()))
+        led = [state for one in (me, *answers) if one is not None for state in one.groups if state.serving]
+        complete = {one.group for one in led if not lacks(one.group, ((m.replica, m.node) for m in one.members))}
+        return [f"group {group} is being rebuilt on this node" for group in suspects if group not in complete]
 
     async def _cut_off(self, me: pb.NodeStatus) -> list[str]:
         """Name the peers that respond but are not connected. A faulty peer must not make a ready node unready."""

@@ -85,6 +85,8 @@ class GrpcNodeClient:
             full=frozenset(node for node, status in answers.items() if _is_full(status)),
             starting=frozenset(node for node, status in answers.items() if _is_starting(status)),
             broken=frozenset((one.group, n) for n, status in answers.items() for one in status.groups if one.problem),
+            without_verdict=frozenset(node for node, status in answers.items() if _is_older(status)),
+            connected={node: _connected_peers(status) for node, status in answers.items()},
         )
 
     async def look(self, group: GroupId) -> ObservedGroup:
@@ -143,6 +145,7 @@ class GrpcNodeClient:
             waiting=found.state == WAITING,
             memory=found.memory_capacity,
             volume=found.pace.volume_bytes,
+            older=_is_older(found),
         )
 
     async def _ask(self, node: NodeRecord) -> pb.NodeStatus | None:
@@ -259,6 +262,14 @@ def _newer(seen: ObservedGroup, known: ObservedGroup | None) -> bool:
 
 def _is_unfit(status: pb.NodeStatus) -> bool:
     return status.disk_full or status.pace.verdict.state == name_of(State.UNFIT)
+
+
+def _is_older(status: pb.NodeStatus) -> bool:
+    return not status.pace.HasField("verdict")
+
+
+def _connected_peers(status: pb.NodeStatus) -> frozenset[NodeId]:
+    return frozenset(peer.node for peer in status.pace.peers if peer.connected)
 
 
 def _is_full(status: pb.NodeStatus) -> bool:

@@ -3,7 +3,7 @@
 The agent has three tasks:
 
 - It holds the lock for this machine's node rank, which is the machine's number in the job (see `rendezvous`).
-- If this machine's server has lost its disk, the agent asks the other servers to rebuild it.
+- If this machine's server has lost its disk, the agent reports when the other servers have rebuilt it.
 - It runs the `watchdog`, which detects hung workers.
 
 `agent_link` starts the agent and passes its settings as one JSON argument. The agent writes one JSON event per line to
@@ -20,7 +20,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 from queue import SimpleQueue
 from typing import NoReturn
 
@@ -30,39 +30,38 @@ from paramserver.cli import blas, codes
 from paramserver.cli.codes import CommandError
 from paramserver.cli.jobs.launcher.plan import launch_id
 from paramserver.common.errors import Refusal
-from paramserver.v1 import paramserver_pb2 as pb
 
 STARTING_POLL_S, POLL_S = 0.5, 2.0
 STARTING_S = 30.0
 
 
-def admit_when_empty(servers: Sequence[str], node_rank: int, say: Callable[[str], None]) -> NoReturn:
-    """Watch this machine's server. If it starts with an empty disk, replace it as `paramserver node replace` does.
-
-    A server that has lost its disk starts with a new data directory. The other servers still have the old directory on
-    record, so the server reports the state "waiting". It reports that state in no other situation.
-
-    The other servers accept the replacement only if every Raft group has a majority without this node. No committed
-    training step can therefore be lost.
-    """
+def report_rebuild(servers: Sequence[str], node_rank: int, say: Callable[[str], None]) -> NoReturn:
+    """Watch this machine's server. If it starts with an empty disk, report when the other servers have rebuilt it."""
     node, address = node_rank + 1, servers[node_rank]
-    others = [one for one in servers if one != address]
-    say_once, rebuilding, started_s = cache(say), False, time.monotonic()
+    rebuilding, started_s = False, time.monotonic()
     while True:
         own = status.ask(address)
-        try:
-            if isinstance(own, status.NodeSnapshot) and own.state == "waiting":
-                say_once(f"server {node} at {address} has an empty disk: rebuilding it from the other servers")
-                Admin(others, 5.0).change(
-                    pb.ReshapeRequest(replace=pb.ReplaceNode(node=node, by=node, address=address))
-                )
+        if isinstance(own, status.NodeSnapshot):
+            if not rebuilding and own.state == "waiting":
                 rebuilding = True
-            elif rebuilding and not any(move.from_node == node for move in Admin(others, 5.0).members().moves):
+                say(f"server {node} at {address} has an empty disk: rebuilding it from the other servers")
+            elif rebuilding and _is_rebuilt(servers, own):
                 rebuilding = False
                 say(f"server {node} at {address} is rebuilt: the job again survives the loss of a machine")
-        except (AdminError, Refusal) as error:
-            say_once(f"server {node} at {address} cannot be rebuilt yet: {error}")
         time.sleep(STARTING_POLL_S if rebuilding or time.monotonic() - started_s < STARTING_S else POLL_S)
+
+
+def _is_rebuilt(servers: Sequence[str], own: status.NodeSnapshot) -> bool:
+    """Return whether the server is admitted, and holds every replica that its groups expect on it."""
+    if own.state != "serving":
+        return False
+    try:
+        view = Admin(servers, 5.0).members()
+    except (AdminError, Refusal):
+        return False
+    expected = {(group.group, one.replica) for group in view.groups for one in group.members if one.node == own.node}
+    held = {(group.group, group.replica) for group in own.groups}
+    return expected <= held and not any(move.from_node == own.node for move in view.moves)
 
 
 def _emit(*event: object) -> None:
@@ -112,7 +111,7 @@ def main() -> NoReturn:
 
     _in_background(read_orders)
     if settings.colocated and settings.node_rank < len(settings.servers):
-        _in_background(lambda: admit_when_empty(settings.servers, settings.node_rank, _say))
+        _in_background(lambda: report_rebuild(settings.servers, settings.node_rank, _say))
     try:
         if settings.nodes == 1 and not settings.colocated:
             joined(0)

@@ -4,5 +4,6 @@
 - `administration` handles an operator's request, starting with a survey of the cluster (`observations`).
 - `planning`, `replacing`, `draining` and `rebalancing` turn the request into a plan, and `balance` chooses the nodes.
 - `replica_moves` carries out the recorded moves.
+- `healing` chooses the repairs that need no operator, and `healer` starts them.
 - `moved` detects nodes whose address has changed.
 """

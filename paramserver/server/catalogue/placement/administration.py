@@ -108,11 +108,12 @@ class Administration:
         self._check_streams = check_streams
         self.mover = mover
         self._footprints = Footprints()
-        self._turn = asyncio.Lock()
+        self.turns = asyncio.Lock()
+        """Serializes the rebalances, replacements and repairs."""
 
     def turn(self, request: AdminRequest) -> contextlib.AbstractAsyncContextManager[None]:
         """Return the lock to hold from `plan` through `carry_out`, so that repeated requests take turns."""
-        return self._turn if isinstance(request, Rebalance | ReplaceNode) else contextlib.nullcontext()
+        return self.turns if isinstance(request, Rebalance | ReplaceNode) else contextlib.nullcontext()
 
     async def survey(self) -> Survey:
         return await self._node_client.survey(self._machine.nodes.values(), self._machine.groups)
@@ -124,6 +125,15 @@ class Administration:
         models = self._machine.models.values()
         reserved, stored = self._footprints.total(models), self._footprints.total(models, on_disk=True)
         return self._machine.placement.with_moves_of(before), replace(survey, reserved=reserved, stored=stored)
+
+    async def successor_of(self, node: NodeRecord) -> UnregisteredNode | None:
+        """Return the server of this cluster that waits at the node's address with a new data directory, if any."""
+        try:
+            found = await self._node_client.identify(node.address)
+        except Refusal:
+            return None
+        is_same_node = (found.cluster, found.node) == (self._cluster, node.node)
+        return found if is_same_node and found.waiting and found.node_uuid != node.node_uuid else None
 
     async def plan(self, request: AdminRequest, *, dry_run: bool = False) -> PlacementPlan:
         """Survey the cluster and plan the request. Raises `Refusal` if the request is not possible."""

@@ -111,6 +111,10 @@ class Survey:
     """The nodes that respond, but have not started their replicas yet."""
     broken: frozenset[tuple[GroupId, NodeId]] = frozenset()
     """The entries of `replicas` that cannot run."""
+    without_verdict: frozenset[NodeId] = frozenset()
+    """The nodes that run a release before 0.9.0."""
+    connected: Mapping[NodeId, frozenset[NodeId]] = field(default_factory=dict)
+    """For each node, the peers that are connected to it and that it does not judge as silent."""
 
     def volume_of(self, node: NodeId) -> int:
         """Return the bytes that the node may store, or 0 if unknown. An unfit node reports only its volume's size."""
@@ -154,6 +158,8 @@ class UnregisteredNode:
     waiting: bool
     memory: int = 0
     volume: int = 0
+    older: bool = False
+    """Whether it runs a release before 0.9.0."""
 
 
 class NodeClient(Protocol):

@@ -381,6 +381,15 @@ def check_room(placement: Placement, survey: Survey, node: NodeId, arriving: Seq
         on_disk += survey.stored.get(group, 0)
 
 
+def strays(placement: Placement, survey: Survey) -> tuple[Leftover, ...]:
+    """Return the stored replicas that have left their groups."""
+    return tuple(
+        Leftover(group, replica, node, placement.nodes[node].node_uuid)
+        for (group, node), replica in sorted(survey.replicas.items())
+        if replica not in survey.groups[group].members and replica < survey.groups[group].next_replica
+    )
+
+
 def regroup(observed: ObservedGroup, nodes: Voters) -> Regroup:
     voter_at = {observed.node_of(voter): voter for voter in observed.configuration.voters}
     return Regroup(observed, tuple(voter_at[node] for node in nodes))

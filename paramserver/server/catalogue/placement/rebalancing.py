@@ -26,7 +26,7 @@ from paramserver.server.catalogue.placement.planning import (
     listed,
     nodes_of,
 )
-from paramserver.server.catalogue.placement.records import Leftover, Placement, Reshape, WantedMove
+from paramserver.server.catalogue.placement.records import Placement, Reshape, WantedMove
 from paramserver.server.catalogue.state import NodeState
 
 
@@ -189,11 +189,7 @@ def _waiting(placement: Placement, survey: Survey) -> str:
 
 
 def _round(placement: Placement, survey: Survey, changes: Layout) -> PlacementPlan:
-    strays = tuple(
-        Leftover(group, replica, node, placement.nodes[node].node_uuid)
-        for (group, node), replica in sorted(survey.replicas.items())
-        if replica not in survey.groups[group].members and replica < survey.groups[group].next_replica
-    )
+    strays = planning.strays(placement, survey)
     moves, regroups = [], []
     for group, voters in sorted(changes.items()):
         observed = survey.groups[group]

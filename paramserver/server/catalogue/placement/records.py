@@ -42,6 +42,8 @@ That is safe, because the replica has already learned of its removal from its gr
 WHY_CHARACTERS_MAX = 200
 ADDRESS_CHARACTERS_MAX = 255
 UUID_BYTES = 16
+HEALING = "healing: "
+"""The start of `why` in a move that no operator requested. It is stored, so it must never change."""
 
 
 class Stage(IntEnum):
@@ -89,6 +91,10 @@ class Move:
     stage: Stage = Stage.CREATE
     cancelled: bool = False
     why: str = ""
+
+    @property
+    def is_healing(self) -> bool:
+        return self.why.startswith(HEALING)
 
 
 @dataclass(frozen=True, slots=True)

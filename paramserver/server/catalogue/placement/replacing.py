@@ -29,6 +29,8 @@ def _is_obsolete(move: Move, survey: Survey, old: NodeId, new: NodeRecord) -> bo
     """Return whether the move is in the replacement's way, and is not worth waiting for."""
     if move.to_node == new.node:
         return move.cancelled or move.to_uuid != new.node_uuid
+    if move.is_healing and old != new.node and old in (move.from_node, move.to_node):
+        return True
     return old in (move.from_node, move.to_node) and (move.cancelled or move.to_node not in survey.up)
 
 

@@ -121,6 +121,7 @@ class FakeCluster:
             volumes=self.volumes,
             full=up & self.full,
             unfit=up & self.full,
+            without_verdict=up & self.older,
             older=up & self.older,
         )
 

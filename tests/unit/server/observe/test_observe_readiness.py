@@ -13,7 +13,9 @@ class Follower:
 
     def __init__(self, third):
         self.third, self.connected = third, {2}
-        groups = SimpleNamespace(addresses={1: "a:1", 2: "b:1", 3: "c:1"}, hosted={})
+        groups = SimpleNamespace(addresses={1: "a:1", 2: "b:1", 3: "c:1"}, hosted={}, layout={0: None, 1: None})
+        groups.places = lambda group: self.known_members if group else []
+        self.known_members = self.leaders_members = []
         self._readiness = Readiness(groups, self, self._status, lambda: "", lambda: frozenset(self.connected))
 
     async def _status(self, _):
@@ -21,7 +23,9 @@ class Follower:
 
     async def call(self, address, *_):
         if address == "b:1":
-            return pb.NodeStatus(node=2, state="serving", groups=[pb.GroupState(role="leader", serving=True)])
+            members = [pb.GroupMember(replica=replica, node=node) for replica, node in self.leaders_members]
+            groups = [pb.GroupState(group=group, role="leader", serving=True, members=members) for group in (0, 1)]
+            return pb.NodeStatus(node=2, state="serving", groups=groups)
         if self.third is None:
             raise invalid("address", "a running node", address)
         return pb.NodeStatus(node=3, state=self.third)
@@ -37,6 +41,15 @@ def test_a_new_node_waits_for_a_peer_that_still_has_its_old_address():
     node.connected.add(3)
     assert node.problems() == []
     node.connected.remove(3)
+    assert node.problems() == []
+
+
+def test_a_node_is_not_ready_while_it_lacks_a_replica():
+    """Group 1 lists a voter that the node has lost. Once the group has dropped it, the node's stale list is ignored."""
+    node = Follower(None)
+    node.known_members = node.leaders_members = [(1, 1), (2, 2)]
+    assert node.problems() == ["group 1 is being rebuilt on this node"]
+    node.leaders_members = [(2, 2)]
     assert node.problems() == []
 
 
