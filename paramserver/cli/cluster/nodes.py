@@ -37,13 +37,24 @@ def _list(values: flags.Values) -> int:
         print(json.dumps({"directory": view.directory, "nodes": [asdict(node) for node in view.nodes],
                           "moves": [asdict(move) for move in view.moves]}))  # fmt: skip
         return codes.OK
+    wiped = _wiped(view)
     rows = [
-        (str(node.node), escape(node.address), answers(node), escape(node.state), str(node.replicas),
-         str(node.leads), escape(node.node_uuid)[:12], "" if node.knows_directory else "not notified yet")
+        (str(node.node), escape(node.address), "WIPED" if node.node in wiped else answers(node), escape(node.state),
+         str(node.replicas), str(node.leads), escape(node.node_uuid)[:12],
+         "" if node.knows_directory else "not notified yet")
         for node in view.nodes
     ]  # fmt: skip
     print("\n".join(listing(("node", "address", "reachable", "state", "replicas", "leads", "directory", "note"), rows)))
     return codes.OK
+
+
+def _wiped(view: ClusterView) -> set[int]:
+    """Return the nodes that count as down, although a server with a new data directory waits at their address."""
+    from paramserver.admin import status
+
+    down = {node.address: node.node for node in view.nodes if not node.up and node.state != "removed"}
+    found = zip(down.values(), status.ask_all(list(down)), strict=True)
+    return {n for n, one in found if isinstance(one, status.NodeSnapshot) and (one.node, one.state) == (n, "waiting")}
 
 
 def answers(node: NodeView) -> str:

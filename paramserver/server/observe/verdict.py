@@ -101,16 +101,33 @@ def _lag_seconds(leaders: Sequence[NodeSnapshot], node: int) -> float | None:
 def _reported(nodes: Sequence[NodeSnapshot]) -> Iterator[str]:
     """Yield the replicas' problems, the alarms that do not repeat them, and the models whose digests differ."""
     blocks: dict[int, list[BlockSnapshot]] = defaultdict(list)
+    wiped = _wiped(nodes)
+    yield from wiped.values()
     for node in nodes:
         broken = [state for state in node.groups if state.problem]
         for state in broken:
             yield f"node {node.node}, group {state.group}: {state.problem.removeprefix(f'group {state.group}: ')}"
-        yield from (f"node {node.node}: {one}" for one in node.alarms if not any(s.problem in one for s in broken))
+        repeated = [*wiped, *(state.problem for state in broken)]
+        yield from (f"node {node.node}: {one}" for one in node.alarms if not any(text in one for text in repeated))
         for block in (block for state in node.groups for block in state.blocks):
             blocks[block.model].append(block)
     for model, name in {model.model: model.name for node in nodes for model in node.models}.items():
         if "DIFFER" in (found := compare_digests(blocks[model])):
             yield f"model {name}: the replicas' digests {found}"
+
+
+def _wiped(nodes: Sequence[NodeSnapshot]) -> dict[str, str]:
+    """Describe each wiped node once. The key is the text by which its peers' rejections, and its own, name it."""
+    found = {}
+    for node in nodes:
+        named = f"node {node.node} has data directory {node.node_uuid}"
+        if node.state == "waiting" and any(named in alarm for one in nodes for alarm in one.alarms):
+            found[named] = (
+                f"node {node.node} was wiped or replaced: wait for healing, or run paramserver node replace "
+                f"{node.node} {node.node}={node.address} (if most disks are lost, keep the others: paramserver backup "
+                "rescue)"
+            )
+    return found
 
 
 def compare_digests(blocks: Sequence[BlockSnapshot]) -> str:

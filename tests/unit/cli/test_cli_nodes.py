@@ -9,9 +9,11 @@ from unittest.mock import patch
 
 import pytest
 
+from paramserver.admin import status
 from paramserver.admin.requests import ClusterView, RequestRejected, Unreachable
 from paramserver.cli import changes, codes, entry
 from tests.unit.cli.scripted_admin import HEALTHY, PLANNED, ScriptedAdmin, group, move, node
+from tests.unit.cli.status_helpers import NODE
 
 AT = ("--servers", "h:1")
 Command = Callable[..., int]
@@ -22,6 +24,7 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> ScriptedAdmin:
     scripted = ScriptedAdmin()
     monkeypatch.setattr(changes, "admin_of", lambda values: scripted)
     monkeypatch.setattr(changes, "POLL_S", 0.001)
+    monkeypatch.setattr(status, "ask_all", lambda addresses: [status.UnreachableNode(one, "") for one in addresses])
     return scripted
 
 
@@ -39,6 +42,15 @@ def test_list_shows_up_down_and_removed_nodes(admin: ScriptedAdmin, capsys: pyte
     assert first.split() == ["1", "h:1", "up", "active", "1", "1", "ab" * 6]
     assert second.split() == ["2", "h:2", "DOWN", "active", "1", "0", "ab" * 6, "not", "notified", "yet"]
     assert third.split()[:4] == ["3", "h:3", "-", "removed"]
+
+
+def test_list_tells_a_wiped_node_from_a_dead_one(
+    admin: ScriptedAdmin, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    admin.views = (replace(HEALTHY, nodes=(node(1, up=False),)),)
+    monkeypatch.setattr(status, "ask_all", lambda addresses: [replace(NODE, state="waiting")])
+    assert command("node", "list") == codes.OK
+    assert capsys.readouterr().out.splitlines()[1].split()[:3] == ["1", "h:1", "WIPED"]
 
 
 def test_list_json_contains_nodes_and_moves(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:

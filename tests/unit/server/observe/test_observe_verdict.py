@@ -31,6 +31,15 @@ def test_a_redundant_or_deliberately_small_cluster_is_ok(nodes, voters):
     assert judge(healthy_nodes(nodes, voters)).level == "OK"
 
 
+def test_a_wiped_node_is_reported_once():
+    """Both peers reject node 3, and node 3 repeats their rejections."""
+    rejection = "node 3 has data directory 00, but is registered with 11: it was wiped or replaced"
+    first, second, third = (replace(node, alarms=(rejection,)) for node in healthy_nodes())
+    third = replace(third, state="waiting", groups=(), alarms=(f"node 1 refuses this node: {rejection}",))
+    (problem,) = [one for one in judge([first, second, third]).problems if "wiped" in one]
+    assert "wait for healing, or run paramserver node replace 3 3=" in problem
+
+
 @pytest.mark.parametrize("voters", [1, 2])
 def test_a_cluster_that_grew_to_three_nodes_needs_a_rebalance(voters):
     verdict = judge(healthy_nodes(3, voters))
