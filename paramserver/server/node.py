@@ -266,6 +266,7 @@ class Node:
                 lease_ms=config.lease_ms,
                 leader=config.leader_options(),
                 limits=limits,
+                heal_after_s=config.heal_after,
             ),
         )
         self._contribution = Contribution(
@@ -308,6 +309,7 @@ class Node:
         if self._certificates is not None:
             self._tasks.append(self._wall.follow(self._peer_addresses, self._open_channel))
         self._recovery.starting = False
+        await asyncio.to_thread(self._usage.measure_volume)  # A move to this node is checked against its first status.
         await self._server.start()
         if not self._parts.waiting:
             self._transport.start()
@@ -539,6 +541,7 @@ class Node:
                 catalogue=lambda: parts.catalogue.models.values(),
                 groups=self._groups.layout,
                 nodes=self._groups.addresses,
+                healing=parts.catalogue_leader.healing_state,
             )
             return Watchers(
                 config.metrics_listen,

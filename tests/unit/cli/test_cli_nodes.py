@@ -9,9 +9,11 @@ from unittest.mock import patch
 
 import pytest
 
+from paramserver.admin import status
 from paramserver.admin.requests import ClusterView, RequestRejected, Unreachable
 from paramserver.cli import changes, codes, entry
 from tests.unit.cli.scripted_admin import HEALTHY, PLANNED, ScriptedAdmin, group, move, node
+from tests.unit.cli.status_helpers import NODE
 
 AT = ("--servers", "h:1")
 Command = Callable[..., int]
@@ -22,6 +24,7 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> ScriptedAdmin:
     scripted = ScriptedAdmin()
     monkeypatch.setattr(changes, "admin_of", lambda values: scripted)
     monkeypatch.setattr(changes, "POLL_S", 0.001)
+    monkeypatch.setattr(status, "ask_all", lambda addresses: [status.UnreachableNode(one, "") for one in addresses])
     return scripted
 
 
@@ -39,6 +42,15 @@ def test_list_shows_up_down_and_removed_nodes(admin: ScriptedAdmin, capsys: pyte
     assert first.split() == ["1", "h:1", "up", "active", "1", "1", "ab" * 6]
     assert second.split() == ["2", "h:2", "DOWN", "active", "1", "0", "ab" * 6, "not", "notified", "yet"]
     assert third.split()[:4] == ["3", "h:3", "-", "removed"]
+
+
+def test_list_tells_a_wiped_node_from_a_dead_one(
+    admin: ScriptedAdmin, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    admin.views = (replace(HEALTHY, nodes=(node(1, up=False),)),)
+    monkeypatch.setattr(status, "ask_all", lambda addresses: [replace(NODE, state="waiting")])
+    assert command("node", "list") == codes.OK
+    assert capsys.readouterr().out.splitlines()[1].split()[:3] == ["1", "h:1", "WIPED"]
 
 
 def test_list_json_contains_nodes_and_moves(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
@@ -102,7 +114,7 @@ EMPTIED = replace(HEALTHY, groups=(group(1, 1, 1, 2, 4),))
             replace(HEALTHY, nodes=(node(1), node(2), node(3, state="removed", up=False, knows_directory=False))),
         ),
         (("replace", "3", "3=h:9"), replace(HEALTHY, moves=(move(7, 1, 3, 3),)), HEALTHY),
-        (("replace", "3", "4"), HEALTHY, replace(EMPTIED, nodes=(node(1), node(2), node(3, state="removed")))),
+        (("replace", "3", "4"), EMPTIED, replace(EMPTIED, nodes=(node(1), node(2), node(3, state="removed")))),
         (("drain", "3"), MOVING, EMPTIED),
         (("drain", "1", "--leaders-only"), HEALTHY, replace(HEALTHY, groups=(group(1, 2, 1, 2, 3),))),
         (("drain", "3", "--undo"), replace(HEALTHY, moves=(move(7, 1, 3, 4, cancelled=True),)), HEALTHY),
@@ -121,6 +133,18 @@ def test_command_waits_until_the_change_is_complete(
     assert command("node", *args) == codes.OK
     assert admin.asked == 3
     assert capsys.readouterr().out.endswith("done\n")
+
+
+@pytest.mark.parametrize("args", [("replace", "3", "3=h:3"), ("replace", "3", "4"), ("drain", "3")], ids=" ".join)
+def test_command_fails_if_its_moves_were_cancelled(
+    admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str], args: tuple[str, ...]
+) -> None:
+    """The moves disappear without creating their replicas. The command neither prints `done` nor keeps waiting."""
+    admin.views, admin.after_change = (MOVING, HEALTHY), PLANNED
+    assert command("node", *args, "--timeout", "5") == codes.REFUSED
+    captured = capsys.readouterr()
+    assert "a move was cancelled" in captured.err
+    assert "done" not in captured.out
 
 
 def test_timeout_reports_that_the_change_continues(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
