@@ -21,7 +21,7 @@ SNAPSHOT_S = 30.0
 def wipe_disk(scene: Scene, draw: Draw) -> Injection:
     """Restart a node with its usual flags and an empty data directory.
 
-    The node must not serve until an operator has run `node replace`. If the node is one of the cluster's initial
+    The node must not serve until `node replace` or healing has admitted it. If the node is one of the cluster's initial
     members, it prints that command. If it joined later, it waits to be admitted, like any new node.
     """
     (node,) = scene.some_nodes(draw, 1)
@@ -29,7 +29,6 @@ def wipe_disk(scene: Scene, draw: Draw) -> Injection:
     scene.cluster.kill(node)
     shutil.rmtree(scene.cluster.data_folder(node))
     scene.cluster.start_server(node, wait=False)
-    yield f"node {node}"
     server = scene.cluster.servers[node]
     said = (f"node replace {node} {node}=", WAITING)
     scene.until(
@@ -41,6 +40,7 @@ def wipe_disk(scene: Scene, draw: Draw) -> Injection:
         raise ProcessError(f"{server.name} exited with {server.code}", server.last_words())
     if "ready node=" in server.output():
         raise ProcessError(f"{server.name} is serving from an empty data directory", server.last_words())
+    yield f"node {node}"
     scene.give_place(node)
 
 
