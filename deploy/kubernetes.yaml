@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 883e87337751af4d736458f8b47b6697fea8a184b1f7fca43fb997da5aa67fc0
+# chart: db96a074deae92b35423c8df4d40390120117a6fb57d4509a77432706d2d977d
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
