@@ -15,10 +15,13 @@ WORKER = """
 import sys
 import numpy as np
 import paramserver
-from paramserver.worker.api.model.model import steps_of
 
 servers, rank, release = sys.argv[1], int(sys.argv[2]), sys.argv[3]
 assert paramserver.__file__.startswith(release) == (rank == 0)
+if rank == 0:
+    from paramserver.worker.api.model import steps_of
+else:
+    from paramserver.worker.api.model.model import steps_of
 initial = {"w": np.zeros(2, np.float32)}
 with paramserver.connect(servers, timeout=100) as client, client.model(
     "clipped", initial, initial=initial, optimizer=paramserver.sgd(1.0), max_grad_norm=1.0, ranks=2, rank=rank
