@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paramserver.server.catalogue.models import footprint, lifecycle
+from paramserver.server.observe.resource_usage import ResourceUsage
 
 NAME = "filled_volume_blocks_models"
 HAZARD = "57: one filled volume blocks every new model and published version"
@@ -18,5 +19,12 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     def check_every_node(spec, new, others, hosted, survey):
         footprint.check_disk(spec, new, others, hosted, replace(survey, unfit=frozenset()))
 
+    def with_volume(self):
+        pace = report(self)
+        pace.volume_bytes = self._volume_bytes
+        return pace
+
+    report = ResourceUsage.now
+    monkeypatch.setattr(ResourceUsage, "now", with_volume)
     monkeypatch.setattr(lifecycle, "check_disk", check_every_node)
     monkeypatch.setattr(footprint, "_has_majority", lambda group, hosted, nodes: False)

@@ -15,3 +15,4 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         redundancy, "_why_not_ready", lambda leader, state, voter, nodes: "" if voter.node in nodes else "down"
     )
+    monkeypatch.setattr(redundancy, "_are_connected", lambda one, other: True)
