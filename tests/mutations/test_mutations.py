@@ -16,7 +16,10 @@ CORE = [mutation for mutation in MUTATIONS if python_for(mutation.caught_by[0]) 
 QUICK_TESTS = ("tests/paper/", "tests/unit/consensus/core/", "tests/unit/server/catalogue/", "tests/unit/server/shard/")
 ROTATING = [mutation for mutation in CORE if all(test.startswith(QUICK_TESTS) for test in mutation.caught_by)]
 """The mutations of which each commit runs other ones. The remaining mutations differ too much in cost to rotate."""
-SLICE = [mutation for mutation in CORE[::6] if mutation not in ROTATING] + shuffled(ROTATING)[::6]
+COSTLY = ("locks_not_in_snapshot", "lost_target_awaited_forever")
+"""Each of these takes as long as ten others, so only `make mutants` runs them."""
+FIXED = [mutation for mutation in CORE[::6] if mutation not in ROTATING and mutation.name not in COSTLY]
+SLICE = FIXED + shuffled(ROTATING)[::6]
 
 
 def test_every_hazard_has_a_mutation() -> None:
