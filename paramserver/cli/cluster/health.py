@@ -63,6 +63,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     committed: dict[int, int] | None = None
     while True:
         answers, view = poll_nodes(values["servers"], values["timeout"], values["strict"])
+        _check_member(values["without"], answers, view)
         verdict = verdict_of(answers, view)
         silent = [answer for answer in answers if isinstance(answer, status.UnreachableNode)]
         # Under load, followers always trail the leader slightly. So a follower counts as caught up if it has all
@@ -93,6 +94,14 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if healthy:
         return codes.OK
     return codes.CHECK_FAILED if status.reached(answers) else codes.UNREACHABLE
+
+
+def _check_member(node: int | None, answers: Sequence[Answer], view: ClusterView | None) -> None:
+    """Reject a number that the cluster does not know. No group needs such a node, so a typo would pass the check."""
+    if node is None or view is None:
+        return
+    if node not in {one.node for one in answers} | {one.node for one in view.nodes}:
+        raise CommandError(f"--without: the cluster has no node {node}", "see paramserver node list", code=codes.USAGE)
 
 
 def poll_nodes(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -70,3 +71,11 @@ def test_health_fails_without_writes_and_strict_fails_on_a_warning(
     monkeypatch.setattr(health, "poll_nodes", lambda *_: (responses, None))
     for flags, code in (((), plain), (("--strict",), strict), (("--without", "2"), strict)):
         assert entry.dispatch(["health", "--servers", "a:1", *flags]) == code
+
+
+@pytest.mark.parametrize(("node", "code"), [(3, codes.OK), (4, codes.OK), (9, codes.USAGE)])
+def test_only_a_node_of_the_cluster_can_be_spared(node, code, monkeypatch):
+    """Nodes 1 to 3 respond, and the metadata group also records node 4."""
+    view = SimpleNamespace(nodes=[SimpleNamespace(node=4, address="h:4", state="active")], groups=[])
+    monkeypatch.setattr(health, "poll_nodes", lambda *_: (healthy_nodes(), view))
+    assert entry.run(["health", "--servers", "a:1", "--without", str(node)]) == code
