@@ -73,6 +73,7 @@ class Fitness:
         self._performance = Performance()
         self._speed: speed.Speed | None = None
         self._window_ms = RecentTotal()
+        self._paused_ms = 0
         self._denials = 0
         self._denied_until_ms = 0.0
         self._measured = False
@@ -116,7 +117,8 @@ class Fitness:
             self._peers[node].told = ()
 
     def note_pause(self, paused_ms: int) -> None:
-        """Record a pause of this process, which does not count as time in which any evidence held."""
+        """Record a pause of this process. It says nothing about the disk or the peers, so it is no elapsed time."""
+        self._paused_ms += paused_ms
         self._meter.paused_ms.open += paused_ms
         self._window_ms.open += paused_ms
 
@@ -131,6 +133,7 @@ class Fitness:
         if interval_over:
             self._close_interval(now_ms)
         self._judge.update(self._own_evidence(now_ms), elapsed_ms)
+        self._paused_ms = 0
         for node, peer in self._peers.items():
             observation = self._followers.observation(node, now_ms)
             if peer.judge is not None:
@@ -199,6 +202,7 @@ class Fitness:
             stuck=any(one.stuck for one in observations),
             limiting=any(one.limiting for one in observations),
             speed=self._speed,
+            paused_ms=self._paused_ms,
         )
 
     def _evidence_of_older(self, observation: Observation) -> Evidence:

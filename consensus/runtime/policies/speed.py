@@ -139,11 +139,12 @@ def _storing(
     if not capacities:
         return None
     usual_capacity = median_low(capacities)
+    worst_backlog_ratio = max(backlog_ratio(_with_unseen_backlog(one, usage)) for one in observations)
 
     def slowdown_at(capacity: float) -> float:
         # Nodes with smaller entries have a lower capacity without being slower, so this ratio is an upper limit too.
         capacity_ratio = usual_capacity / max(capacity, usual_capacity / SLOWDOWN_MEASURED_MAX)
-        return min(capacity_ratio, max(map(backlog_ratio, observations)))
+        return min(capacity_ratio, worst_backlog_ratio)
 
     slowdown = slowdown_at(own.capacity_bytes_per_s)
     without_snapshots = slowdown_at(own.capacity_bytes_per_s + usage.snapshot_bytes_per_s / busy)
@@ -157,6 +158,13 @@ def _storing(
         elif snapshotting and slowdown > SLOWER * SNAPSHOT_FACTOR_USUAL:
             cause = Cause.SMALL_VOLUME
     return Speed(slowdown, cause, busy >= SIGNIFICANT, without_snapshots if snapshotting else None)
+
+
+def _with_unseen_backlog(observation: Observation, usage: Usage) -> Observation:
+    """A replica that waits for a snapshot looks idle to its leader, even while its disk still stores older entries."""
+    if not observation.needs_snapshot:
+        return observation
+    return replace(observation, busy=max(observation.busy, min(1.0, usage.disk_busy + usage.paused)))
 
 
 def _starvation(usage: Usage, peers: Sequence[Performance]) -> Speed | None:

@@ -52,6 +52,8 @@ class Evidence:
     limiting: bool = False
     """Whether commands have recently waited for it."""
     speed: Speed | None = None
+    paused_ms: int = 0
+    """The time that its process has lost since the previous evidence. It is not part of the elapsed time."""
 
 
 class _Suspicion:
@@ -146,6 +148,9 @@ class Judge:
             # Only a volume below the minimum size makes a node's snapshots its own fault.
             speed = replace(speed, slowdown=speed.without_snapshots)
         if speed is not None and speed.significant and speed.slowdown > limit:
+            if speed.cause in (Cause.PAUSES, Cause.CPU):
+                # Otherwise, the less a node ran, the later it would be found. One long pause is still no fault.
+                elapsed_ms += min(evidence.paused_ms, self._periods.report_ms)
             obvious = (speed.without_snapshots or speed.slowdown) > 2 * limit
             self._slow.add_evidence(speed, 3 * elapsed_ms if obvious else elapsed_ms)
         elif speed is not None and speed.slowdown <= limit * (RECOVERED if self._slow.confirmed else 1):

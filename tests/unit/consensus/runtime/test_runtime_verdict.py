@@ -33,6 +33,11 @@ CASES = {
     "a job that pushes in bursts": ([(6, slow(7)), (15, IDLE), (7, slow(7))], State.UNFIT),
     "distant, but keeps up": ([(30, slow(50, Cause.UNKNOWN))], State.FOLLOWING),
     "slow for no known cause": ([(30, slow(50, Cause.UNKNOWN, lagging=True))], State.UNFIT),
+    "runs for a tenth of the time": ([(1, replace(slow(10, Cause.PAUSES), paused_ms=900))], State.UNFIT),
+    "one long pause": (
+        [(0.1, replace(slow(99, Cause.PAUSES), paused_ms=60_000)), (5, slow(99, Cause.PAUSES)), (5, GOOD)],
+        State.FIT,
+    ),
     "one good period": ([(10, slow(7)), (10, GOOD)], State.UNFIT),
     "hovers at the limit": ([(10, slow(7)), (600, slow(2.9))], State.UNFIT),
     "repaired": ([(10, slow(7)), (16, GOOD)], State.FOLLOWING),
@@ -77,6 +82,12 @@ LAGGARD = Observation(admitted_bytes_per_s=10, stored_bytes_per_s=10, busy=1, ot
 def test_a_cause_is_named_only_with_evidence(usage, cause):
     found = speed.relative_speed(usage, Observation(), [LAGGARD], [PEER, PEER])
     assert (found.cause, round(found.slowdown)) == (cause, 10)
+
+
+def test_a_slow_disk_does_not_look_fast_while_its_leader_has_no_snapshot_to_send():
+    waiting = replace(LAGGARD, needs_snapshot=True, stored_bytes_per_s=1, busy=0.3, others_busy=0.9)
+    found = speed.relative_speed(Usage(disk_busy=1), Observation(), [waiting], [PEER, PEER])
+    assert (found.cause, round(found.slowdown)) == (Cause.SLOW_DISK, 11)
 
 
 def test_nodes_that_are_equally_slow_or_starved_are_not_slower():
