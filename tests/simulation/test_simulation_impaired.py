@@ -38,6 +38,19 @@ def test_seed_keeps_progress_truth_and_calm(seed):
     run(seed)
 
 
+PAST_FAILURES = {
+    "a slow disk looked fast while it waited for a snapshot": 1109,
+    "a pausing leader was found too late": 1129,
+    "a leader's guess made a restarted server fit": 2039,
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("failure", PAST_FAILURES, ids=lambda failure: str(PAST_FAILURES[failure]))
+def test_seed_that_found_a_fault_passes(failure):
+    run(PAST_FAILURES[failure])
+
+
 def test_a_sweep_fails_if_no_seed_reaches_a_state():
     totals = campaign.Totals()
     totals.counts.update(set(MUST_BE_REACHED) - {"rejoined"})

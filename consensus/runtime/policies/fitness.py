@@ -134,6 +134,8 @@ class Fitness:
             self._close_interval(now_ms)
         self._judge.update(self._own_evidence(now_ms), elapsed_ms)
         self._paused_ms = 0
+        # A leader that has lost track of this node reports no lag, which must not end a catch-up.
+        self._measured &= self.verdict.keeps_up
         for node, peer in self._peers.items():
             observation = self._followers.observation(node, now_ms)
             if peer.judge is not None:

@@ -202,8 +202,7 @@ class Followers:
         above, sender, before = led.core.bytes_above, led.snapshots.sender, led.positions
         led.positions = {one: (at, at - status.unapplied[one]) for one, at in led.core.positions().items()}
         for replica, match in status.match.items():
-            # Until a follower responds, the leader assumes that it has the whole log.
-            if replica not in led.positions or (not match and led.positions[replica][0] >= status.commit_index):
+            if replica not in led.positions or (not match and _is_guess(led.positions[replica][0], status)):
                 self._unmeasured.add(led.handle.node_of(replica))
 
         def lacking_bytes(stored_index: int, applied_index: int) -> int:
@@ -231,6 +230,15 @@ class Followers:
 
 def _has_admitted(led: LedGroup) -> bool:
     return led.handle.queue.admitted_bytes != led.admitted_bytes
+
+
+def _is_guess(position: int, status: Status) -> bool:
+    """Return whether a follower that has acknowledged nothing may lack more than its position shows.
+
+    The leader first assumes that it has the whole log, and lowers that guess with each rejection.
+    """
+    lacks_whole_log = position < max(1, status.first_index - 1)
+    return position >= status.commit_index or not lacks_whole_log
 
 
 def _lag_ms(led: LedGroup, stored_index: int, now_ms: int) -> int:

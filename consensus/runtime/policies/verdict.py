@@ -39,7 +39,7 @@ class Evidence:
 
     has_replicas: bool = True
     measured: bool = True
-    """Whether all its replicas have run since it started, and their leaders have known their positions."""
+    """Whether all its replicas have run, and their leaders have known their positions, since it last fell behind."""
     disk_full: bool = False
     has_room: bool = True
     """Whether its volume has at least the minimum size for its state."""

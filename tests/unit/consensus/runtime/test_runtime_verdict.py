@@ -122,6 +122,21 @@ def test_all_nodes_share_a_verdict_that_outlasts_a_short_silence():
     assert verdicts_on(cluster, 3) == {State.UNFIT, State.SILENT}
 
 
+def test_a_node_that_fell_behind_is_not_fit_while_its_leader_has_lost_track_of_it():
+    cluster = Cluster(options=RuntimeOptions(prefer_after_ms=0))
+    leader, follower = cluster.leader().runtime, cluster.followers()[0].runtime
+    cluster.until(lambda: follower.fitness.verdict.state is State.FIT)
+    for observation, state in [
+        (Observation(needs_snapshot=True), State.CATCHING_UP),
+        (Observation(complete=False), State.UNKNOWN),
+        (Observation(), State.FIT),
+        (Observation(complete=False), State.FIT),
+    ]:
+        leader.followers.observation = lambda *_, observation=observation: observation
+        cluster.run(300)
+        assert follower.fitness.verdict.state is state
+
+
 def test_a_full_leader_transfers_its_leadership_and_leads_again_when_it_has_space():
     cluster = Cluster(options=RuntimeOptions(prefer_after_ms=500))
     cluster.until(lambda: cluster.leader().runtime.node == 1)
