@@ -15,7 +15,7 @@ import paramserver
 from paramserver.lab.cluster import Cluster
 from paramserver.net import lanes
 from paramserver.net.lanes import Lane, LaneBroken, LaneOffer
-from paramserver.server.catalogue.leader import HOLD_MS
+from paramserver.server.catalogue.publishing.holds import HOLD_MS
 from paramserver.worker.publish.held import VersionCache
 from paramserver.worker.pull import blocks
 from paramserver.worker.transport.lane_pull_client import PullLane

@@ -2,7 +2,7 @@
 
 For a typical request, the leader first commits a command in group 0. A background task, the *reconciler*, forwards the
 decision to the data groups, which store the models. The leader responds once those groups have applied the decision.
-Requests about models are delegated to `models/`.
+Requests about models are delegated to `models/`, and requests for a backup to `backups/`.
 
 The reconciler, the replica moves and the lease timers run only while this node leads. The method `leading` starts them.
 The method `deposed` stops them and redirects all waiting clients to the new leader.
@@ -28,9 +28,9 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId, ReplicaId
 from paramserver.consensus.runtime.interface import Applied, Committed, Outcome, Refused
 from paramserver.model.spec import Mode
-from paramserver.model.versions import needed_together
 from paramserver.server.catalogue import commands
-from paramserver.server.catalogue.backups.cuts import CutRecord, Cuts
+from paramserver.server.catalogue.backups.cuts import Cuts
+from paramserver.server.catalogue.backups.requests import CutRequests
 from paramserver.server.catalogue.commands import (
     ClaimRank,
     ClientCommand,
@@ -42,7 +42,6 @@ from paramserver.server.catalogue.commands import (
     ReleaseRank,
     ShardCreated,
     ShardDeleted,
-    TakeCut,
 )
 from paramserver.server.catalogue.locks.barriers import Barriers
 from paramserver.server.catalogue.locks.leases import LockLeases
@@ -62,6 +61,7 @@ from paramserver.server.catalogue.placement.observations import NodeClient, Surv
 from paramserver.server.catalogue.placement.planning import PlacementPlan
 from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S, Mover
+from paramserver.server.catalogue.publishing.holds import Holds
 from paramserver.server.catalogue.ranks.leases import LeaseClock, LeaseKey
 from paramserver.server.catalogue.reconciler import Execute, Report, ShardReconciler
 from paramserver.server.catalogue.rounds.coordinator import RoundCoordinator
@@ -69,7 +69,7 @@ from paramserver.server.catalogue.sessions import CommandResult, NotApplied, Ses
 from paramserver.server.catalogue.state import AccessToken, ModelId, ModelRecord, NodeRecord, SessionId
 from paramserver.server.catalogue.tokens.records import RevokeToken
 from paramserver.server.defaults import LEASE_MS
-from paramserver.server.features import CUT, REVISED_TABLES
+from paramserver.server.features import REVISED_TABLES
 from paramserver.wire.protos import RankView
 
 log = logging.getLogger(__name__)
@@ -82,11 +82,6 @@ TOLD_CHECK_S = 0.01
 MOVED_CHECK_S = 1.0
 """How often the leader checks whether nodes have changed their addresses."""
 SEQUENCE_MAX = 2**62
-HOLD_MS = 2000
-"""A reader reports which published version it is pulling. The version is kept for this long after the last such report.
-"""
-HELD_MAX = 4
-"""The maximum number of extra versions of a model that are kept because readers are pulling them."""
 NEWS_WAIT_MS_MAX = 2000
 """The longest time that a reader's long poll waits for the next version."""
 
@@ -185,23 +180,15 @@ class CatalogueLeader:
         self._heal_after_s = heal_after_s
         self._leases = LeaseClock(lease_ms)
         self._leadership: Leadership | None = None
-        self._held: dict[ModelId, int] = {}
-        """A *hold* keeps published weights from being dropped while a reader pulls them. This maps the id of the held
-        weights to the time (ms) at which the hold ends.
-
-        Readers request their holds repeatedly, so a new leader learns of them.
-        """
-        self._cut: set[ModelId] = set()
-        """The published weights that the most recent backup needs. Only `HELD_MAX` holds per model take effect, and the
-        holds on these weights come first.
-        """
-        self.cutting = asyncio.Lock()
-        """Blocks publishing while a backup records which published weights it needs."""
         self._news = asyncio.Event()
         """This event is set and replaced whenever entries are applied or this node stops leading."""
-        self.changes = ModelChanges(self)
+        self.holds = Holds(now_ms, lacking)
+        """Keeps the published weights that readers and backups still need."""
+        self.backups = CutRequests(self, machine, self.holds)
+        """Handles requests for a cut."""
+        self.changes = ModelChanges(self, self.backups)
         """Handles learning rate changes and pins."""
-        self.lifecycle = Lifecycle(self, machine)
+        self.lifecycle = Lifecycle(self, machine, self.holds)
         """Handles the creation, loading and deletion of models."""
         self.rounds = RoundCoordinator(self)
         self.lock_leases = LockLeases(self, lambda: machine.locks)
@@ -229,7 +216,7 @@ class CatalogueLeader:
             tasks.append(
                 asyncio.create_task(self._follow(node_client, self._reported_addresses), name="moved nodes of group 0")
             )
-        cuts = Cuts(self._machine, node_client, reconciler, self._take_cut) if node_client is not None else None
+        cuts = Cuts(self._machine, node_client, reconciler, self.backups.commit) if node_client is not None else None
         healer = None
         if administration is not None and self._heal_after_s:
             healer = Healer(administration, lambda: self._machine.placement, self._commit_own, self._heal_after_s)
@@ -319,22 +306,6 @@ class CatalogueLeader:
             )
         return found
 
-    def hold(self, weights: ModelId) -> None:
-        self._held[weights] = max(self._held.get(weights, 0), self._now_ms() + HOLD_MS)
-
-    def held(self, model: ModelId) -> bytes:
-        """Return the value for `PublishVersion.held`, which lists the weights that must not be dropped yet.
-
-        Weights that a backup needs come first, followed by the oldest weights that readers are pulling.
-        """
-        self._held = {one: until for one, until in self._held.items() if until > self._now_ms()}
-        # Older servers ignore deltas in this list, so they would drop a delta that newer servers keep. All replicas
-        # must keep the same versions, so deltas are listed only if no node is that old.
-        deltas = not self.lacking(CUT)
-        models = (held for one in self.describe(model=model).published for held in (one.weights, one.delta * deltas))
-        read = sorted((one for one in models if one in self._held), key=lambda one: one not in self._cut)
-        return b"".join(one.to_bytes(8, "little") for one in read[:HELD_MAX])
-
     async def newer_published(self, name: str, than: tuple[int, int], wait_ms: int) -> None:
         """Wait up to `wait_ms` for a version whose (epoch, version) is above `than`. Raises `Refusal`."""
         with contextlib.suppress(TimeoutError):
@@ -382,7 +353,7 @@ class CatalogueLeader:
         one pin renews all pins of the session, because a backup has a pin on every model.
         """
         self.require_leadership()
-        self._authenticate(caller)
+        self.authenticate(caller)
         found = self.describe(model=model)
         if pin:
             now = found.pinned
@@ -390,7 +361,7 @@ class CatalogueLeader:
             key = LeaseKey(model, 0, pin, pin=True)
             current = now.number if now is not None else 0
             if ours:
-                self._renew_pins(caller.session)
+                self.backups.renew_pins(caller.session)
         elif initialization_epoch:
             lease = found.initialization
             ours = lease.session == caller.session and lease.epoch == initialization_epoch
@@ -415,45 +386,6 @@ class CatalogueLeader:
         self.renewed(key)
         return found.view
 
-    def _renew_pins(self, session: SessionId) -> None:
-        for model in self._machine.models.values():
-            if model.pinned is not None and model.pinned.session == session:
-                self.renewed(LeaseKey(model.model, 0, model.pinned.number, pin=True))
-
-    async def cut(self, caller: SessionProof, only: ModelId | None = None) -> CutRecord:
-        """Take a cut, which pins all models (or the model `only`) at the same moment. The pins belong to the caller."""
-        leadership = self.require_leadership()
-        self._authenticate(caller)
-        if leadership.cuts is None:
-            raise Refusal(Reason.NOT_READY, "this server cannot reach other nodes")
-        renewing = asyncio.create_task(self._keep_pins(caller.session))
-        try:
-            cut = await leadership.cuts.take(caller.session, only)
-        finally:
-            renewing.cancel()
-        self._renew_pins(caller.session)
-        return cut
-
-    async def _keep_pins(self, session: SessionId) -> None:
-        """Renew the session's pins while a cut is taken. The caller cannot renew them until it gets the response."""
-        while True:
-            await asyncio.sleep(self.lease_ms / 4 / 1000)
-            self._renew_pins(session)
-
-    async def _take_cut(self, command: TakeCut) -> None:
-        """Commit the cut, and keep the published versions that the backup needs for one lease period. After that, the
-        client must renew the holds on those versions itself.
-        """
-        async with self.cutting:
-            await self.commit(command)
-            published = [one for one in self._machine.models.values() if one.published]
-            heads = {one.spec.name: one.published[-1].version for one in published}
-            self._cut = set()
-            for model in published:
-                needed = needed_together(heads, model.spec.name)
-                self._cut |= {one.weights or one.delta for one in model.published if one.version in needed}
-            self._held.update(dict.fromkeys(self._cut, self._now_ms() + self.lease_ms))
-
     async def release(self, caller: SessionProof, model: ModelId, rank: int, lease_epoch: int) -> None:
         self.require_leadership()
         await self.commit_for(caller, ReleaseRank(model, rank, lease_epoch))
@@ -470,7 +402,7 @@ class CatalogueLeader:
         """Plan and start a change of nodes, group members or leaders. A dry run only plans, and needs no session."""
         administration = self._administering()
         if not dry_run:
-            before = self._authenticate(caller).answered(caller.sequence)
+            before = self.authenticate(caller).answered(caller.sequence)
             hands_over = isinstance(request, TransferTo) or (isinstance(request, DrainNode) and request.leaders_only)
             if before is not None and before.ok and not hands_over:
                 # The request is a retry, and its first attempt is already committed. Do not plan again, because the new
@@ -526,9 +458,18 @@ class CatalogueLeader:
             raise self._elsewhere()
         return self._leadership
 
+    def authenticate(self, caller: SessionProof) -> SessionRecord:
+        """Return the caller's session. Raises `Refusal` if it is not open or the secret is wrong."""
+        session = self._machine.session(caller.session)
+        if session is None:
+            raise Refusal(Reason.UNKNOWN_SESSION, f"session {caller.session} is not open", hint="open a session")
+        if not session.owns(caller.secret_digest):
+            raise Refusal(Reason.WRONG_SECRET, f"wrong secret for session {caller.session}")
+        return session
+
     def answered(self, caller: SessionProof) -> bool:
         """Return whether a result is already stored for the caller's sequence number. Raises `Refusal`."""
-        return self._authenticate(caller).answered(caller.sequence) is not None
+        return self.authenticate(caller).answered(caller.sequence) is not None
 
     def now_ms(self) -> int:
         return self._now_ms()
@@ -559,16 +500,8 @@ class CatalogueLeader:
             raise Refusal(Reason.NOT_READY, "this server cannot reach other nodes")
         return administration
 
-    def _authenticate(self, caller: SessionProof) -> SessionRecord:
-        session = self._machine.session(caller.session)
-        if session is None:
-            raise Refusal(Reason.UNKNOWN_SESSION, f"session {caller.session} is not open", hint="open a session")
-        if not session.owns(caller.secret_digest):
-            raise Refusal(Reason.WRONG_SECRET, f"wrong secret for session {caller.session}")
-        return session
-
     async def commit_for(self, caller: SessionProof, command: ClientCommand) -> CommandResult:
-        self._authenticate(caller)
+        self.authenticate(caller)
         if not 1 <= caller.sequence < SEQUENCE_MAX:
             raise invalid("sequence", f"1 to {SEQUENCE_MAX - 1}", caller.sequence)
         return await self._commit(CommandEnvelope(command, caller.session, caller.sequence, caller.secret_digest))

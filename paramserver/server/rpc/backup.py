@@ -53,7 +53,8 @@ class BackupService:
 
     async def _cut(self, request: pb.BackupRequest) -> pb.BackupResponse:
         self._check_known(CUT)
-        cut = await self._leader.cut(SessionProof(request.session, 0, hashlib.sha256(request.secret).digest()))
+        caller = SessionProof(request.session, 0, hashlib.sha256(request.secret).digest())
+        cut = await self._leader.backups.cut(caller)
         response = pb.BackupResponse(tokens=map(protos.from_token, cut.tokens), lease_ms=self._leader.lease_ms)
         response.lock_token = self._machine.locks.last_token
         for number, model in cut.models.items():

@@ -254,7 +254,7 @@ class CatalogueService:
         else:
             held = []
         for one in held:
-            self._leader.hold(one.model)
+            self._leader.holds.hold(one.model)
         return described
 
     async def _publish(self, request: pb.PublishRequest, context: Context) -> pb.ModelDescription:

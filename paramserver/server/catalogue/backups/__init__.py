@@ -2,5 +2,6 @@
 
 - `pins` records which version of a model the data groups must keep while it is saved.
 - `cuts` pins all models at the same moment.
+- `requests` handles a client's request for a cut, and keeps the cut from expiring in the meantime.
 - `history` restores the rounds and epochs of a model from a backup.
 """

@@ -10,12 +10,10 @@ advanced since the first attempt.
 
 from __future__ import annotations
 
-from typing import Protocol
-
 from paramserver.common.errors import Reason, Refusal, refuse_problems
 from paramserver.model.spec import STEP_MAX, Mode, rate_problems
 from paramserver.numerics.types import float32
-from paramserver.server.catalogue.backups.cuts import CutRecord
+from paramserver.server.catalogue.backups.requests import CutRequests
 from paramserver.server.catalogue.commands import ChangeRate, PinModel, ReleasePin
 from paramserver.server.catalogue.interface import ClientRequests
 from paramserver.server.catalogue.ranks.leases import LeaseKey
@@ -26,15 +24,12 @@ from paramserver.server.shard.machine.commands import HoldShard
 from paramserver.server.shard.machine.results import RejectReason
 
 
-class ChangesHost(ClientRequests, Protocol):
-    async def cut(self, caller: SessionProof, only: ModelId | None = None) -> CutRecord: ...
-
-
 class ModelChanges:
     """The request handlers. All methods may raise `Refusal`."""
 
-    def __init__(self, leader: ChangesHost) -> None:
+    def __init__(self, leader: ClientRequests, backups: CutRequests) -> None:
         self._leader = leader
+        self._backups = backups
 
     async def set_learning_rate(
         self, caller: SessionProof, model: ModelId, generation: int, learning_rate: float, from_step: int | None
@@ -104,7 +99,7 @@ class ModelChanges:
         """
         if step is not None:
             raise no_common_step(model, "step", "the model is then saved as it is now")
-        found = (await self._leader.cut(caller, model.model)).models.get(model.model)
+        found = (await self._backups.cut(caller, model.model)).models.get(model.model)
         if found is None or found.pin is None:
             raise Refusal(Reason.NOT_FOUND, f"model {model.spec.name!r} was deleted meanwhile", field="model")
         return found.pin

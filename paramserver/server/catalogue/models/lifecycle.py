@@ -38,6 +38,7 @@ from paramserver.server.catalogue.models.table import load_problems
 from paramserver.server.catalogue.models.table_shifts import even_shifts, with_shifts
 from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.placement.planning import hosted
+from paramserver.server.catalogue.publishing.holds import Holds
 from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import CommandResult, NotApplied, SessionProof
@@ -140,10 +141,6 @@ class InitializationClaim:
 class LifecycleHost(ClientRequests, Protocol):
     """The methods that `Lifecycle` calls on the leader."""
 
-    cutting: asyncio.Lock
-
-    def held(self, model: ModelId) -> bytes: ...
-
     async def commit(self, command: Command) -> CommandResult: ...
 
     async def survey(self) -> Survey: ...
@@ -158,9 +155,10 @@ class LifecycleHost(ClientRequests, Protocol):
 class Lifecycle:
     """The request handlers. All methods may raise `Refusal`."""
 
-    def __init__(self, leader: LifecycleHost, machine: CatalogueMachine) -> None:
+    def __init__(self, leader: LifecycleHost, machine: CatalogueMachine, holds: Holds) -> None:
         self._leader = leader
         self._machine = machine
+        self._holds = holds
         self._memory = MemoryAdmission(machine, leader.survey, leader.now_ms)
 
     async def create_model(
@@ -438,14 +436,16 @@ class Lifecycle:
             for found, epoch in models:
                 self._check_initialization_lease(found, caller, epoch)
             await asyncio.gather(*(self._refuse_incomplete(reconciler, *one, opens=True) for one in models))
-        async with self._leader.cutting:
+        async with self._holds.cutting:
             # A backup holds this lock while it records which published weights it needs, so wait for it. No other task
             # runs between here and the proposal.
             pass
-        name, knows_parts = self._leader.describe(model=command.model).spec.name, not self._leader.lacking(PARTS)
+        record = self._leader.describe(model=command.model)
+        name = record.spec.name
+        knows_parts = not self._leader.lacking(PARTS)
         told = replace(
             command,
-            held=self._leader.held(command.model),
+            held=self._holds.held(record),
             parts=command.parts if knows_parts else 0,
             of_whole=knows_parts and whole_name(name) != name,
         )

@@ -124,7 +124,7 @@ def test_pins_do_not_expire_during_a_slow_cut() -> None:
         groups = Groups(world, versions)
         world.leader.require_leadership().cuts = cuts_of(world, Nodes(versions))
         world.respond = lambda *_: Refusal(Reason.NOT_READY, "a thousand others come first")
-        taking = asyncio.create_task(world.leader.cut(world.caller()))
+        taking = asyncio.create_task(world.leader.backups.cut(world.caller()))
         for _ in range(30):  # three leases
             await asyncio.sleep(0.1)
             world.now_ms += 100

@@ -187,12 +187,12 @@ def test_version_is_retained_while_a_reader_holds_it() -> None:
         publisher = await Publishing(world, world.session).started()
         await publisher.publish(1)
         for others in range(-4, 0):
-            world.leader.hold(others)
-        world.leader.hold(world.machine.models[publisher.model.model].published[0].weights)
+            world.leader.holds.hold(others)
+        world.leader.holds.hold(world.machine.models[publisher.model.model].published[0].weights)
         for version in (2, 3, 4):
             await publisher.publish(version)
         assert publisher.versions() == [(1, 1), (1, 3), (1, 4)]
-        world.leader._held = dict.fromkeys(world.leader._held, 0)  # Expire all holds.
+        world.leader.holds._until_ms = dict.fromkeys(world.leader.holds._until_ms, 0)  # Expire all holds.
         await publisher.publish(5)
         assert publisher.versions() == [(1, 4), (1, 5)]
         assert names(world) == {"p", "p@4", "p@5"}
@@ -209,7 +209,7 @@ def test_backup_cut_retains_its_version_despite_concurrent_publishing() -> None:
         publisher = await Publishing(world, world.session).started()
         for version in range(1, 7):
             await publisher.publish(version)
-            world.leader.hold(world.machine.models[publisher.model.model].published[-1].weights)
+            world.leader.holds.hold(world.machine.models[publisher.model.model].published[-1].weights)
         later = {version: await publisher.staged(version) for version in range(7, 10)}
         propose = world.leader._propose
 
@@ -220,7 +220,7 @@ def test_backup_cut_retains_its_version_despite_concurrent_publishing() -> None:
             return outcome
 
         world.leader._propose = answered_late
-        cutting = asyncio.create_task(world.leader._take_cut(TakeCut(world.session, ())))
+        cutting = asyncio.create_task(world.leader.backups.commit(TakeCut(world.session, ())))
         await asyncio.sleep(0)
         world.leader._propose = propose
         for version, weights in later.items():
