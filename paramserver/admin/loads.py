@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import fields
 
-from paramserver.admin.status import Answer, GroupSnapshot, LoadSnapshot, leaders, reached
+from paramserver.admin.status import Answer, GroupReport, LoadReport, leaders, reached
 from paramserver.consensus.core.dataclass import dataclass
 
 CATALOGUE_GROUP = 0
@@ -30,7 +30,7 @@ class GroupTotal:
     blocks: int
     weight_bytes: int
     state_bytes: int
-    load: LoadSnapshot
+    load: LoadReport
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ class NodeTotal:
     blocks_led: int
     weight_bytes_led: int
     state_bytes: int
-    load: LoadSnapshot
+    load: LoadReport
 
 
 def by_group(answers: Sequence[Answer]) -> tuple[GroupTotal, ...]:
@@ -78,7 +78,7 @@ def by_node(answers: Sequence[Answer]) -> tuple[NodeTotal, ...]:
     totals = []
     for node in sorted(reached(answers), key=lambda one: one.node):
         states = [state for state in node.groups if state.group != CATALOGUE_GROUP]
-        here: list[GroupSnapshot] = [state for state in states if led.get(state.group) == node.node]
+        here: list[GroupReport] = [state for state in states if led.get(state.group) == node.node]
         totals.append(
             NodeTotal(
                 node=node.node,
@@ -95,8 +95,6 @@ def by_node(answers: Sequence[Answer]) -> tuple[NodeTotal, ...]:
     return tuple(totals)
 
 
-def _sum(loads: Iterable[LoadSnapshot]) -> LoadSnapshot:
+def _sum(loads: Iterable[LoadReport]) -> LoadReport:
     found = list(loads)
-    return LoadSnapshot(
-        **{field.name: sum(getattr(one, field.name) for one in found) for field in fields(LoadSnapshot)}
-    )
+    return LoadReport(**{field.name: sum(getattr(one, field.name) for one in found) for field in fields(LoadReport)})

@@ -24,14 +24,14 @@ from paramserver.net.one_cluster import addresses_of, identity_of, one_cluster
 from paramserver.server.observe.node_status import (  # noqa: F401 (callers import the results from this module)
     ROLES,
     Answer,
-    BlockSnapshot,
-    GroupSnapshot,
-    LoadSnapshot,
-    MemberSnapshot,
-    ModelSnapshot,
-    NodeSnapshot,
-    RankSnapshot,
-    ShardSnapshot,
+    BlockReport,
+    GroupReport,
+    LoadReport,
+    MemberReport,
+    ModelReport,
+    NodeReport,
+    RankReport,
+    ShardReport,
     UnreachableNode,
     leader_of,
     leaders,
@@ -177,9 +177,9 @@ def named(answers: Sequence[Answer], *, timeout_s: float = ASK_TIMEOUT_S) -> tup
     )
 
 
-def block_states(answers: Iterable[Answer], model: int) -> dict[tuple[int, int], dict[int, BlockSnapshot]]:
+def block_states(answers: Iterable[Answer], model: int) -> dict[tuple[int, int], dict[int, BlockReport]]:
     """Return the state of each replica of the model's blocks, indexed by (group, block) and then by node."""
-    states: dict[tuple[int, int], dict[int, BlockSnapshot]] = {}
+    states: dict[tuple[int, int], dict[int, BlockReport]] = {}
     for node in reached(answers):
         for group in node.groups:
             for block in group.blocks:

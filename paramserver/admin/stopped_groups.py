@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, leader_of, reached
+from paramserver.admin.status import Answer, GroupReport, MemberReport, leader_of, reached
 from paramserver.consensus.core.dataclass import dataclass
 
 ENTERING = ("voter", "incoming")
@@ -93,6 +93,6 @@ def unrecoverable(answers: Sequence[Answer]) -> tuple[Unrecoverable, ...]:
     return tuple(found[group] for group in sorted(found))
 
 
-def _runs(member: MemberSnapshot, states: dict[int, GroupSnapshot]) -> bool:
+def _runs(member: MemberReport, states: dict[int, GroupReport]) -> bool:
     state = states.get(member.node)
     return state is not None and state.replica == member.replica and not state.problem and not state.removed

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from paramserver.cli.text import escape, table
 
 if TYPE_CHECKING:
-    from paramserver.admin.status import Answer, LoadSnapshot
+    from paramserver.admin.status import Answer, LoadReport
 
 RATES = ("blocks in/s", "in/s", "back/s", "pulled/s")
 """The headings of the rate columns, which are averages over the last ten seconds.
@@ -54,7 +54,7 @@ def lines(answers: Sequence[Answer], width: int | None = None) -> list[str]:
     return out
 
 
-def _rates(load: LoadSnapshot) -> tuple[str, ...]:
+def _rates(load: LoadReport) -> tuple[str, ...]:
     shown = (load.pushed_bytes_per_s, load.returned_bytes_per_s, load.pulled_bytes_per_s)
     return (f"{load.pushes_per_s:.0f}", *(size(round(one)) for one in shown))
 

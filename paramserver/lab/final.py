@@ -73,7 +73,7 @@ def read_final(cluster: Cluster, model_name: str, version: int) -> FinalState:
     states = status.block_states(answers, model.model)
     blocks: dict[BlockKey, dict[int, Replica]] = {}
     for node in status.reached(answers):
-        wanted: dict[int, list[tuple[int, status.BlockSnapshot]]] = {}
+        wanted: dict[int, list[tuple[int, status.BlockReport]]] = {}
         for (group, block), copies in states.items():
             if node.node in copies:
                 wanted.setdefault(group, []).append((block, copies[node.node]))
@@ -94,7 +94,7 @@ def read_final(cluster: Cluster, model_name: str, version: int) -> FinalState:
     )
 
 
-def find_model(answers: tuple[status.Answer, ...], name: str) -> status.ModelSnapshot:
+def find_model(answers: tuple[status.Answer, ...], name: str) -> status.ModelReport:
     for node in status.reached(answers):
         for model in node.models:
             if model.name == name:
@@ -123,11 +123,11 @@ def _settled(cluster: Cluster, model_name: str, version: int) -> bool:
 
 
 def _pull(
-    node: status.NodeSnapshot,
-    model: status.ModelSnapshot,
+    node: status.NodeReport,
+    model: status.ModelReport,
     placement_epoch: int,
     group: int,
-    states: Mapping[int, status.BlockSnapshot],
+    states: Mapping[int, status.BlockReport],
 ) -> dict[int, bytes]:
     """Pull this node's copies of the blocks, each at the version that the node reported."""
     found: dict[int, bytes] = {}

@@ -17,7 +17,7 @@ import grpc
 import pytest
 
 from paramserver.admin import status
-from paramserver.admin.status import NodeSnapshot
+from paramserver.admin.status import NodeReport
 from paramserver.lab import records
 from paramserver.lab.cluster import Cluster, ServerOptions, WorkerOptions
 from paramserver.v1 import paramserver_pb2 as pb
@@ -130,10 +130,10 @@ def worker_paused(cluster: Cluster) -> Iterator[None]:
         cluster.workers[0].resume()
 
 
-def status_of(cluster: Cluster, node: int) -> NodeSnapshot | None:
+def status_of(cluster: Cluster, node: int) -> NodeReport | None:
     """Return a node's status, or None if the node does not respond."""
     response = cluster.status(node)
-    return response if isinstance(response, NodeSnapshot) else None
+    return response if isinstance(response, NodeReport) else None
 
 
 def test_status_and_log_warn_that_fault_injection_is_on(training: Cluster) -> None:

@@ -37,7 +37,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def gauge(cluster: Cluster, name: str) -> float:
     response = status.ask(cluster.addresses[1], timeout_s=PATIENT_S)
-    assert isinstance(response, status.NodeSnapshot)
+    assert isinstance(response, status.NodeReport)
     return {**response.counters, **response.gauges}.get(name, 0)
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.admin.requests import Admin
-from paramserver.admin.status import NodeSnapshot
+from paramserver.admin.status import NodeReport
 from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster, ServerOptions
 from tests.process.membership_helpers import nodes_by_group, run_command
 from tests.process.training import PATIENT_S, STABLE_OPTIONS, Training
@@ -38,7 +38,7 @@ def states(cluster: Cluster) -> dict[int, str]:
 def hosted(cluster: Cluster, node: int) -> set[int]:
     """Return the groups that have a replica on the node, including replicas that are no longer members."""
     response = cluster.status(node, timeout_s=PATIENT_S)
-    assert isinstance(response, NodeSnapshot), response
+    assert isinstance(response, NodeReport), response
     return {group.group for group in response.groups}
 
 
@@ -121,5 +121,5 @@ def test_leadership_moves_by_command_and_on_sigterm_during_training(tmp_path: Pa
 
 
 def terms(cluster: Cluster) -> dict[int, int]:
-    responses = [response for response in cluster.statuses(timeout_s=PATIENT_S) if isinstance(response, NodeSnapshot)]
+    responses = [response for response in cluster.statuses(timeout_s=PATIENT_S) if isinstance(response, NodeReport)]
     return {group: max(state.term for node in responses if (state := node.group(group))) for group in GROUPS}

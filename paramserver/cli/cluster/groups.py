@@ -28,7 +28,7 @@ from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
 if TYPE_CHECKING:
     from paramserver.admin.requests import ClusterView
-    from paramserver.admin.status import Answer, GroupSnapshot, NodeSnapshot
+    from paramserver.admin.status import Answer, GroupReport, NodeReport
     from paramserver.admin.stopped_groups import Stopped
 
 SOME = "--servers 127.0.0.1:7101"
@@ -111,7 +111,7 @@ def unanswered(answers: Sequence[Answer]) -> CommandError:
     return CommandError(f"no server responded: {causes}", hint, code=codes.UNREACHABLE)
 
 
-def lines(group: int, holding: list[tuple[NodeSnapshot, GroupSnapshot]]) -> list[str]:
+def lines(group: int, holding: list[tuple[NodeReport, GroupReport]]) -> list[str]:
     """Format one group as text. If it has a leader, members and match indexes come from the newest leader."""
     node, best = max(holding, key=lambda pair: (pair[1].leads, pair[1].term, pair[1].configuration_index))
     led = f"node {node.node} (replica {best.replica})" if best.leads else "none reachable"
@@ -176,7 +176,7 @@ def _stop(one: Stopped) -> str:
     return out
 
 
-def marks(state: GroupSnapshot) -> str:
+def marks(state: GroupReport) -> str:
     """Return the warnings and unusual states of a replica, separated by commas."""
     found = []
     if state.problem:

@@ -124,12 +124,12 @@ def poll_nodes(
 
 def verdict_of(answers: Sequence[Answer], view: ClusterView | None) -> Verdict:
     """Judge the result of `poll_nodes`. A removed node is not expected to respond."""
-    from paramserver.admin.status import NodeSnapshot
+    from paramserver.admin.status import NodeReport
     from paramserver.server.observe.verdict import judge
 
     if view is None:
         return judge(answers)
     removed = {one.address for one in view.nodes if one.state == "removed"}
     removed -= {one.address for one in view.nodes if one.state != "removed"}
-    expected = [one for one in answers if isinstance(one, NodeSnapshot) or one.address not in removed]
+    expected = [one for one in answers if isinstance(one, NodeReport) or one.address not in removed]
     return judge(expected, [one.group for one in view.groups])

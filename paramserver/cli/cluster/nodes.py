@@ -54,7 +54,7 @@ def _wiped(view: ClusterView) -> set[int]:
 
     down = {node.address: node.node for node in view.nodes if not node.up and node.state != "removed"}
     found = zip(down.values(), status.ask_all(list(down)), strict=True)
-    return {n for n, one in found if isinstance(one, status.NodeSnapshot) and (one.node, one.state) == (n, "waiting")}
+    return {n for n, one in found if isinstance(one, status.NodeReport) and (one.node, one.state) == (n, "waiting")}
 
 
 def answers(node: NodeView) -> str:

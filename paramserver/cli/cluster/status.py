@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from paramserver.admin.requests import ClusterView
     from paramserver.admin.status import (
         Answer,
-        GroupSnapshot,
-        NodeSnapshot,
-        RankSnapshot,
+        GroupReport,
+        NodeReport,
+        RankReport,
         UnreachableNode,
     )
     from paramserver.server.observe.verdict import Verdict
@@ -146,7 +146,7 @@ def lines(
     return out + _blocks(nodes, width) if blocks else out
 
 
-def _paces(nodes: Sequence[NodeSnapshot], verdict: Verdict, width: int | None) -> list[str]:
+def _paces(nodes: Sequence[NodeReport], verdict: Verdict, width: int | None) -> list[str]:
     """Format each node's verdict, how far it is behind its leaders, and how busy its disk and CPU are."""
     lags = {node: "unknown" if lag is None else f"{lag:.1f} s" for node, lag in verdict.lag_seconds.items()}
     rows = [
@@ -157,7 +157,7 @@ def _paces(nodes: Sequence[NodeSnapshot], verdict: Verdict, width: int | None) -
     return ["", *table(("node", "behind", "disk busy", "CPU cores", "verdict"), rows, width)] if rows else []
 
 
-def _loads(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
+def _loads(nodes: Sequence[NodeReport], width: int | None) -> list[str]:
     """Format each node's event loop lag over the last minute, its open requests, and its memory use and limit."""
     head = ("node", "lag ms p50", "p99", "max", "push streams", "pulls", "calls", "memory", "limit")
     rows = [
@@ -174,7 +174,7 @@ def _loads(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
 
 
 def _members(
-    nodes: Sequence[NodeSnapshot], leaders: dict[int, int], view: ClusterView | None, width: int | None
+    nodes: Sequence[NodeReport], leaders: dict[int, int], view: ClusterView | None, width: int | None
 ) -> list[str]:
     """Format each group's members, as reported by its most up-to-date replica, and the replica moves in progress."""
     rows = []
@@ -207,7 +207,7 @@ def _removed(answers: Sequence[Answer], view: ClusterView | None) -> list[tuple[
     ]
 
 
-def _node(answer: NodeSnapshot | UnreachableNode, view: ClusterView | None = None) -> tuple[str, ...]:
+def _node(answer: NodeReport | UnreachableNode, view: ClusterView | None = None) -> tuple[str, ...]:
     from paramserver.admin import status
 
     known = next((one for one in view.nodes if one.address == answer.address), None) if view is not None else None
@@ -231,7 +231,7 @@ def _node(answer: NodeSnapshot | UnreachableNode, view: ClusterView | None = Non
     return (str(answer.node), escape(answer.address), state, str(answer.incarnation), *build)
 
 
-def _group(node: NodeSnapshot, group: GroupSnapshot) -> tuple[str, ...]:
+def _group(node: NodeReport, group: GroupReport) -> tuple[str, ...]:
     return (
         str(group.group),
         str(node.node),
@@ -246,7 +246,7 @@ def _group(node: NodeSnapshot, group: GroupSnapshot) -> tuple[str, ...]:
     )
 
 
-def _models(nodes: Sequence[NodeSnapshot]) -> list[tuple[str, ...]]:
+def _models(nodes: Sequence[NodeReport]) -> list[tuple[str, ...]]:
     from paramserver.server.observe.verdict import compare_digests
 
     # Every replica of the metadata group lists the models. Use the replica with the highest applied index.
@@ -254,7 +254,7 @@ def _models(nodes: Sequence[NodeSnapshot]) -> list[tuple[str, ...]]:
     if not telling:
         return []
 
-    def applied(node: NodeSnapshot) -> int:
+    def applied(node: NodeReport) -> int:
         group = node.group(0)
         return group.applied_index if group is not None else -1
 
@@ -276,7 +276,7 @@ def _models(nodes: Sequence[NodeSnapshot]) -> list[tuple[str, ...]]:
     return rows
 
 
-def _ranks(ranks: Sequence[RankSnapshot]) -> str:
+def _ranks(ranks: Sequence[RankReport]) -> str:
     """Summarize which ranks are held by a worker, for example as `0:held 1-7:free`."""
     out = []
     for held, some in itertools.groupby(ranks, key=lambda rank: rank.held):
@@ -286,7 +286,7 @@ def _ranks(ranks: Sequence[RankSnapshot]) -> str:
     return " ".join(out)
 
 
-def _blocks(nodes: Sequence[NodeSnapshot], width: int | None) -> list[str]:
+def _blocks(nodes: Sequence[NodeReport], width: int | None) -> list[str]:
     rows = []
     for node in nodes:
         for group in node.groups:

@@ -258,7 +258,7 @@ class Scene:
                     return f"group {group} on node {one.node} is at {state.applied_index} of {there.commit_index}"
         return ""
 
-    def _needed(self, leader: status.GroupSnapshot) -> int:
+    def _needed(self, leader: status.GroupReport) -> int:
         """Return the commit index with which a group's replicas are compared. It is never older than this wait."""
         seen, now_s = self._commits.setdefault(leader.group, []), time.monotonic()
         seen.append((now_s, leader.commit_index))
@@ -273,7 +273,7 @@ class Scene:
 
     def has_snapshot(self, node: int) -> bool:
         answer = self.cluster.status(node, timeout_s=ASK_S)
-        return isinstance(answer, status.NodeSnapshot) and any(state.snapshot_index for state in answer.groups)
+        return isinstance(answer, status.NodeReport) and any(state.snapshot_index for state in answer.groups)
 
     def full_disks(self) -> set[int]:
         """Return the nodes that report a full disk."""
@@ -282,7 +282,7 @@ class Scene:
     def problems_of(self, node: int) -> list[str]:
         """Return the problems that keep this node's replicas from running."""
         answer = self.cluster.status(node, timeout_s=ASK_S)
-        if isinstance(answer, status.NodeSnapshot):
+        if isinstance(answer, status.NodeReport):
             return [f"group {state.group}: {state.problem}" for state in answer.groups if state.problem]
         return []
 

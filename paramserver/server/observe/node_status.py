@@ -22,7 +22,7 @@ ROLES = {
 
 
 @dataclass(frozen=True, slots=True)
-class BlockSnapshot:
+class BlockReport:
     model: int
     block: int
     version: int
@@ -30,7 +30,7 @@ class BlockSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class MemberSnapshot:
+class MemberReport:
     replica: int
     node: int
     role: str
@@ -38,7 +38,7 @@ class MemberSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class LoadSnapshot:
+class LoadReport:
     """The client traffic of one replica, as totals since its process started and as recent rates.
 
     `pushes` and `pulls` count blocks, which are slices of a model's weights. Bytes are counted as they are encoded on
@@ -58,7 +58,7 @@ class LoadSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class GroupSnapshot:
+class GroupReport:
     """One replica's view of its group. `problem` explains why the replica is not running, or is empty."""
 
     group: int
@@ -73,9 +73,9 @@ class GroupSnapshot:
     flushed_index: int
     problem: str
     state_bytes: int
-    blocks: tuple[BlockSnapshot, ...] = ()
+    blocks: tuple[BlockReport, ...] = ()
     first_index: int = 0
-    members: tuple[MemberSnapshot, ...] = ()
+    members: tuple[MemberReport, ...] = ()
     """The members in the configuration that this replica uses."""
     configuration_index: int = 0
     joint: bool = False
@@ -90,7 +90,7 @@ class GroupSnapshot:
     block_count: int = 0
     weight_bytes: int = 0
     """The size of one version of the replica's blocks, in fp32."""
-    load: LoadSnapshot = LoadSnapshot()
+    load: LoadReport = LoadReport()
     serving: bool = False
     """True if the replica leads and has applied all entries that earlier leaders committed."""
     tables: tuple[TableUsage, ...] = ()
@@ -101,7 +101,7 @@ class GroupSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class RankSnapshot:
+class RankReport:
     rank: int
     lease_epoch: int
     held: bool
@@ -109,7 +109,7 @@ class RankSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class ShardSnapshot:
+class ShardReport:
     group: int
     first_block: int
     blocks: int
@@ -117,15 +117,15 @@ class ShardSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class ModelSnapshot:
+class ModelReport:
     model: int
     generation: int
     name: str
     open: bool
     parameters: int
     view: int
-    ranks: tuple[RankSnapshot, ...]
-    shards: tuple[ShardSnapshot, ...]
+    ranks: tuple[RankReport, ...]
+    shards: tuple[ShardReport, ...]
 
 
 def name_of(member: State | Cause) -> str:
@@ -150,7 +150,7 @@ class VerdictReport:
 
 
 @dataclass(frozen=True, slots=True)
-class PeerSnapshot:
+class PeerReport:
     node: int
     connected: bool = True
     lag_seconds: float = 0.0
@@ -161,10 +161,10 @@ class PeerSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class PaceSnapshot:
+class PaceReport:
     """How busy a node is, and how well the followers of its leaders keep up. The protobuf file describes the fields."""
 
-    peers: tuple[PeerSnapshot, ...] = ()
+    peers: tuple[PeerReport, ...] = ()
     disk_busy: float = 0.0
     disk_stalled: bool = False
     cpu_cores: float = 0.0
@@ -187,7 +187,7 @@ class PaceSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeSnapshot:
+class NodeReport:
     node: int
     address: str
     cluster: str
@@ -195,8 +195,8 @@ class NodeSnapshot:
     incarnation: int
     version: str
     durability: str
-    groups: tuple[GroupSnapshot, ...]
-    models: tuple[ModelSnapshot, ...]
+    groups: tuple[GroupReport, ...]
+    models: tuple[ModelReport, ...]
     alarms: tuple[str, ...]
     counters: Mapping[str, int] = field(default_factory=dict)
     gauges: Mapping[str, float] = field(default_factory=dict)
@@ -205,16 +205,16 @@ class NodeSnapshot:
     zone: str = ""
     kernels: str = "numpy"
     protocol: str = "raft"
-    pace: PaceSnapshot | None = None
+    pace: PaceReport | None = None
     """None for servers before 0.8.0."""
     suspended: tuple[int, ...] = ()
 
-    def group(self, group: int) -> GroupSnapshot | None:
+    def group(self, group: int) -> GroupReport | None:
         return next((one for one in self.groups if one.group == group), None)
 
-    def peer(self, node: int) -> PeerSnapshot:
+    def peer(self, node: int) -> PeerReport:
         """Return what this node reports about another one. Without a report, that node is assumed to keep up."""
-        return next((one for one in (self.pace.peers if self.pace else ()) if one.node == node), PeerSnapshot(node))
+        return next((one for one in (self.pace.peers if self.pace else ()) if one.node == node), PeerReport(node))
 
     @property
     def verdict(self) -> Verdict | None:
@@ -237,14 +237,14 @@ class UnreachableNode:
     node: int = 0
 
 
-Answer = NodeSnapshot | UnreachableNode
+Answer = NodeReport | UnreachableNode
 
 
-def reached(answers: Iterable[Answer]) -> tuple[NodeSnapshot, ...]:
-    return tuple(answer for answer in answers if isinstance(answer, NodeSnapshot))
+def reached(answers: Iterable[Answer]) -> tuple[NodeReport, ...]:
+    return tuple(answer for answer in answers if isinstance(answer, NodeReport))
 
 
-def leader_of(answers: Iterable[Answer], group: int) -> NodeSnapshot | None:
+def leader_of(answers: Iterable[Answer], group: int) -> NodeReport | None:
     """Return the node that leads `group`.
 
     If several nodes claim to lead, return the one with the highest term. The others were deposed and do not know it
@@ -265,9 +265,9 @@ def leaders(answers: Sequence[Answer]) -> dict[int, int]:
     return {group: node.node for group, node in found if node is not None}
 
 
-def read_node(message: paramserver_pb2.NodeStatus) -> NodeSnapshot:
+def read_node(message: paramserver_pb2.NodeStatus) -> NodeReport:
     return read(
-        NodeSnapshot,
+        NodeReport,
         message,
         cluster=message.cluster.hex(),
         node_uuid=message.node_uuid.hex(),
@@ -281,6 +281,6 @@ def read_node(message: paramserver_pb2.NodeStatus) -> NodeSnapshot:
     )
 
 
-def _group(message: paramserver_pb2.GroupState) -> GroupSnapshot:
-    members = tuple(read(MemberSnapshot, one, role=ROLES.get(one.role, "unknown")) for one in message.members)
-    return read(GroupSnapshot, message, members=members, tables=tuple(map(TableUsage.of, message.tables)))
+def _group(message: paramserver_pb2.GroupState) -> GroupReport:
+    members = tuple(read(MemberReport, one, role=ROLES.get(one.role, "unknown")) for one in message.members)
+    return read(GroupReport, message, members=members, tables=tuple(map(TableUsage.of, message.tables)))

@@ -15,7 +15,7 @@ from paramserver.common.errors import Refusal
 from paramserver.server.catalogue.state import NodeState
 from paramserver.server.observe.history import INTERVAL_S, INTERVALS, add_commits
 from paramserver.server.observe.model_summary import summaries
-from paramserver.server.observe.node_status import PaceSnapshot, UnreachableNode, read_node
+from paramserver.server.observe.node_status import PaceReport, UnreachableNode, read_node
 from paramserver.server.observe.verdict import judge
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.node_client import STATUS
@@ -100,7 +100,7 @@ class Picture:
         if answer.HasField("pace"):
             told |= {"disk_busy": answer.pace.disk_busy, "cpu_cores": answer.pace.cpu_cores}
         if answer.pace.HasField("verdict"):
-            told["verdict"] = read(PaceSnapshot, answer.pace).summary
+            told["verdict"] = read(PaceReport, answer.pace).summary
         return {
             **told,
             "state": placed if answer.state == "serving" else answer.state,

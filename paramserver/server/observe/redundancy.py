@@ -12,9 +12,9 @@ from paramserver.consensus.transport.fitness import State
 from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
 from paramserver.server.observe.node_status import (
     Answer,
-    GroupSnapshot,
-    MemberSnapshot,
-    NodeSnapshot,
+    GroupReport,
+    MemberReport,
+    NodeReport,
     leaders,
     reached,
 )
@@ -30,10 +30,10 @@ NOT_KEEPING_UP = {
     State.UNFIT: "is unfit",
 }
 
-Nodes = Mapping[int, NodeSnapshot]
+Nodes = Mapping[int, NodeReport]
 
 
-def why_unwritable(leader: NodeSnapshot, state: GroupSnapshot, nodes: Nodes) -> str:
+def why_unwritable(leader: NodeReport, state: GroupReport, nodes: Nodes) -> str:
     """Return why the group cannot commit a write, or an empty string."""
     if state.group in leader.suspended:
         return "the replicas have diverged"
@@ -44,7 +44,7 @@ def why_unwritable(leader: NodeSnapshot, state: GroupSnapshot, nodes: Nodes) -> 
     return f"the leader, node {leader.node}, has a full disk" if leader.disk_full else ""
 
 
-def why_fragile(leader: NodeSnapshot, state: GroupSnapshot, nodes: Nodes) -> str:
+def why_fragile(leader: NodeReport, state: GroupReport, nodes: Nodes) -> str:
     """Return why the group might not survive the loss of one more node, or an empty string."""
     for voters in _quorums(state):
         if len(voters) < DATA_REPLICAS:
@@ -92,30 +92,30 @@ def groups_needing(answers: Sequence[Answer], node: int | None, committed: Mappi
     return found
 
 
-def _leading(answers: Sequence[Answer]) -> list[tuple[NodeSnapshot, GroupSnapshot]]:
+def _leading(answers: Sequence[Answer]) -> list[tuple[NodeReport, GroupReport]]:
     """Return each group's leader, and the state that it reports."""
     leading = leaders(answers)
     return [(one, state) for one in reached(answers) for state in one.groups if leading.get(state.group) == one.node]
 
 
-def _quorums(state: GroupSnapshot) -> list[list[MemberSnapshot]]:
+def _quorums(state: GroupReport) -> list[list[MemberReport]]:
     """Return the new and the old voters. A commit needs a majority of both, which differ only in a joint change."""
     sides = ([one for one in state.members if one.role in ("voter", side)] for side in ("incoming", "outgoing"))
     return [voters for voters in sides if voters]
 
 
-def _are_connected(one: NodeSnapshot, other: NodeSnapshot) -> bool:
+def _are_connected(one: NodeReport, other: NodeReport) -> bool:
     return one.peer(other.node).connected and other.peer(one.node).connected
 
 
-def _why_blocked(leader: NodeSnapshot, number: int, nodes: Nodes) -> str:
+def _why_blocked(leader: NodeReport, number: int, nodes: Nodes) -> str:
     """Return why a node cannot store the leader's entries. A node that only the caller cannot reach may store them."""
     if (node := nodes.get(number)) is not None and node.disk_problem:
         return f"node {number} has a {node.disk_problem} disk"
     return "" if leader.peer(number).connected else f"node {number} is not connected to the leader"
 
 
-def _why_not_ready(leader: NodeSnapshot, state: GroupSnapshot, voter: MemberSnapshot, nodes: Nodes) -> str:
+def _why_not_ready(leader: NodeReport, state: GroupReport, voter: MemberReport, nodes: Nodes) -> str:
     """Return why a voter could not promptly take part in a commit."""
     if voter.node not in nodes:
         return f"node {voter.node} does not respond"

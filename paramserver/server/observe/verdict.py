@@ -15,10 +15,10 @@ from paramserver.consensus.transport.fitness import Verdict as NodeVerdict
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, DATA_REPLICAS
 from paramserver.server.observe.node_status import (
     Answer,
-    BlockSnapshot,
-    NodeSnapshot,
-    PaceSnapshot,
-    PeerSnapshot,
+    BlockReport,
+    NodeReport,
+    PaceReport,
+    PeerReport,
     UnreachableNode,
     leader_of,
     reached,
@@ -80,27 +80,27 @@ def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> Verdict:
     return Verdict(level, summary, problems, serving, lags, _bottleneck(nodes, peers))
 
 
-def fault_known_to_peers(node: int, peers: Iterable[NodeSnapshot]) -> NodeVerdict | None:
+def fault_known_to_peers(node: int, peers: Iterable[NodeReport]) -> NodeVerdict | None:
     """Return the verdict of an unfit node from its peers. Such a node may be too slow to report its own status."""
     reports = (peer.peer(node).verdict for peer in peers)
     verdicts = (report.parsed() for report in reports if report is not None)
     return next((verdict for verdict in verdicts if verdict.state is State.UNFIT), None)
 
 
-def _why_silent(silent: UnreachableNode, peers: Iterable[NodeSnapshot]) -> str:
+def _why_silent(silent: UnreachableNode, peers: Iterable[NodeReport]) -> str:
     text = f"no response from {silent.address}: {silent.cause}"
     fault = fault_known_to_peers(silent.node, peers)
     return f"{text}; node {silent.node} reports to its peers that {fault.describe()}" if fault else text
 
 
-def _lag_seconds(leaders: Sequence[NodeSnapshot], node: int) -> float | None:
+def _lag_seconds(leaders: Sequence[NodeReport], node: int) -> float | None:
     known = leaders and all(one.pace and one.peer(node).connected for one in leaders)
     return max(one.peer(node).lag_seconds for one in leaders) if known else None
 
 
-def _reported(nodes: Sequence[NodeSnapshot]) -> Iterator[str]:
+def _reported(nodes: Sequence[NodeReport]) -> Iterator[str]:
     """Yield the replicas' problems, the alarms that do not repeat them, and the models whose digests differ."""
-    blocks: dict[int, list[BlockSnapshot]] = defaultdict(list)
+    blocks: dict[int, list[BlockReport]] = defaultdict(list)
     wiped = _wiped(nodes)
     yield from wiped.values()
     for node in nodes:
@@ -116,7 +116,7 @@ def _reported(nodes: Sequence[NodeSnapshot]) -> Iterator[str]:
             yield f"model {name}: the replicas' digests {found}"
 
 
-def _wiped(nodes: Sequence[NodeSnapshot]) -> dict[str, str]:
+def _wiped(nodes: Sequence[NodeReport]) -> dict[str, str]:
     """Describe each wiped node once. The key is the text by which its peers' rejections, and its own, name it."""
     found = {}
     for node in nodes:
@@ -130,7 +130,7 @@ def _wiped(nodes: Sequence[NodeSnapshot]) -> dict[str, str]:
     return found
 
 
-def compare_digests(blocks: Sequence[BlockSnapshot]) -> str:
+def compare_digests(blocks: Sequence[BlockReport]) -> str:
     """Describe whether the replicas' digests (checksums) of each block of weights match at equal versions."""
     seen: dict[tuple[int, int], set[str]] = {}
     for block in blocks:
@@ -142,7 +142,7 @@ def compare_digests(blocks: Sequence[BlockSnapshot]) -> str:
     return "equal" if seen else ""
 
 
-def _bottleneck(nodes: Mapping[int, NodeSnapshot], peers: Sequence[PeerSnapshot]) -> str:
+def _bottleneck(nodes: Mapping[int, NodeReport], peers: Sequence[PeerReport]) -> str:
     """Name the node that sets the pace and its cause, or else the busiest resource of the nodes that keep up."""
     if not any(node.gauges.get("push_streams") for node in nodes.values()):
         return ""
@@ -167,8 +167,8 @@ def _sets_pace(verdict: NodeVerdict) -> bool:
     return verdict.state is State.SLOWER or (verdict.state is State.CATCHING_UP and verdict.slowdown > 0)
 
 
-def _slow_part(node: NodeSnapshot, cause: Cause) -> str:
-    pace = node.pace or PaceSnapshot()
+def _slow_part(node: NodeReport, cause: Cause) -> str:
+    pace = node.pace or PaceReport()
     parts = {
         Cause.SLOW_DISK: f"the disk of node {node.node} ({pace.disk_busy:.0%} busy)",
         Cause.CPU: f"the CPU of node {node.node} (throttled or overloaded {pace.cpu_waiting:.0%} of the time)",
@@ -178,7 +178,7 @@ def _slow_part(node: NodeSnapshot, cause: Cause) -> str:
     return parts.get(cause, f"node {node.node}{UNKNOWN_CAUSE}")
 
 
-def _uses(node: NodeSnapshot) -> list[tuple[float, str]]:
+def _uses(node: NodeReport) -> list[tuple[float, str]]:
     """Return the node's resources, each with the share of its capacity that is in use."""
     if node.pace is None:
         return []

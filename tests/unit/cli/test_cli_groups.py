@@ -12,13 +12,13 @@ import pytest
 
 from paramserver.admin import status
 from paramserver.admin.requests import LeftoverView
-from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, UnreachableNode
+from paramserver.admin.status import Answer, GroupReport, MemberReport, NodeReport, UnreachableNode
 from paramserver.cli import changes, codes, entry
 from paramserver.cli.cluster import groups
 from tests.unit.cli.scripted_admin import HEALTHY, ScriptedAdmin, group, move
 
 AT = ("--servers", "h:1")
-STATE = GroupSnapshot(
+STATE = GroupReport(
     group=1,
     replica=1,
     role="leader",
@@ -33,16 +33,16 @@ STATE = GroupSnapshot(
     state_bytes=10,
     first_index=41,
     members=(
-        MemberSnapshot(1, 1, "voter", 91),
-        MemberSnapshot(2, 2, "voter", 90),
-        MemberSnapshot(65_536, 4, "incoming", 88),
-        MemberSnapshot(3, 3, "outgoing", 0),
+        MemberReport(1, 1, "voter", 91),
+        MemberReport(2, 2, "voter", 90),
+        MemberReport(65_536, 4, "incoming", 88),
+        MemberReport(3, 3, "outgoing", 0),
     ),
     configuration_index=80,
     joint=True,
     next_replica=65_537,
 )
-NODE = NodeSnapshot(1, "h:1", "cafe", "00", 2, "0.1.0", "fsync", (STATE,), (), ())
+NODE = NodeReport(1, "h:1", "cafe", "00", 2, "0.1.0", "fsync", (STATE,), (), ())
 SECOND = replace(NODE, node=2, address="h:2", groups=(replace(STATE, replica=2, role="follower", forgetful=True),))
 
 

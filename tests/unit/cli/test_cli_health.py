@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from paramserver.admin.status import Answer, MemberSnapshot, UnreachableNode
+from paramserver.admin.status import Answer, MemberReport, UnreachableNode
 from paramserver.cli import codes, entry
 from paramserver.cli.cluster import health
 from paramserver.server.observe.redundancy import groups_needing
@@ -16,7 +16,7 @@ from tests.unit.cli.status_helpers import GROUP, NODE, healthy_nodes
 
 def cluster(match: dict[int, int], *, commit: int = 100, joint: bool = False) -> list[Answer]:
     """Return statuses of group 1 on nodes 1 to 3, led by node 1. `match` gives each reachable node's match index."""
-    members = tuple(MemberSnapshot(node, node, "voter", match.get(node, 0)) for node in (1, 2, 3))
+    members = tuple(MemberReport(node, node, "voter", match.get(node, 0)) for node in (1, 2, 3))
     leads = replace(GROUP, serving=True, commit_index=commit, last_index=commit, members=members, joint=joint)
     follows = replace(leads, role="follower", serving=False)
     return [

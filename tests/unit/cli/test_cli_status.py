@@ -9,9 +9,9 @@ import pytest
 from paramserver.admin.requests import ClusterView
 from paramserver.admin.status import (
     Answer,
-    BlockSnapshot,
-    MemberSnapshot,
-    ShardSnapshot,
+    BlockReport,
+    MemberReport,
+    ShardReport,
     UnreachableNode,
     leader_of,
     leaders,
@@ -48,7 +48,7 @@ def test_different_digests_at_the_same_version_are_reported() -> None:
     """Two replicas have different digests for a block. That is a mismatch only if their versions are equal."""
 
     def drawn(version: int, digest: str) -> str:
-        group = replace(FOLLOWER.groups[0], blocks=(BlockSnapshot(1, 0, version, digest),))
+        group = replace(FOLLOWER.groups[0], blocks=(BlockReport(1, 0, version, digest),))
         return "\n".join(command.lines((NODE, replace(FOLLOWER, groups=(group,)))))
 
     assert "equal" in drawn(7, "ab" * 16)
@@ -90,10 +90,10 @@ def test_leader_with_the_highest_term_is_reported() -> None:
 
 
 MEMBERS = (
-    MemberSnapshot(1, 1, "voter", 9),
-    MemberSnapshot(65_536, 4, "incoming", 9),
-    MemberSnapshot(2, 2, "outgoing", 9),
-    MemberSnapshot(65_537, 5, "learner", 2),
+    MemberReport(1, 1, "voter", 9),
+    MemberReport(65_536, 4, "incoming", 9),
+    MemberReport(2, 2, "outgoing", 9),
+    MemberReport(65_537, 5, "learner", 2),
 )
 
 
@@ -140,7 +140,7 @@ def test_tables_fit_the_width_with_long_names_and_many_groups() -> None:
     """With 40 groups and very long names, the tables fit 80 and 132 columns and still list the last shard."""
     names = ("resnet50-" * 12, "模型" * 40)
     models = tuple(
-        replace(MODEL, model=at, name=name, shards=tuple(ShardSnapshot(group, 0, 12) for group in range(1, 40)))
+        replace(MODEL, model=at, name=name, shards=tuple(ShardReport(group, 0, 12) for group in range(1, 40)))
         for at, name in enumerate(names, 1)
     )
     groups = tuple(replace(GROUP, group=at, commit_index=10**9, state_bytes=10**11) for at in range(40))
@@ -153,7 +153,7 @@ def test_tables_fit_the_width_with_long_names_and_many_groups() -> None:
 
 
 SERVING = replace(NODE, groups=(replace(GROUP, group=0, serving=True, blocks=()), replace(GROUP, serving=True)))
-DIVERGED = replace(FOLLOWER, groups=(replace(FOLLOWER.groups[0], blocks=(BlockSnapshot(1, 0, 7, "cd" * 16),)),))
+DIVERGED = replace(FOLLOWER, groups=(replace(FOLLOWER.groups[0], blocks=(BlockReport(1, 0, 7, "cd" * 16),)),))
 SERVED = "nodes respond; every group has a working leader"
 
 

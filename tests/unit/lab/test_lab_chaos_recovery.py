@@ -11,18 +11,18 @@ from typing import Any
 
 import pytest
 
-from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, UnreachableNode
+from paramserver.admin.status import Answer, GroupReport, MemberReport, NodeReport, UnreachableNode
 from paramserver.lab.chaos.replication import Replication
 from paramserver.lab.chaos.scene import BEHIND_MAX, Scene
 from paramserver.processes.errors import DeadlinePassed, Died
 
-LEADER = GroupSnapshot(
+LEADER = GroupReport(
     group=1, replica=1, role="leader", term=4, leader_node=1, commit_index=90, applied_index=90, last_index=91,
     snapshot_index=50, flushed_index=91, problem="", state_bytes=10,
-    members=tuple(MemberSnapshot(node, node, "voter", 90) for node in (1, 2, 3)),
+    members=tuple(MemberReport(node, node, "voter", 90) for node in (1, 2, 3)),
 )  # fmt: skip
 HEALTHY = tuple(
-    NodeSnapshot(
+    NodeReport(
         node, f"h:{node}", "cafe", "00", 2, "0.1.0", "fsync",
         (LEADER if node == 1 else replace(LEADER, replica=node, role="follower"),), (), (),
     )

@@ -6,13 +6,13 @@ import json
 from dataclasses import replace
 
 from paramserver.admin import loads
-from paramserver.admin.status import GroupSnapshot, LoadSnapshot, NodeSnapshot, UnreachableNode
+from paramserver.admin.status import GroupReport, LoadReport, NodeReport, UnreachableNode
 from paramserver.cli import load as shown
 from paramserver.cli.cluster import status as command
 
 
-def state(group: int, node: int, *, leader: int, blocks: int, load: LoadSnapshot | None = None) -> GroupSnapshot:
-    return GroupSnapshot(
+def state(group: int, node: int, *, leader: int, blocks: int, load: LoadReport | None = None) -> GroupReport:
+    return GroupReport(
         group=group,
         replica=node,
         role="leader" if leader == node else "follower",
@@ -27,17 +27,17 @@ def state(group: int, node: int, *, leader: int, blocks: int, load: LoadSnapshot
         state_bytes=blocks * 3_000_000,
         block_count=blocks,
         weight_bytes=blocks * 1_000_000,
-        load=load or LoadSnapshot(),
+        load=load or LoadReport(),
     )
 
 
-def node(number: int, *groups: GroupSnapshot, zone: str = "") -> NodeSnapshot:
-    return NodeSnapshot(number, f"h:{number}", "cafe", "00", 1, "0", "fsync", groups, (), (), zone=zone)
+def node(number: int, *groups: GroupReport, zone: str = "") -> NodeReport:
+    return NodeReport(number, f"h:{number}", "cafe", "00", 1, "0", "fsync", groups, (), (), zone=zone)
 
 
 CATALOGUE = replace(state(0, 1, leader=1, blocks=0), state_bytes=77)
-LED = LoadSnapshot(pushes=10, pushed_bytes=500, returned_bytes=400, pushes_per_s=2.0, pushed_bytes_per_s=2_500_000.0)
-READ = LoadSnapshot(pulls=3, pulled_bytes=30, pulls_per_s=1.5, pulled_bytes_per_s=1000.0)
+LED = LoadReport(pushes=10, pushed_bytes=500, returned_bytes=400, pushes_per_s=2.0, pushed_bytes_per_s=2_500_000.0)
+READ = LoadReport(pulls=3, pulled_bytes=30, pulls_per_s=1.5, pulled_bytes_per_s=1000.0)
 NODES = (
     node(1, CATALOGUE, state(1, 1, leader=1, blocks=4, load=LED), state(2, 1, leader=2, blocks=5), zone="east"),
     node(2, state(1, 2, leader=1, blocks=4, load=READ), state(2, 2, leader=2, blocks=5, load=LED)),

@@ -2,13 +2,13 @@
 
 from dataclasses import replace
 
-from paramserver.admin.status import Answer, GroupSnapshot, MemberSnapshot, NodeSnapshot, UnreachableNode
+from paramserver.admin.status import Answer, GroupReport, MemberReport, NodeReport, UnreachableNode
 from paramserver.admin.stopped_groups import Stopped, stopped
 from paramserver.cli.cluster import status as command
 from paramserver.cli.cluster.groups import stops
 
-VOTERS = tuple(MemberSnapshot(number, number, "voter", 0) for number in (1, 2, 3))
-STATE = GroupSnapshot(
+VOTERS = tuple(MemberReport(number, number, "voter", 0) for number in (1, 2, 3))
+STATE = GroupReport(
     group=1,
     replica=1,
     role="follower",
@@ -24,11 +24,11 @@ STATE = GroupSnapshot(
     members=VOTERS,
     configuration_index=1,
 )
-NODE = NodeSnapshot(1, "h:1", "cafe", "00", 2, "0.1.0", "fsync", (STATE,), (), ())
+NODE = NodeReport(1, "h:1", "cafe", "00", 2, "0.1.0", "fsync", (STATE,), (), ())
 GONE = UnreachableNode("h:3", "refused", 3)
 
 
-def node_status(number: int, **changes: object) -> NodeSnapshot:
+def node_status(number: int, **changes: object) -> NodeReport:
     """Return a node's status, with these changes to its replica of group 1."""
     state = replace(STATE, replica=number, **changes)  # type: ignore[arg-type]
     return replace(NODE, node=number, address=f"h:{number}", groups=(state,))
@@ -94,10 +94,10 @@ def test_group_with_a_leader_is_not_reported_as_stopped() -> None:
 def test_joint_configuration_needs_both_majorities() -> None:
     """Losing the majority of either the incoming or the outgoing voters stops the group. Losing a learner does not."""
     members = (
-        MemberSnapshot(1, 1, "voter", 0),
-        MemberSnapshot(4, 4, "incoming", 0),
-        MemberSnapshot(2, 2, "outgoing", 0),
-        MemberSnapshot(5, 5, "learner", 0),
+        MemberReport(1, 1, "voter", 0),
+        MemberReport(4, 4, "incoming", 0),
+        MemberReport(2, 2, "outgoing", 0),
+        MemberReport(5, 5, "learner", 0),
     )
     joint = {"members": members, "joint": True, "configuration_index": 7}
 

@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from paramserver.admin import status
-from paramserver.admin.status import NodeSnapshot, UnreachableNode
+from paramserver.admin.status import NodeReport, UnreachableNode
 from paramserver.v1 import paramserver_pb2, paramserver_pb2_grpc
 
 
@@ -37,18 +37,18 @@ def address() -> Iterator[str]:
 
 
 def test_ask_all_returns_reachable_and_unreachable_nodes(address: str) -> None:
-    """The server's response becomes a NodeSnapshot. An address without a listener becomes an UnreachableNode with
+    """The server's response becomes a NodeReport. An address without a listener becomes an UnreachableNode with
     the cause.
     """
     node, unreachable = status.ask_all((address, "127.0.0.1:1"), blocks=True, timeout_s=30)
-    assert isinstance(node, NodeSnapshot)
+    assert isinstance(node, NodeReport)
     assert (node.node, node.cluster, node.incarnation, node.counters) == (2, "0102", 3, {"steps": 11})
     group = node.group(1)
     assert group is not None
     assert group.leads
     assert (group.term, group.commit_index, group.applied_index) == (4, 9, 8)
-    assert status.block_states((node, unreachable), 1) == {(1, 5): {2: status.BlockSnapshot(1, 5, 7, "ab")}}
-    assert node.models[0].shards == (status.ShardSnapshot(1, 5, 1),)
+    assert status.block_states((node, unreachable), 1) == {(1, 5): {2: status.BlockReport(1, 5, 7, "ab")}}
+    assert node.models[0].shards == (status.ShardReport(1, 5, 1),)
     assert isinstance(unreachable, UnreachableNode)
     assert unreachable.cause == "connection refused: no server is listening"
     assert status.leaders((node, unreachable)) == {1: 2}

@@ -41,7 +41,7 @@ def report_rebuild(servers: Sequence[str], node_rank: int, say: Callable[[str], 
     rebuilding, started_s = False, time.monotonic()
     while True:
         own = status.ask(address)
-        if isinstance(own, status.NodeSnapshot):
+        if isinstance(own, status.NodeReport):
             if not rebuilding and own.state == "waiting":
                 rebuilding = True
                 say(f"server {node} at {address} has an empty disk: rebuilding it from the other servers")
@@ -51,7 +51,7 @@ def report_rebuild(servers: Sequence[str], node_rank: int, say: Callable[[str], 
         time.sleep(STARTING_POLL_S if rebuilding or time.monotonic() - started_s < STARTING_S else POLL_S)
 
 
-def _is_rebuilt(servers: Sequence[str], own: status.NodeSnapshot) -> bool:
+def _is_rebuilt(servers: Sequence[str], own: status.NodeReport) -> bool:
     """Return whether the server is admitted, and holds every replica that its groups expect on it."""
     if own.state != "serving":
         return False

@@ -440,7 +440,7 @@ class Rendezvous:
         cluster = getattr(answers.get(self._settings.node_rank), "cluster", None)
         problems, mismatches = {}, set()
         for node_rank, answer in answers.items():
-            if isinstance(answer, status.NodeSnapshot):
+            if isinstance(answer, status.NodeReport):
                 if cluster is None or answer.cluster == cluster:
                     continue
                 problems[node_rank] = "it belongs to another cluster, because its --hosts or its directory differ"

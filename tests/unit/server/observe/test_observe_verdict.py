@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from paramserver.server.observe.node_status import (
-    MemberSnapshot,
-    PaceSnapshot,
-    PeerSnapshot,
+    MemberReport,
+    PaceReport,
+    PeerReport,
     UnreachableNode,
     VerdictReport,
 )
@@ -50,16 +50,16 @@ def test_a_cluster_that_grew_to_three_nodes_needs_a_rebalance(voters):
 @pytest.mark.parametrize(
     ("peer", "cause"),
     [
-        (PeerSnapshot(3, lag_seconds=8, limiting=True), ""),
-        (PeerSnapshot(3, lag_seconds=16), "is far behind"),
-        (PeerSnapshot(3, lag_seconds=2, left_behind=True), "is far behind"),
-        (PeerSnapshot(3, connected=False), "is not connected to the leader"),
+        (PeerReport(3, lag_seconds=8, limiting=True), ""),
+        (PeerReport(3, lag_seconds=16), "is far behind"),
+        (PeerReport(3, lag_seconds=2, left_behind=True), "is far behind"),
+        (PeerReport(3, connected=False), "is not connected to the leader"),
     ],
 )
 def test_only_harmful_lag_is_a_warning(peer, cause):
     """The leader reports on node 3. A group of five voters could lose a server in each case."""
     leader, second, third = healthy_nodes()
-    verdict = judge([seeing(leader, peer), seeing(second, PeerSnapshot(3)), third])
+    verdict = judge([seeing(leader, peer), seeing(second, PeerReport(3)), third])
     assert verdict.problems == ([f"{FRAGILE}node 3 {cause}"] if cause else [])
     assert verdict.lag_seconds == {1: 0, 2: 0, 3: peer.lag_seconds if peer.connected else None}
     leader, *others = healthy_nodes(5, 5)
@@ -76,7 +76,7 @@ def test_a_responding_node_without_an_intact_replica_gives_no_redundancy(change)
 def test_a_joint_configuration_needs_redundancy_among_its_old_voters_too():
     leader, second, _, fourth = healthy_nodes(4, 4)
     roles = enumerate(("voter", "voter", "outgoing", "incoming"), 1)
-    leader = with_replicas(leader, members=tuple(MemberSnapshot(node, node, role, 9) for node, role in roles))
+    leader = with_replicas(leader, members=tuple(MemberReport(node, node, role, 9) for node, role in roles))
     assert judge([leader, second, fourth]).problems == [f"{FRAGILE}node 3 does not respond"]
 
 
@@ -91,11 +91,11 @@ def test_older_servers_are_judged_by_entries(commit, level):
 def test_a_group_with_a_leader_is_unavailable_if_it_cannot_commit():
     leader, *others = healthy_nodes()
     assert judge([replace(leader, suspended=(1,)), *others]).summary.endswith("cannot commit writes: 1")
-    stalled = [replace(node, pace=PaceSnapshot(disk_stalled=True)) for node in others]
+    stalled = [replace(node, pace=PaceReport(disk_stalled=True)) for node in others]
     assert judge([leader, *stalled]).level == "UNAVAILABLE"
     silent = [UnreachableNode(f"h:{node}", "timed out", node) for node in (2, 3)]
     assert judge([leader, *silent]).level == "WARNING", "only the caller is cut off"
-    assert judge([seeing(leader, PeerSnapshot(2, False), PeerSnapshot(3, False)), *silent]).level == "UNAVAILABLE"
+    assert judge([seeing(leader, PeerReport(2, False), PeerReport(3, False)), *silent]).level == "UNAVAILABLE"
 
 
 @pytest.mark.parametrize(
@@ -118,8 +118,8 @@ def test_a_group_with_a_leader_is_unavailable_if_it_cannot_commit():
 )
 def test_the_bottleneck_is_named_while_workers_are_connected(peer, pace, expected):
     leader, second, third = healthy_nodes()
-    leader = seeing(leader, PeerSnapshot(3, **peer))
-    others = replace(second, pace=PaceSnapshot(disk_busy=0.7)), replace(third, pace=PaceSnapshot(**pace))
+    leader = seeing(leader, PeerReport(3, **peer))
+    others = replace(second, pace=PaceReport(disk_busy=0.7)), replace(third, pace=PaceReport(**pace))
     assert judge([leader, *others]).bottleneck == ""
     training = replace(leader, gauges={"push_streams": 1})
     assert judge([training, *others]).bottleneck == f"training is limited by {expected}"
@@ -127,7 +127,7 @@ def test_the_bottleneck_is_named_while_workers_are_connected(peer, pace, expecte
 
 def test_a_node_limits_training_until_every_leader_has_left_it_behind():
     leader, second, third = (replace(node, gauges={"push_streams": 1}) for node in healthy_nodes())
-    nodes = seeing(leader, PeerSnapshot(3, left_behind=True)), seeing(second, PeerSnapshot(3, limiting=True)), third
+    nodes = seeing(leader, PeerReport(3, left_behind=True)), seeing(second, PeerReport(3, limiting=True)), third
     assert "limited by node 3" in judge(nodes).bottleneck
 
 
@@ -145,7 +145,7 @@ def test_a_node_limits_training_until_every_leader_has_left_it_behind():
 )
 def test_only_a_node_that_keeps_up_gives_redundancy(state, cause):
     *others, third = healthy_nodes()
-    nodes = [*others, replace(third, pace=PaceSnapshot(verdict=VerdictReport(state)))]
+    nodes = [*others, replace(third, pace=PaceReport(verdict=VerdictReport(state)))]
     assert judge(nodes).problems == ([f"{FRAGILE}node 3 {cause}"] if cause else [])
     assert groups_needing(nodes, 2, {}) == ([0, 1] if cause else [])
 
@@ -158,7 +158,7 @@ def test_an_empty_node_does_not_allow_stopping_another():
 
 def test_the_leader_is_needed_while_its_followers_cannot_hear_each_other():
     leader, second, third = healthy_nodes()
-    nodes = [leader, seeing(second, PeerSnapshot(3, connected=False)), third]
+    nodes = [leader, seeing(second, PeerReport(3, connected=False)), third]
     assert judge(nodes).problems == [f"{FRAGILE}node 2 is not connected to node 3"]
     assert [groups_needing(nodes, node, {}) for node in (1, 2, 3)] == [[0, 1], [], []]
 
@@ -166,7 +166,7 @@ def test_the_leader_is_needed_while_its_followers_cannot_hear_each_other():
 @pytest.mark.parametrize("state", ["unfit", "fit", "silent"])
 def test_peers_name_the_fault_of_a_node_that_is_too_slow_to_respond(state):
     leader, second, _ = healthy_nodes()
-    peer = PeerSnapshot(3, verdict=VerdictReport(state, "cpu", 20))
+    peer = PeerReport(3, verdict=VerdictReport(state, "cpu", 20))
     problem = judge([seeing(leader, peer), second, UnreachableNode("h:3", "timed out", 3)]).problems[-1]
     assert problem.startswith("no response from h:3: timed out")
     assert problem.endswith("its CPU is throttled or overloaded") == (state == "unfit")
