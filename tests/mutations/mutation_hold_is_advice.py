@@ -17,7 +17,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def without_hold(self: ShardMachine, command: object) -> object:
         result = update(self, command)  # type: ignore[arg-type]
-        if getattr(result, "reason", None) is not RejectReason.HELD:
+        if getattr(result, "reason", None) is not RejectReason.RATE_CHANGE_PENDING:
             return result
         shard = self.shards[command.model]  # type: ignore[attr-defined]
         info = shard.info

@@ -75,7 +75,7 @@ class TableLoad(SystemLoad):
                     self.tables.check(shard, f"node {node}, after growing")
             if not isinstance(command, UpdateBlock) or command.block < self.training.layout.blocks:
                 return result
-            if isinstance(result, Rejected) and result.reason is RejectReason.HELD:
+            if isinstance(result, Rejected) and result.reason is RejectReason.RATE_CHANGE_PENDING:
                 counts["updates of rows held"] += 1
             if isinstance(result, Stored | Updated):
                 (shard,) = shards()

@@ -270,7 +270,7 @@ class GradientAggregator(PushResponder):
         accepting contributions, and no hold may block the step.
         """
         free = self._order.in_window(step, index) and self.info.enough and self.info.is_of(step)
-        return free and self._leader.accepts_gradients and not self.info.steps.holds(step)
+        return free and self._leader.accepts_gradients and not self.info.steps.awaits_rate_change(step)
 
     def _bytes_of(self, index: int) -> int:
         """Return the number of bytes that one contribution reserves in the node's `SumWindow`."""
@@ -421,7 +421,7 @@ class GradientAggregator(PushResponder):
         current = self._order.sums[index]
         if current is None or not current.proposed or (current.step, current.view) != (result.step, result.view):
             return
-        if result.reason is RejectReason.HELD:
+        if result.reason is RejectReason.RATE_CHANGE_PENDING:
             self._leader.count("updates_held")
             self._proposals.await_rate_change(current)
             return

@@ -266,8 +266,8 @@ class ShardMachine:
             return checked
         found, index = checked
         version = found.block_versions[index].version
-        if not found.block_versions[index].clocks and found.info.steps.holds(command.step):
-            return _rejected(command, RejectReason.HELD, version)
+        if not found.block_versions[index].clocks and found.info.steps.awaits_rate_change(command.step):
+            return _rejected(command, RejectReason.RATE_CHANGE_PENDING, version)
         if command.kind is PushKind.GRADIENT:
             try:
                 now = found.update(index, command)

@@ -38,8 +38,11 @@ class RejectReason(StrEnum):
     CONTRIBUTORS = "CONTRIBUTORS"
     AHEAD = "AHEAD"
     """The update is for a version that the block has not reached. A correct leader never proposes this."""
-    HELD = "HELD"
-    """The step is blocked until a learning rate change arrives. The same command is accepted afterwards."""
+    RATE_CHANGE_PENDING = "HELD"
+    """The step is blocked until a learning rate change arrives. The same command is accepted afterwards.
+
+    The value differs from the name because servers of different releases exchange it.
+    """
     PASSED = "PASSED"
     """The shard has already passed the step. The result reports its highest version."""
     NOT_STAGED = "NOT_STAGED"

@@ -55,7 +55,7 @@ class StepState:
     pin: Pin | None = None
     pins_ended: int = 0
 
-    def holds(self, step: int) -> bool:
+    def awaits_rate_change(self, step: int) -> bool:
         return self.hold is not None and step >= self.hold.step
 
     def rate_at(self, step: int) -> float | None:

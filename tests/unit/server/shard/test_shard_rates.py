@@ -73,12 +73,14 @@ def test_invalid_learning_rate_fails_to_decode(value: float) -> None:
 
 
 def test_hold_blocks_its_step_until_the_rate_is_set() -> None:
-    """With a hold on step 1, step 0 is applied and step 1 is rejected as HELD. Setting the rate lets step 1 proceed."""
+    """With a hold on step 1, step 0 is applied and step 1 is rejected. Setting the rate lets step 1 proceed."""
     machine = machine_with(opening_commands(SPEC))
     assert apply_for_status(machine, hold(1)).changed
     assert all(isinstance(result, Updated) for result in apply_step(machine, 0))
     rejected = apply_step(machine, 1)
-    assert all(isinstance(result, Rejected) and result.reason is RejectReason.HELD for result in rejected)
+    assert all(
+        isinstance(result, Rejected) and result.reason is RejectReason.RATE_CHANGE_PENDING for result in rejected
+    )
     assert apply_for_status(machine, rate(1, 0.125)).changed
     assert all(isinstance(result, Updated) for result in apply_step(machine, 1))
 
