@@ -29,7 +29,7 @@ from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Core, GroupId, ReplicaId, SnapshotMeta
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
-from paramserver.consensus.runtime.snapshots.pace import Pace
+from paramserver.consensus.runtime.snapshots.rate_limit import RateLimit
 from paramserver.consensus.storage.errors import SnapshotDamaged, UnknownFormat
 from paramserver.consensus.transport.interface import SnapshotAnswer, SnapshotChunk
 
@@ -49,7 +49,7 @@ class _Piece:
 class _Transfer:
     replica: ReplicaId
     meta: SnapshotMeta
-    pace: Pace
+    rate_limit: RateLimit
     chunks: Iterator[memoryview]
     """An iterator over the content from `read_bytes` onwards. Only the files thread advances it."""
     asked: bool = False
@@ -187,8 +187,10 @@ class SnapshotSender:
         acked = 0
         if broken_off is not None and self._can_go_on(broken_off.meta, meta, asked=asked):
             meta, acked = broken_off.meta, broken_off.acked
-        pace = Pace(self._services.options.transfer_bytes_per_s)
-        transfer = _Transfer(replica, meta, pace, _no_chunks(), asked=asked, read_bytes=acked, acked=acked, said=acked)
+        rate_limit = RateLimit(self._services.options.transfer_bytes_per_s)
+        transfer = _Transfer(
+            replica, meta, rate_limit, _no_chunks(), asked=asked, read_bytes=acked, acked=acked, said=acked
+        )
         self._transfers[replica] = transfer
         self._services.sending.acquire(lambda: self._begin(transfer))
 
@@ -231,7 +233,7 @@ class SnapshotSender:
         done = transfer.read_all and (transfer.window or transfer.meta.size_bytes)
         if transfer.ended or not transfer.started or transfer.reading or done or full:
             return
-        if not transfer.pace.may(self._services.clock.now_ms()):
+        if not transfer.rate_limit.may(self._services.clock.now_ms()):
             return  # A later tick resumes reading.
         transfer.reading = True
         chunks, offset, total, position = (
@@ -266,7 +268,7 @@ class SnapshotSender:
             self._end(transfer, ok=False, resumable=False)
             return
         transfer.read_bytes = piece.end
-        transfer.pace.took(len(piece.data), self._services.clock.now_ms())
+        transfer.rate_limit.took(len(piece.data), self._services.clock.now_ms())
         transfer.window.append(piece)
         self._send_piece(transfer, piece)
         self._read(transfer)

@@ -38,7 +38,7 @@ from paramserver.consensus.core.interface import Core, GroupId, SnapshotMeta
 from paramserver.consensus.runtime.interface import APPLY_THREAD
 from paramserver.consensus.runtime.machine import AppliedBatch, Capture, MachineHost
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
-from paramserver.consensus.runtime.snapshots.pace import Pace
+from paramserver.consensus.runtime.snapshots.rate_limit import RateLimit
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.interface import GroupAppend, SnapshotFileWriter
 
@@ -92,7 +92,7 @@ class SnapshotWriter:
         self._kept_for = kept_for
         self._on_recorded = recorded
         self._resume = resume
-        self._pace = Pace(services.options.snapshot_bytes_per_s)
+        self._rate_limit = RateLimit(services.options.snapshot_bytes_per_s)
         self._sizes: deque[tuple[int, int]] = deque()
         """The index and size in bytes of each applied entry that may still be in the log."""
         self._since_bytes = self._since_entries = 0
@@ -193,7 +193,7 @@ class SnapshotWriter:
 
     def _may_write(self, work: _Work) -> bool:
         now_ms = self._services.clock.now_ms()
-        if not self._pace.may(now_ms):
+        if not self._rate_limit.may(now_ms):
             return False
         patience_ms = self._services.options.snapshot_yield_ms
         if self._applying_waits or now_ms - work.progress_ms >= patience_ms:
@@ -223,7 +223,7 @@ class SnapshotWriter:
             return
         now_ms = self._services.clock.now_ms()
         work.progress_ms = now_ms
-        self._pace.took(work.piece_bytes, now_ms)
+        self._rate_limit.took(work.piece_bytes, now_ms)
         self._services.writer.note_load(work.piece_bytes)
         self._services.share.snapshot_grew(work.piece_bytes)
         if step is _Step.NO_SPACE:

@@ -14,7 +14,7 @@ from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Configuration, Entry, EntryKind, Payload
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.machine import MachineHost
-from paramserver.consensus.runtime.snapshots.pace import Pace
+from paramserver.consensus.runtime.snapshots.rate_limit import RateLimit
 from tests.unit.consensus.runtime.cluster import Cluster, Journal, Node
 from tests.unit.consensus.runtime.snapshots_helpers import numbered
 
@@ -195,14 +195,14 @@ def test_snapshot_writing_is_rate_limited() -> None:
 
 def test_pace_enforces_average_rate() -> None:
     """A limit of 10,000 bytes per second admits about 100,000 bytes in ten seconds. A rate of zero does not block."""
-    pace, now, sent = Pace(10_000), 0, 0
+    rate_limit, now, sent = RateLimit(10_000), 0, 0
     while now < 10_000:
-        if pace.may(now):
-            pace.took(500, now)
+        if rate_limit.may(now):
+            rate_limit.took(500, now)
             sent += 500
         now += 7
     assert 99_000 <= sent <= 103_000
-    assert Pace(0).may(0)
+    assert RateLimit(0).may(0)
 
 
 def test_snapshot_at_same_index_replaces_corrupt_one() -> None:

@@ -9,7 +9,7 @@ BURST_MS = 100
 """After an idle period, the limiter allows a burst of at most this many milliseconds' worth of data."""
 
 
-class Pace:
+class RateLimit:
     """A rate limiter. Call `may` before processing a piece of data, and `took` afterwards.
 
     A rate of 0 means no limit.
