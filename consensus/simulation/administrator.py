@@ -61,7 +61,7 @@ class Administrator:
         self._random = stream(seed, "administrator")
         self._goals: dict[GroupId, _Goal] = {}
         self._next: dict[GroupId, ReplicaId] = {}
-        self._looking = False
+        self._polling = False
         self._hurts = True
 
     # --- public interface ---
@@ -86,7 +86,7 @@ class Administrator:
         request can reach the leader before the leader's commit index has caught up.
         """
         if self._hasty and group in self._goals:
-            self._cluster.scheduler.after(self._random.randrange(5 * MS), lambda: self._look_at(group))
+            self._cluster.scheduler.after(self._random.randrange(5 * MS), lambda: self._poll_group(group))
 
     def stop_crashes(self) -> None:
         """Cause no more crashes, and finish the changes that are under way."""
@@ -191,24 +191,24 @@ class Administrator:
     def _begin(self, group: GroupId, goal: _Goal) -> None:
         self._goals[group] = goal
         self._cluster.trace.add("admin", f"group {group}: voters {goal.voters}, learners {goal.learners}, {goal.made}")
-        if not self._looking:
-            self._looking = True
-            self._look_later()
+        if not self._polling:
+            self._polling = True
+            self._poll_later()
 
     # --- steps ------------------------------------------------------------------------------------------------------
 
-    def _look_later(self) -> None:
+    def _poll_later(self) -> None:
         span = HASTY_LOOK_MS if self._hasty and self._hurts else LOOK_MS
-        self._cluster.scheduler.after(between(self._random, span) * MS, self._look)
+        self._cluster.scheduler.after(between(self._random, span) * MS, self._poll_groups)
 
-    def _look(self) -> None:
+    def _poll_groups(self) -> None:
         for group in list(self._goals):
-            self._look_at(group)
-        self._looking = bool(self._goals)
-        if self._looking:
-            self._look_later()
+            self._poll_group(group)
+        self._polling = bool(self._goals)
+        if self._polling:
+            self._poll_later()
 
-    def _look_at(self, group: GroupId) -> None:
+    def _poll_group(self, group: GroupId) -> None:
         node = self._cluster.leader_of(group)
         if node is not None and group in self._goals:
             self._step(group, self._goals[group], self._cluster.nodes[node])

@@ -252,7 +252,7 @@ class Cluster:
             if handle.problem and (group, handle.replica) not in self.roster.impaired and not was_removed(handle):
                 raise Violated(f"node {node.node}: group {group} does not run: {handle.problem}")
         if self.roster.impaired:
-            node.look_whole()
+            node.check_recovered()
 
     # --- callbacks from the safety monitor ---
 

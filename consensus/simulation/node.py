@@ -137,7 +137,7 @@ class SimulatedNode:
         if self.running:
             self.disk.bytes_per_s = bytes_per_s
 
-    def look_whole(self) -> None:
+    def check_recovered(self) -> None:
         """Mark corrupted replicas as recovered once they run and are no longer forgetful.
 
         A forgetful replica may have lost acknowledged entries. It does not count towards quorums until it is

@@ -118,7 +118,7 @@ class SimulatedLogWriter:
         """Whether a queued append was rejected because the disk was full."""
         self._arrived = False
         """Whether an append was submitted since the writer last checked the queue."""
-        self._looking = False
+        self._polling = False
         self._releases: list[tuple[GroupId, int]] = []
         self._busy = False
         self._last_work = 0
@@ -234,13 +234,13 @@ class SimulatedLogWriter:
         self._busy = False
         if self._log.space.bytes_max is not None and self._log.unprepared:
             self._log.prepare()  # A log that has a budget may never be idle.
-        self._look_later()
+        self._poll_space_later()
         if self._arrived or self._releases or (len(self._queue) and not self._turned_away):
             self._wake()
             return
         if self._random.randrange(2):
             self._log.prepare()
-            self._look_later()
+            self._poll_space_later()
         work = self._last_work
 
         def idle() -> None:
@@ -248,17 +248,17 @@ class SimulatedLogWriter:
                 self._log.idle()
                 if self._log.unprepared:
                     self._log.prepare()
-                self._look_later()
+                self._poll_space_later()
 
         self._process.on_thread(IDLE_US, idle)
 
-    def _look_later(self) -> None:
-        if self.full() and not self._looking:
-            self._looking = True
-            self._process.on_thread(FULL_RETRY_US, self._look_for_space)
+    def _poll_space_later(self) -> None:
+        if self.full() and not self._polling:
+            self._polling = True
+            self._process.on_thread(FULL_RETRY_US, self._poll_space)
 
-    def _look_for_space(self) -> None:
-        self._looking = False
+    def _poll_space(self) -> None:
+        self._polling = False
         if not self._busy:
             self._log.prepare()
             self._wake()

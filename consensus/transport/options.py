@@ -49,7 +49,7 @@ class TransportOptions:
     """The maximum size of the messages combined into one frame. A larger message is sent alone."""
 
     @property
-    def quiet_looks_max(self) -> int:
+    def quiet_checks_max(self) -> int:
         """The number of consecutive keepalive checks that a peer may miss before it is disconnected.
 
         The limit counts checks instead of elapsed time. If this process stalls, it receives nothing, and a time limit

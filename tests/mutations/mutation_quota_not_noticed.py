@@ -12,4 +12,4 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Volume, "look_for_quota", lambda self, needed_bytes, again: None)
+    monkeypatch.setattr(Volume, "check_quota", lambda self, needed_bytes, again: None)

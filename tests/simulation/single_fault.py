@@ -72,7 +72,7 @@ class Run:
 
         again()
 
-    def look_for_leaders(self) -> None:
+    def check_leaders(self) -> None:
         node = self.cluster.leader_of(1)
         if node is not None:
             status = self.status(self.cluster.nodes[node])
@@ -124,7 +124,7 @@ class Run:
 
         `faulty` is the fault's start and end time. If `during` is true, writes must also succeed in that interval.
         """
-        self.watch(self.look_for_leaders)
+        self.watch(self.check_leaders)
         self.report = self.cluster.run()
         self.report.raise_if_failed()
         assert self.acknowledged(0, faulty[0]), "no load before"

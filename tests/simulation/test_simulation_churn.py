@@ -103,7 +103,7 @@ def test_delayed_membership_change_keeps_enough_healthy_voters() -> None:
     administrator.stop_crashes()
     leader.stall()
     administrator._begin(1, _Goal((lead, other), (), {}))
-    administrator._look_at(1)
+    administrator._poll_group(1)
     assert cluster.roster.may_damage(other)
     cluster.roster.impair(other, "damaged")
     leader.unstall()

@@ -35,7 +35,7 @@ def failovers(seed: int, nodes: int) -> list[tuple[int, int]]:
     kills_ms = [number * PERIOD_MS for number in range(1, KILLS + 1)]
     for at_ms in kills_ms:
         run.at(at_ms, kill)
-    run.watch(run.look_for_leaders, 2)
+    run.watch(run.check_leaders, 2)
     run.cluster.run().raise_if_failed()
     outcomes = []
     for at_ms in kills_ms:

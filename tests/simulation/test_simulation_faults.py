@@ -224,7 +224,7 @@ def test_fault_20_full_restart_elects_leader_within_ten_timeouts(seeds: int) -> 
             sync_us=((100, 2000), (5 * MS, 40 * MS))[seed % 5 == 0],
         )
         run = prepare([restart_all], seed=seed, nodes=nodes, profile=profile, load_ms=810, clients=1)
-        run.watch(run.look_for_leaders)
+        run.watch(run.check_leaders)
         run.cluster.run().raise_if_failed()
         waits.append(run.elections(800)[0][0] - 800)
     assert sorted(waits)[seeds - 2] <= 10 * TIMEOUT_MS

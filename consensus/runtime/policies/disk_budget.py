@@ -121,7 +121,7 @@ class DiskBudget:
             self._tried_ms = now_ms
 
         def measure() -> int:
-            self.volume.look_for_quota(needed_bytes, again=again)
+            self.volume.check_quota(needed_bytes, again=again)
             return self.volume.usable_bytes()
 
         services.run(FILES_THREAD, measure, self._measured)

@@ -93,7 +93,7 @@ class Preference:
         if not self._prefer_after_ms or now_ms < self._next_ms:
             return
         self._next_ms = now_ms + self._check_ms
-        led = [handle for handle in self._groups.values() if self._look(handle, now_ms)]
+        led = [handle for handle in self._groups.values() if self._check_group(handle, now_ms)]
         for group in self._watched.keys() - {handle.group for handle in led}:
             del self._watched[group]
         if self._busy:
@@ -105,7 +105,7 @@ class Preference:
                 self._hand_over(handle, watched, now_ms)
                 return
 
-    def _look(self, handle: GroupHandle, now_ms: int) -> bool:
+    def _check_group(self, handle: GroupHandle, now_ms: int) -> bool:
         """Update the status of one group. Return whether this node leads the group but is not its preferred leader."""
         core, preferred = handle.core, handle.prefers
         if core is None or not preferred:

@@ -37,7 +37,7 @@ class Volume:
     def _used_bytes(self) -> int:
         return self._store.file_bytes() + self._space.file_bytes()
 
-    def look_for_quota(self, needed_bytes: int, *, again: bool) -> None:
+    def check_quota(self, needed_bytes: int, *, again: bool) -> None:
         """Find out whether the files may grow to `needed_bytes`. Call this on the thread that writes the snapshots.
 
         Unless `again` is set, earlier results are trusted.

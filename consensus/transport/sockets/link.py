@@ -2,7 +2,7 @@
 
 The connection opens with a hello message that identifies this node, and no frame is sent until the peer accepts it.
 Large payloads go from the caller's buffers to the socket without a copy. The link periodically checks for keepalives
-from the peer. It disconnects if more than `TransportOptions.quiet_looks_max` checks in a row find none.
+from the peer. It disconnects if more than `TransportOptions.quiet_checks_max` checks in a row find none.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class FrameLink:
         self._lost = False
         self._beat_due = False
         self._turn_bytes = 0
-        self._quiet_looks = 0
+        self._quiet_checks = 0
         self._waiter: asyncio.Future[None] | None = None
         self._sent_s = 0.0
         self._unsent: list[memoryview] = []
@@ -162,7 +162,7 @@ class FrameLink:
         """Send what is queued until the connection ends, and close it. May raise `OSError`."""
         loop = asyncio.get_running_loop()
         self._lost = self._beat_due = False
-        self._quiet_looks = 0
+        self._quiet_checks = 0
         self._unsent = []
         watching = asyncio.create_task(self._watch(), name=f"peer-{self._node}-watch")
         loop.add_reader(connection.fileno(), self._read, connection)
@@ -288,7 +288,7 @@ class FrameLink:
             return
         except OSError:
             data = b""
-        self._quiet_looks = 0
+        self._quiet_checks = 0
         if not data:
             self._end()
             asyncio.get_running_loop().remove_reader(connection.fileno())
@@ -296,8 +296,8 @@ class FrameLink:
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(self._options.keepalive_timeout_ms / 1000)
-            self._quiet_looks += 1
-            if self._quiet_looks > self._options.quiet_looks_max:
+            self._quiet_checks += 1
+            if self._quiet_checks > self._options.quiet_checks_max:
                 self._dropped["connection_silent"] += 1
                 self._end()
                 return

@@ -201,13 +201,13 @@ class InboundConnection:
         self._frames = Frames(bytes_max=listener.options.message_bytes_max)
         self._reading = False
         self._closed = False
-        self._quiet_looks = 0
+        self._quiet_checks = 0
         self._bulk: FrameReader | None = None
         """The reader thread of a bulk connection."""
         self._pending: Callable[[], int] = getattr(connection, "pending", lambda: 0)
         """Returns the number of decrypted bytes that a TLS socket has buffered.
 
-        Buffered bytes do not wake the event loop, so `_look_again` checks for them.
+        Buffered bytes do not wake the event loop, so `_read_pending_soon` checks for them.
         """
         self._timer = self._loop.call_later(listener.options.introduce_ms / 1000, self._watch)
         self._read(True)
@@ -234,11 +234,11 @@ class InboundConnection:
         self._reading = reading
         if reading:
             self._loop.add_reader(self._socket.fileno(), self._readable)
-            self._look_again()
+            self._read_pending_soon()
         else:
             self._loop.remove_reader(self._socket.fileno())
 
-    def _look_again(self) -> None:
+    def _read_pending_soon(self) -> None:
         if self._reading and self._pending():
             self._loop.call_soon(self._read_on)
 
@@ -250,8 +250,8 @@ class InboundConnection:
         """Close the connection if the peer has been silent for too long. Otherwise send a keepalive."""
         options = self._listener.options
         late = self._hello is None
-        self._quiet_looks += 1
-        if late or self._quiet_looks > options.quiet_looks_max:
+        self._quiet_checks += 1
+        if late or self._quiet_checks > options.quiet_checks_max:
             self._listener.dropped["hello_late" if late else "connection_silent"] += 1
             self.close()
             return
@@ -284,7 +284,7 @@ class InboundConnection:
         except BaseException:
             self.close()
             raise
-        self._look_again()
+        self._read_pending_soon()
 
     def _receive(self) -> None:
         try:
@@ -294,7 +294,7 @@ class InboundConnection:
         if not data:
             self.close()
             return
-        self._quiet_looks = 0
+        self._quiet_checks = 0
         if self._hello is not None:
             self._take(self._hello.origin, data)
             return
@@ -333,7 +333,7 @@ class InboundConnection:
     # --- callbacks from the bulk reader thread ----------------------------------------------------------------------
 
     def _note_sign_of_life(self) -> None:
-        self._quiet_looks = 0
+        self._quiet_checks = 0
 
     def _handle_bulk(self, envelopes: Sequence[Envelope], dropped: Counter[str]) -> None:
         self._listener.dropped.update(dropped)

@@ -95,7 +95,7 @@ class Load:
             one.process.kill()
         if self.reader is not None:
             self.reader.kill()
-        self.look()
+        self.poll_records()
 
     def tell_nodes(self) -> None:
         """Write the current server addresses to the file from which the reader process gets them."""
@@ -141,7 +141,7 @@ class Load:
 
     # --- observations
 
-    def look(self) -> Observed:
+    def poll_records(self) -> Observed:
         """Read the new lines of all records, and return all observations so far."""
         for one in self.ranks:
             for line in one.tail.read():
@@ -192,7 +192,7 @@ class Load:
         patience = Patience(timeout_s + self.plan.extra_s)
         while True:
             self.check()
-            self.look()
+            self.poll_records()
             if condition():
                 return True
             if patience.over:

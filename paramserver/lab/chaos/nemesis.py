@@ -238,12 +238,12 @@ class _Nemesis:
             one.hang = one.hang or not self._load.await_steps(1, one.healed_s, self._plan.hang_s)
             if not one.hang:
                 self._rest(one, planned.rest_s)
-                one.unseen = [] if self._script else self._replicas.look()
+                one.unseen = [] if self._script else self._replicas.sample_replicas()
         except ProcessError as error:
             one.lag_ms = max(one.lag_ms or 0.0, self._replication.take_lag_ms())
             one.problem = f"{error.cause} ({error.hint})" if error.hint else error.cause
             self._run.failed.append(f"{kind.name} ({one.target or 'not injected'}): {one.problem}")
-        self._load.look()
+        self._load.poll_records()
         positions += [self.sample()] * (4 - len(positions))
         one.until_s = time.monotonic()
         one.start_s = one.start_s or one.until_s
@@ -296,7 +296,7 @@ class _Nemesis:
         scene = self._scene()
         scene.await_whole(SETTLE_S)
         scene.until(self._equal, "all replicas to be at one version", SETTLE_S)
-        self._run.final += [] if self._script else self._replicas.look()
+        self._run.final += [] if self._script else self._replicas.sample_replicas()
         self._run.checked = True
 
     def _equal(self) -> bool:

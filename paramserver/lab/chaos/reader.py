@@ -46,7 +46,7 @@ class Known:
         self._pushed = [0] * len(records)
         self._newest = [0] * counting.BLOCKS
 
-    def look(self) -> tuple[list[int], list[int], list[int]]:
+    def sample_progress(self) -> tuple[list[int], list[int], list[int]]:
         """Return the acknowledged and attempted steps per rank, and the newest version read per block."""
         with self._lock:
             for rank, tail in enumerate(self._tails):
@@ -74,14 +74,14 @@ class Probe:
         self, begun_s: float, node: int, before: tuple[list[int], list[int], list[int]],
         blocks: dict[int, tuple[int, Array]], rows: TableRows | None = None,
     ) -> None:  # fmt: skip
-        """Check a read and record the outcome. `before` is what `Known.look` returned when the read began.
+        """Check a read and record the outcome. `before` is what `Known.sample_progress` returned when the read began.
 
         `node` is 0 for a read through the public client. `rows` are the table rows near the acknowledged version.
         """
         acknowledged, _, newest = before
         ended_s = time.monotonic()
         self.known.saw({block: version for block, (version, _) in blocks.items()})
-        _, attempted, _ = self.known.look()
+        _, attempted, _ = self.known.sample_progress()
         count = counting.check_all([values for _, values in blocks.values()], acknowledged, attempted)
         behind = sum(version < max(acknowledged[0], newest[block]) for block, (version, _) in blocks.items())
         if rows is not None:
@@ -99,7 +99,7 @@ class Probe:
     def public(self, model: Model) -> None:
         """Read through the public client in an endless loop."""
         while True:
-            before, begun_s = self.known.look(), time.monotonic()
+            before, begun_s = self.known.sample_progress(), time.monotonic()
             keys = {counted_rows.NAME: counted_rows.keys_around(before[0][0])}
             try:
                 weights = model.pull(consistency=paramserver.LINEARIZABLE, timeout=CALL_S)
@@ -127,7 +127,7 @@ class Probe:
         while self.addresses().get(node) == address:
             turn += 1
             group = model.groups[turn % len(model.groups)]
-            before, begun_s = self.known.look(), time.monotonic()
+            before, begun_s = self.known.sample_progress(), time.monotonic()
             try:
                 found = model.pull(node, group, RAW_CALL_S, min_version=0, linearizable=True)
             except raw.Failed as failed:

@@ -36,17 +36,17 @@ class Replicas:
     def close(self) -> None:
         self._nodes.close()
 
-    def look(self) -> list[str]:
+    def sample_replicas(self) -> list[str]:
         """Add the state of every replica to the observations. Return a message for each replica that is unreadable."""
         self._nodes.addresses = dict(self._cluster.addresses)
-        seen = self._load.look()
+        seen = self._load.poll_records()
         counted = [worker for worker in seen.workers if worker.load == COUNTING]
         acknowledged, _ = counting.bounds([one.steps for one in counted], [one.pushed for one in counted])
         completed = max((one.steps for one in seen.workers if one.load == DIGITS), default=0)
         counts, count_problems = self._all(counting.MODEL, acknowledged[0])
         found, digit_problems = self._all(DIGITS, completed)
         now = time.monotonic()
-        seen = self._load.look()
+        seen = self._load.poll_records()
         _, attempted = counting.bounds([one.steps for one in counted], [one.pushed for one in counted])
         for node, blocks in counts.items():
             total = counting.check_all([values for _, values in blocks.values()], acknowledged, attempted)

@@ -97,7 +97,7 @@ class ScriptLoad(Load):
     def stop(self) -> None:
         self.launcher.terminate()
 
-    def look(self) -> Observed:
+    def poll_records(self) -> Observed:
         for one in self.recording.read():
             if one.rank >= len(self._workers):
                 continue  # `check` rejects such a script.
@@ -131,7 +131,7 @@ class ScriptLoad(Load):
     def check(self) -> None:
         """Raise ScriptError if the job was rejected or has ended, or a worker has failed without being killed."""
         code, kills = self.launcher.code, sum(one.kills for one in self._workers)
-        self.look()
+        self.poll_records()
         if rejection := self.recording.rejection(self._script):
             raise ScriptError(rejection)
         if failures := [one for one in self.recording.exits if one.code][kills:]:

@@ -121,21 +121,21 @@ class Run(ABC):
         """The number of steps, or rounds, that have been completed."""
 
     @abstractmethod
-    def look(self) -> None:
+    def poll_workers(self) -> None:
         """Read the workers' new output and report the progress. Raises ProcessError if a worker has failed."""
 
     def say(self, text: str) -> None:
         self.reporter.event(f"{self.unit} {self.step}: {text}")
 
     def until(self, condition: Callable[[], bool], what: str) -> None:
-        """Call `look` until `condition` holds. Raises DeadlinePassed, with `what` in its message."""
+        """Call `poll_workers` until `condition` holds. Raises DeadlinePassed, with `what` in its message."""
         while not condition():
             if self.patience.over:
                 raise DeadlinePassed(
                     f"timed out at {self.unit} {self.step} after {self._timeout_s:g} s, waiting for {what}"
                 )
             time.sleep(POLL_S)
-            self.look()
+            self.poll_workers()
 
 
 def exited(worker: Child) -> ProcessError:

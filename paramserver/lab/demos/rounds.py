@@ -184,11 +184,11 @@ class _Run(Run):
         return max(self._ended, default=0)
 
     def _some_rounds(self) -> None:
-        self.look()
+        self.poll_workers()
         until = self.step + self._options.between
         self.until(lambda: self.step >= until, f"round {until}")
 
-    def look(self) -> None:
+    def poll_workers(self) -> None:
         for worker in self._workers.values():
             for line in worker.lines.read().splitlines():
                 if line.startswith(b'{"event": "round"'):
@@ -227,7 +227,7 @@ class _Run(Run):
         for worker in self._workers.values():
             if not worker.gone:
                 self._leave(worker)
-        self.look()
+        self.poll_workers()
         self.reporter.event(f"all workers left after round {self.step}")
         listed = self.cluster.command("model", "rounds", MODEL, "--json")
         if listed.returncode:

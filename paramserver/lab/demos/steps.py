@@ -257,7 +257,7 @@ class _Watch(Run):
         return min(rank.step + 1 for rank in self._ranks.values())
 
     def steps_now(self) -> int:
-        self.look()
+        self.poll_workers()
         return self.step
 
     def until_step(self, step: int) -> None:
@@ -292,7 +292,7 @@ class _Watch(Run):
 
     # --- polling
 
-    def look(self) -> None:
+    def poll_workers(self) -> None:
         # Check whether the workers are running before reading their records. If the records were read first, a worker
         # could write its last events and exit before the check, and those events would be missed.
         self._running = any(rank.process.running for rank in self._ranks.values())

@@ -194,7 +194,7 @@ class _Run(Run):
     def step(self) -> int:
         return len(self._times)
 
-    def look(self) -> None:
+    def poll_workers(self) -> None:
         for rank in self._workers:
             self._read(rank)
 

@@ -59,7 +59,7 @@ class Connection:
             cut=cut,
             ended=self._ended,
             target_lost=lambda: self._other(flow).source_lost(),
-            changed=self._look,
+            changed=self._watch_sockets,
         )
         return flow
 
@@ -95,7 +95,7 @@ class Connection:
             return
         self.forth.target = self.back.source = self._far
         self.forth.flush()
-        self._look()
+        self._watch_sockets()
 
     def change(self, *, forth: Condition, back: Condition) -> None:
         if RESET in (forth.mode, back.mode):
@@ -105,11 +105,11 @@ class Connection:
         if not self._closed:
             self.back.change(back)
         self.start()
-        self._look()
+        self._watch_sockets()
 
     # --- readiness
 
-    def _look(self) -> None:
+    def _watch_sockets(self) -> None:
         """Register for the socket events that the two flows currently need."""
         if self._closed or self._draining or self._far is None or self._dialling:
             return
@@ -132,7 +132,7 @@ class Connection:
             into.writable()
         if readable and not out.over and not self._closed:
             out.readable()
-        self._look()
+        self._watch_sockets()
 
     # --- closing
 

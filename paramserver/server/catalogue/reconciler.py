@@ -201,12 +201,12 @@ class ShardReconciler:
         if model in self._leaving():
             await self._wait(model, lambda: None if model in self._leaving() else True)
 
-    async def _wait(self, model: ModelId, look: Callable[[], T | None]) -> T:
+    async def _wait(self, model: ModelId, check: Callable[[], T | None]) -> T:
         with self._slots.wanted(model):
             while True:
                 if self._ended:
                     raise Refusal(Reason.NOT_READY, "group 0's leader changed; retry the request")
-                found = look()
+                found = check()
                 if found is not None:
                     return found
                 self.poke(model)

@@ -89,7 +89,7 @@ class GrpcNodeClient:
             connected={node: _connected_peers(status) for node, status in answers.items()},
         )
 
-    async def look(self, group: GroupId) -> ObservedGroup:
+    async def observe_group(self, group: GroupId) -> ObservedGroup:
         waiting = self._groups.candidates(group)
         asked: set[NodeId] = set()
         while waiting:

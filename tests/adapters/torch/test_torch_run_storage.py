@@ -83,7 +83,7 @@ def test_a_directory_that_only_rank_0_sees_is_rejected(two, tmp_path, case):
 def test_a_start_that_takes_no_step_leaves_the_running_job_alone(tmp_path, stored):
     """The other scripts evaluate, have fewer steps than the run, or are rejected."""
 
-    def look():
+    def check_storage():
         Run("job", storage=tmp_path, keep=1, weight=torch.zeros(())).close()
         assert count(tmp_path, int(stored)) == (2 * stored, 2 * stored)
         with pytest.raises(errors.SpecMismatch) if stored else contextlib.nullcontext():
@@ -93,7 +93,7 @@ def test_a_start_that_takes_no_step_leaves_the_running_job_alone(tmp_path, store
         if step == 3:
             run._job.wait()
             before = sorted(tmp_path.rglob("*"))
-            in_another_thread(look)
+            in_another_thread(check_storage)
             assert sorted(tmp_path.rglob("*")) == before
 
     count(tmp_path, 5, after=after, every=1 if stored else 9)

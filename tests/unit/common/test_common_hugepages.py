@@ -14,7 +14,7 @@ PROGRAM = f"""
 from paramserver.common.allocator import give_back_free_memory, keep_memory
 import re
 
-def look():
+def sample_pages():
     flags, huge = "", 0
     inside = False
     for line in open("/proc/self/smaps"):
@@ -27,14 +27,14 @@ def look():
     resident = [line for line in open("/proc/self/status") if line.startswith("VmRSS")][0].split()[1]
     return " hg" in flags, huge >> 10, int(resident) >> 10
 
-before = look()
+before = sample_pages()
 said = "huge pages" in keep_memory()
 log = b"x" * (64 << 20)
 del log
 give_back_free_memory()
-asked = look()
+asked = sample_pages()
 blocks = [b"x" * (1 << 20) for _ in range({USED_MB})]
-used = look()
+used = sample_pages()
 print(said, asked[0], asked[2] - before[2], used[1], used[2] - asked[2])
 """
 

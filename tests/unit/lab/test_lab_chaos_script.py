@@ -201,7 +201,7 @@ def load(monkeypatch, tmp_path):
 def test_a_repeated_step_is_no_progress(load, tmp_path):
     first = trace()[1, 0, "m"]
     (tmp_path / "0.steps").write_text(f"{json.dumps(first)}\n[2, 0\n{json.dumps(first._replace(time_s=9))}\n")
-    assert load.look().worker(SCRIPT, 0).times == [first.time_s]
+    assert load.poll_records().worker(SCRIPT, 0).times == [first.time_s]
 
 
 def test_rank_0_is_killed_first(load):

@@ -206,7 +206,7 @@ class _Run:
                 self._emit(
                     StepDone(done_s, step, loss, found.accuracy if found else None, found.loss if found else None)
                 )
-                self._look_at_leaders(client)
+                self._check_leaders(client)
         if found is None:
             found = self._evaluate(link)
         claimed = self._device.name == "numpy" and not model.spec.mode.asynchronous
@@ -249,7 +249,7 @@ class _Run:
                 prepare=lambda pixels: device.from_host(data.prepared(pixels)),
             )
 
-    def _look_at_leaders(self, client: Client) -> None:
+    def _check_leaders(self, client: Client) -> None:
         for group, route in client.leaders().items():
             if self._leaders.get(group) != (route.address, route.term):
                 first = group not in self._leaders

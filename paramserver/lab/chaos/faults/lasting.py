@@ -125,7 +125,7 @@ def _speed(scene: Scene) -> float:
     began_s = time.monotonic()
     time.sleep(MEASURE_S)
     _await_steps(scene, MEASURED_STEPS_MIN, began_s)
-    workers = scene.load.look().workers
+    workers = scene.load.poll_records().workers
     worker = next((one for one in workers if one.load == LARGE), workers[0])
     times = [time_s for time_s in worker.times if time_s >= began_s]
     return (len(times) - 1) / (times[-1] - times[0])

@@ -84,7 +84,7 @@ class Cuts:
             if only is not None and others >= PINS_MAX:
                 raise Refusal(Reason.CONFLICT, f"{PINS_MAX} models are being saved, the cluster's limit")
             # Find all leaders before pausing, so that a group without a leader does not stall the others.
-            leaders = await _all(self._node_client.look(group) for group in groups)
+            leaders = await _all(self._node_client.observe_group(group) for group in groups)
             try:
                 async with asyncio.timeout(STILL_S):
                     paused = await _all(self._node_client.pause(one, self._number) for one in leaders)
@@ -141,7 +141,7 @@ class Cuts:
         """
         pin, name = model.pin, model.spec.name
 
-        def look(now: ModelRecord) -> bool | None:
+        def check_pin(now: ModelRecord) -> bool | None:
             if pin is None or now.pinned is None or now.pinned.number != pin.number:
                 raise _again(f"the pin of {name!r} expired before all groups had set it")
             if now.pinned.step != pin.step:
@@ -149,7 +149,7 @@ class Cuts:
             return True if now.pinned.stage is PinStage.PLACED else None
 
         try:
-            await self._reconciler.until(model.model, look)
+            await self._reconciler.until(model.model, check_pin)
         except Refusal as refusal:
             if refusal.reason is Reason.NOT_FOUND:
                 raise _again(f"{name!r} was deleted meanwhile") from None

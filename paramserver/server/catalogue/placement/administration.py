@@ -209,7 +209,7 @@ class Administration:
         return plan
 
     async def _transfer(self, transfer: LeaderTransfer) -> None:
-        observed = await self._node_client.look(transfer.group)
+        observed = await self._node_client.observe_group(transfer.group)
         if observed.leader != transfer.to:
             await self._node_client.transfer(observed, transfer.to)
 

@@ -171,7 +171,7 @@ class NodeClient(Protocol):
 
     async def survey(self, nodes: Iterable[NodeRecord], groups: Iterable[GroupId]) -> Survey: ...
 
-    async def look(self, group: GroupId) -> ObservedGroup:
+    async def observe_group(self, group: GroupId) -> ObservedGroup:
         """Return the group's current state, as its leader reports it."""
 
     async def identify(self, address: str) -> UnregisteredNode: ...

@@ -206,7 +206,7 @@ class Mover:
 
     async def _next(self, move: Move) -> bool:
         """Take the next step of a move. Return False if the move has to wait."""
-        observed = await self._node_client.look(move.group)
+        observed = await self._node_client.observe_group(move.group)
         configuration = observed.configuration
         if not observed.settled:
             if configuration.outgoing:

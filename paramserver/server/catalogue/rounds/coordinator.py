@@ -133,13 +133,13 @@ class RoundCoordinator:
     async def _make_rosters(self) -> None:
         while True:
             self._changed.clear()
-            waits_ms = [await self._look_at(model) for model in self._readiness.models]
+            waits_ms = [await self._check_roster(model) for model in self._readiness.models]
             soonest_ms = min((wait_ms for wait_ms in waits_ms if wait_ms is not None), default=None)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if soonest_ms is None else max(soonest_ms, 1) / 1000):
                     await self._changed.wait()
 
-    async def _look_at(self, number: ModelId) -> int | None:
+    async def _check_roster(self, number: ModelId) -> int | None:
         """Propose the model's roster if one is due. Return the milliseconds until the next check, if any is needed."""
         try:
             model = self._leader.describe(model=number)

@@ -84,7 +84,7 @@ class RoundReadiness:
         if not self._waiting(model, now_ms):
             self._view[model.model] = model.view.number, now_ms
         self._offers.setdefault(model.model, {})[member.rank] = ReadyNotice(round_, member, now_ms)
-        self._look(model, now_ms)
+        self._check_members(model, now_ms)
 
     def over(self, model: ModelId, round_: int) -> None:
         """Record that the data groups have completed the round."""
@@ -103,7 +103,7 @@ class RoundReadiness:
         """The models whose members have reported to this leader."""
         return tuple(self._offers)
 
-    def _look(self, model: ModelRecord, now_ms: int) -> Mapping[int, Member]:
+    def _check_members(self, model: ModelRecord, now_ms: int) -> Mapping[int, Member]:
         """Update the model's timers, and return the members that are ready for the next round."""
         offers = self._offers.setdefault(model.model, {})
         for rank in [rank for rank, offer in offers.items() if not _holds(model, offer.member)]:
@@ -125,7 +125,7 @@ class RoundReadiness:
         return ready
 
     def standing(self, model: ModelRecord, now_ms: int) -> RosterProgress:
-        ready: Collection[int] = self._look(model, now_ms)
+        ready: Collection[int] = self._check_members(model, now_ms)
         if stands_still(model):
             ready = self._waiting(model, now_ms)
         held = [rank for rank, lease in enumerate(model.leases) if lease.held]
@@ -156,7 +156,7 @@ class RoundReadiness:
         continue without the late member. It also happens if the latest round is taking longer than the previous round
         did.
         """
-        self._look(model, now_ms)
+        self._check_members(model, now_ms)
         if not model.rounds or stands_still(model):
             return 0
         begun, grace_ms = self._begun[model.model], model.spec.grace_ms
@@ -184,7 +184,7 @@ class RoundReadiness:
         replacement roster that omits them. Before the caller proposes a replacement, it must check that the round has
         not finished.
         """
-        ready = self._look(model, now_ms)
+        ready = self._check_members(model, now_ms)
         if stands_still(model) and (roster := self._without_lost(model, now_ms)):
             return roster
         if ready:
@@ -194,7 +194,7 @@ class RoundReadiness:
 
     def next_ms(self, model: ModelRecord, now_ms: int) -> int | None:
         """Return the time in ms after which the result of `due` may change even without a new report, or None."""
-        ready = self._look(model, now_ms)
+        ready = self._check_members(model, now_ms)
         if ready:
             return self.standing(model, now_ms).closes_in_ms
         return _silent_ms(model) // 4 if self._waiting(model, now_ms) else None

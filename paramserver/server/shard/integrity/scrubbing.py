@@ -75,18 +75,18 @@ class Scrubber:
         self._busy = True
         turns = min(int(self._owed), BLOCKS_A_TURN)
         self._owed -= turns
-        self._threads.run(APPLY_THREAD, lambda: self.look(turns), self._looked)
+        self._threads.run(APPLY_THREAD, lambda: self.check_blocks(turns), self._checked)
 
-    def _looked(self, findings: list[Finding]) -> None:
+    def _checked(self, findings: list[Finding]) -> None:
         if any(finding.rest for finding in findings):
-            self._threads.run(SCRUB_THREAD, lambda: [_finished(finding) for finding in findings], self._looked)
+            self._threads.run(SCRUB_THREAD, lambda: [_finished(finding) for finding in findings], self._checked)
             return
         self._busy = False
         if findings:
             self._found(findings)
         self._next()
 
-    def look(self, turns: int) -> list[Finding]:
+    def check_blocks(self, turns: int) -> list[Finding]:
         """Check the next `turns` blocks. This runs on the apply thread."""
         findings = []
         shards = self._machine.shards

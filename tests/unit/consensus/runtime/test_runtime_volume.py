@@ -16,20 +16,20 @@ def volume_of(**options):
 def test_a_hidden_quota_is_found_before_it_is_reached_and_forgotten_when_it_is_raised():
     volume, disk = volume_of()
     disk.quota_bytes, used = LIMIT, disk.used_bytes()
-    volume.look_for_quota(LIMIT // 2, again=False)
+    volume.check_quota(LIMIT // 2, again=False)
     assert volume.usable_bytes() > 1000 * LIMIT
-    volume.look_for_quota(LIMIT, again=False)
+    volume.check_quota(LIMIT, again=False)
     assert volume.usable_bytes() == pytest.approx(LIMIT, abs=SEGMENT_BYTES // 16)
     assert disk.used_bytes() == used
     disk.quota_bytes *= 10
-    volume.look_for_quota(0, again=True)
+    volume.check_quota(0, again=True)
     assert volume.usable_bytes() > 1000 * LIMIT
 
 
 def test_a_reported_limit_is_no_quota():
     volume, disk = volume_of()
     disk.volume_bytes = LIMIT
-    volume.look_for_quota(2 * LIMIT, again=True)
+    volume.check_quota(2 * LIMIT, again=True)
     assert (volume.quota_bytes, volume.usable_bytes(), volume.size_bytes()) == (0, LIMIT, LIMIT)
 
 

@@ -524,7 +524,7 @@ def test_keepalives_keep_idle_connection_open() -> None:
             await end.start()
         try:
             await until(lambda: all(end.inbox.connections == [(3 - end.identity.node, False)] for end in both))
-            for _ in range(PATIENT.quiet_looks_max + 10):  # Stay idle beyond the keepalive limit.
+            for _ in range(PATIENT.quiet_checks_max + 10):  # Stay idle beyond the keepalive limit.
                 await asyncio.sleep(PATIENT.keepalive_timeout_ms / 1000)
             assert all(end.inbox.connections == [(3 - end.identity.node, False)] for end in both)
             assert all(end.transport.dropped["bulk_broken"] == 0 for end in both)

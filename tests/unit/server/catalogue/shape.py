@@ -125,9 +125,9 @@ class FakeCluster:
             older=up & self.older,
         )
 
-    async def look(self, group: int) -> ObservedGroup:
+    async def observe_group(self, group: int) -> ObservedGroup:
         await asyncio.sleep(0)
-        self._event(f"look {group}")
+        self._event(f"observe {group}")
         state = self.groups[group]
         alive = self._voters_up(group)
         if len(alive) * 2 <= len(state.configuration.voters):

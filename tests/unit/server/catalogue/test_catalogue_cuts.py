@@ -32,7 +32,7 @@ class Nodes:
     def __init__(self, versions: dict[int, int]) -> None:
         self.versions, self.standing, self.moved = versions, dict[int, int](), set[int]()
 
-    async def look(self, group: int) -> Any:
+    async def observe_group(self, group: int) -> Any:
         return SimpleNamespace(group=group, leader_node=1)
 
     async def pause(self, observed: Any, cut: int) -> dict[int, int]:

@@ -50,20 +50,20 @@ def held_by_snapshot(chunks: Any) -> dict[int, int]:
     """
     sizes: dict[int, int] = {}
 
-    def look(value: Any) -> None:
+    def check_value(value: Any) -> None:
         if isinstance(value, list | tuple):
             for item in value:
-                look(item)
+                check_value(item)
         for name in ("weights", "previous", "slots"):
             if hasattr(value, name) and not hasattr(value, "__len__"):
-                look(getattr(value, name))
+                check_value(getattr(value, name))
         if hasattr(value, "nbytes") and hasattr(value, "dtype"):
             sizes[id(value)] = value.nbytes
 
     frame = chunks.gi_frame
     if frame is not None:
         for value in frame.f_locals.values():
-            look(value)
+            check_value(value)
     return sizes
 
 
