@@ -77,6 +77,7 @@ from paramserver.consensus.runtime.interface import (
 from paramserver.consensus.runtime.machine import AppliedBatch, Backlog, MachineHost
 from paramserver.consensus.runtime.services import Services
 from paramserver.consensus.runtime.snapshots.manager import SnapshotManager
+from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
 from paramserver.consensus.storage.interface import GroupAppend, RecoveredGroup
 from paramserver.consensus.transport.fitness import FitnessReport
 from paramserver.consensus.transport.interface import (
@@ -196,7 +197,7 @@ class GroupHandle:
         """Write a snapshot as soon as possible, even if the log is short."""
         with self._services.event_scope() as running:
             if running and self._snapshots is not None:
-                self._snapshots.want()
+                self._snapshots.want(SnapshotReason.OWNER_ASKED)
 
     def _refused_distrusted(self, core: Core) -> Refused:
         """Build the rejection for a request that arrives while this replica's state is known to be incorrect."""

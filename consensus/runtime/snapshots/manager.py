@@ -34,6 +34,7 @@ from paramserver.consensus.core.interface import (
 from paramserver.consensus.runtime.interface import APPLY_THREAD
 from paramserver.consensus.runtime.machine import Backlog, MachineHost, Unreadable
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
+from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
 from paramserver.consensus.runtime.snapshots.rebuild import StateRebuild
 from paramserver.consensus.runtime.snapshots.receiver import SnapshotReceiver
 from paramserver.consensus.runtime.snapshots.sender import SnapshotSender
@@ -152,9 +153,9 @@ class SnapshotManager:
 
     # --- requests from `GroupHandle` ----------------------------------------------------------------------------------
 
-    def want(self) -> None:
+    def want(self, reason: SnapshotReason) -> None:
         """Write a snapshot as soon as no other group of the node is writing one."""
-        self.writer.want()
+        self.writer.want(reason)
 
     def hold(self, *, held: bool) -> None:
         """See `GroupHandle.hold_snapshots`."""
@@ -178,7 +179,7 @@ class SnapshotManager:
             return
         with self._services.event_scope():
             if newest is None or newest.index < index:
-                self.writer.want(urgent=urgent)
+                self.writer.want(SnapshotReason.SPACE_NEEDED, urgent=urgent)
             elif urgent or (self._needed_from() or index + 1) > index:
                 self.writer.release_log(newest, index + 1)
                 self.sender.abandon_before(index)
@@ -187,7 +188,7 @@ class SnapshotManager:
         """Write a snapshot if a peer that lacks this much log would catch up sooner from it."""
         if lag_bytes > self._replay_bytes_max() and self.writer.releases_log and not self.sender.active:
             if self._core.status().applied_index > (self.newest.index if self.newest else 0):
-                self.want()
+                self.want(SnapshotReason.LONG_CATCH_UP)
 
     def _replay_bytes_max(self) -> int:
         return 2 * self.writer.state_bytes + 2 * self._services.options.burst_bytes
@@ -197,7 +198,7 @@ class SnapshotManager:
         if replica not in self._refreshed and self.newest is not None:
             if self._core.bytes_above(self.newest.index) > self._replay_bytes_max() // 2:
                 self._refreshed.add(replica)
-                self.want()
+                self.want(SnapshotReason.TOO_OLD_TO_SEND)
         if not self.writer.pending:
             self._refreshed.discard(replica)
         return replica in self._refreshed
@@ -341,4 +342,4 @@ class SnapshotManager:
             _log.error(
                 "group %d: the newest snapshot is unreadable, so a new one will be written: %s", self._group, problem
             )
-            self.want()
+            self.want(SnapshotReason.UNREADABLE)

@@ -30,6 +30,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Core, GroupId, ReplicaId, SnapshotMeta
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
 from paramserver.consensus.runtime.snapshots.rate_limit import RateLimit
+from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
 from paramserver.consensus.storage.errors import SnapshotDamaged, UnknownFormat
 from paramserver.consensus.transport.interface import SnapshotAnswer, SnapshotChunk
 
@@ -107,7 +108,7 @@ class SnapshotSender:
         core: Core,
         newest: Callable[[], SnapshotMeta | None],
         send: Callable[[SnapshotChunk], None],
-        want_new: Callable[[], None],
+        want_new: Callable[[SnapshotReason], None],
         refresh: Callable[[ReplicaId], bool],
         idle: Callable[[], None],
     ) -> None:
@@ -178,7 +179,7 @@ class SnapshotSender:
         if self._core.status().applied_index < at_least:
             return  # This replica has not applied that index yet. The peer will ask again.
         if meta is None or meta.index < at_least:
-            self._want_new()
+            self._want_new(SnapshotReason.PEER_ASKED)
         else:
             self._begin_soon(replica, meta, asked=True)
 
@@ -264,7 +265,7 @@ class SnapshotSender:
         transfer.reading = False
         if piece is None:
             self._services.dropped["snapshot_unreadable"] += 1
-            self._want_new()
+            self._want_new(SnapshotReason.UNREADABLE)
             self._end(transfer, ok=False, resumable=False)
             return
         transfer.read_bytes = piece.end

@@ -29,6 +29,7 @@ while applying is paused. If the log never pauses, `disk_share.py` makes it wait
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable
 from enum import Enum
@@ -39,8 +40,11 @@ from paramserver.consensus.runtime.interface import APPLY_THREAD
 from paramserver.consensus.runtime.machine import AppliedBatch, Capture, MachineHost
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
 from paramserver.consensus.runtime.snapshots.rate_limit import RateLimit
+from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.interface import GroupAppend, SnapshotFileWriter
+
+_log = logging.getLogger(__name__)
 
 
 class _Step(Enum):
@@ -125,10 +129,12 @@ class SnapshotWriter:
         self._since_bytes += sum(size for _, size in batch.sizes)
         self._since_entries += len(batch.sizes)
         self.state_bytes, self._largest_bytes = batch.state_bytes, max(self._largest_bytes, batch.state_bytes)
-        if self._has_shrunk() or self._services.options.snapshot_due(
+        if self._has_shrunk():
+            self.want(SnapshotReason.STATE_SHRANK)
+        elif self._services.options.snapshot_due(
             log_bytes=self._since_bytes, entries=self._since_entries, state_bytes=batch.state_bytes
         ):
-            self.want()
+            self.want(SnapshotReason.LOG_GREW)
         if batch.waits:
             self._hold_up(progress=bool(batch.sizes))
         else:
@@ -143,7 +149,7 @@ class SnapshotWriter:
     def _has_shrunk(self) -> bool:
         return self._services.options.has_shrunk(self._stored_bytes, self.state_bytes)
 
-    def want(self, *, urgent: bool = False) -> None:
+    def want(self, reason: SnapshotReason, *, urgent: bool = False) -> None:
         """Write a snapshot as soon as no other group of the node is writing one.
 
         After a failure, an `urgent` request waits for only a tenth of `snapshot_retry_ms`.
@@ -151,6 +157,7 @@ class SnapshotWriter:
         earlier_ms = self._services.options.snapshot_retry_ms * 9 // 10 if urgent else 0
         if self.pending or self._services.clock.now_ms() < self._not_before_ms - earlier_ms:
             return
+        _log.debug("group %d: a snapshot will be written, because %s", self._group, reason.value)
         self._wanted = True
         self._services.writing.acquire(self._begin)
 
@@ -344,7 +351,7 @@ class SnapshotWriter:
             self._largest_bytes = max(self._captured_bytes, self.state_bytes)
             self._end()
             if self._has_shrunk():  # The state shrank while the snapshot was being written.
-                self.want()
+                self.want(SnapshotReason.STATE_SHRANK)
 
     def _end(self) -> None:
         self.active = False

@@ -10,6 +10,7 @@ from paramserver.consensus.core.interface import Role, SnapshotMeta, SnapshotOff
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
 from paramserver.consensus.runtime.snapshots.manager import SnapshotManager
+from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
 from paramserver.consensus.storage.snapshots import CHUNK_BYTES
 from tests.unit.consensus.runtime.cluster import Cluster, Node
 from tests.unit.consensus.runtime.snapshots_helpers import SMALL, behind, numbered
@@ -278,7 +279,7 @@ def test_leader_writes_new_snapshot_if_latest_is_too_old_for_rebuild() -> None:
     cluster = Cluster(options=MANUAL_SNAPSHOTS)
     cluster.commit(*numbered(10))
     leader = cluster.leader()
-    leader.handle._snapshots.want()
+    leader.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.run(50)
     cluster.commit(*numbered(10, 10))
     node = diverged_follower(cluster)

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paramserver.consensus.runtime import RuntimeOptions
+from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.transport.interface import Channel, Envelope, SnapshotAnswer, SnapshotChunk
 from tests.unit.consensus.runtime.cluster import Cluster, Journal
@@ -47,7 +48,7 @@ def test_shrinking_state_triggers_new_snapshot(while_written: bool) -> None:
     if while_written:
         node.threads.held.add("files")
     with node.runtime.event_scope():
-        node.handle._snapshots.want()
+        node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.run(50)
     cluster.commit(b"delete")
     node.threads.held.clear()
@@ -144,7 +145,7 @@ def test_snapshot_index_matches_captured_state() -> None:
     cluster.commit(*numbered(20))
     node.threads.held.add("apply")
     cluster.commit(*numbered(5, 20))
-    node.handle._snapshots.want()
+    node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.commit(*numbered(5, 25))
     node.threads.held.clear()
     cluster.run(100)

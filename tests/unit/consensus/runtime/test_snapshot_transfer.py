@@ -7,6 +7,7 @@ from typing import Any
 
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.runtime import RuntimeOptions
+from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.snapshots import CHUNK_BYTES
 from paramserver.consensus.transport.interface import Envelope, SnapshotAnswer, SnapshotChunk, SnapshotRequest
@@ -159,7 +160,7 @@ def test_leader_keeps_snapshot_and_log_for_interrupted_transfer() -> None:
     for start in range(0, 200, 10):
         cluster.commit(*numbered(10, start))
         if start == 100:
-            leader.handle._snapshots.want()
+            leader.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     newest = leader.handle._snapshots.newest
     assert newest is not None
     assert newest.index > before.index
@@ -182,7 +183,7 @@ def test_log_kept_for_absent_receiver_is_released_after_timeout() -> None:
     cluster.run(NARROW.transfer_resume_ms + 1000)
     for start in range(0, 200, 10):
         cluster.commit(*numbered(10, start))
-    leader.handle._snapshots.want()
+    leader.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.run(100)
     status = leader.handle.status().core
     assert status is not None

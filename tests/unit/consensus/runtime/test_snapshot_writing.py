@@ -15,6 +15,7 @@ from paramserver.consensus.core.interface import Configuration, Entry, EntryKind
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.machine import MachineHost
 from paramserver.consensus.runtime.snapshots.rate_limit import RateLimit
+from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
 from tests.unit.consensus.runtime.cluster import Cluster, Journal, Node
 from tests.unit.consensus.runtime.snapshots_helpers import numbered
 
@@ -58,7 +59,7 @@ def start_blocked_snapshot(cluster: Cluster, node: Node) -> None:
     """Start a snapshot with the files thread blocked, so that nothing is written yet."""
     node.threads.held.add("files")
     with node.runtime.event_scope():
-        node.handle._snapshots.want()
+        node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.quiet()
 
 
@@ -154,7 +155,7 @@ def test_stalled_snapshot_is_aborted_so_apply_can_resume() -> None:
     assert node.handle.status().snapshots_written == 0
     assert cluster.disks[1].listdir("snapshots/group-1") == [], "the partial file must be removed"
     cluster.run(PIECES.snapshot_retry_ms)
-    node.handle._snapshots.want()
+    node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.run(50)
     assert node.handle.status().snapshots_written == 1
 
@@ -167,7 +168,7 @@ def test_snapshot_yields_to_busy_log_without_starving() -> None:
     cluster.commit(*numbered(3))
     busy = True
     object.__setattr__(node.handle._snapshots.writer._services, "log_busy", lambda: busy)  # type: ignore[union-attr]
-    node.handle._snapshots.want()
+    node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.quiet()
     work = node.handle._snapshots.writer._work  # type: ignore[union-attr]
     assert work is not None
@@ -186,7 +187,7 @@ def test_snapshot_writing_is_rate_limited() -> None:
         RuntimeOptions(snapshot_log_bytes_min=1 << 30, snapshot_piece_bytes=100, snapshot_bytes_per_s=1000)
     )
     cluster.commit(*numbered(30))
-    node.handle._snapshots.want()
+    node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     began = cluster.clock.now
     cluster.until(lambda: node.handle.status().snapshots_written == 1, ms=20_000)
     size = node.handle._snapshots.newest.size_bytes  # type: ignore[union-attr]
@@ -211,12 +212,12 @@ def test_snapshot_at_same_index_replaces_corrupt_one() -> None:
     """
     cluster, node = single_node()
     cluster.commit(*numbered(10))
-    node.handle._snapshots.want()
+    node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.run(50)
     first = node.handle._snapshots.newest
     (name,) = cluster.disks[1].listdir("snapshots/group-1")
     cluster.disks[1].flip_bit(f"snapshots/group-1/{name}", 60)
-    node.handle._snapshots.want()
+    node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.run(50)
     second = node.handle._snapshots.newest
     assert first is not None
@@ -234,7 +235,7 @@ def test_corrupt_manifest_found_during_cleanup_triggers_new_snapshot() -> None:
     """Cleanup cannot read the newest snapshot's manifest. The node keeps running and replaces that snapshot."""
     cluster, node = single_node()
     cluster.commit(*numbered(10))
-    node.handle._snapshots.want()
+    node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.run(50)
     (name,) = cluster.disks[1].listdir("snapshots/group-1")
     path = f"snapshots/group-1/{name}"
@@ -254,13 +255,13 @@ def test_requests_during_snapshot_start_no_concurrent_snapshot() -> None:
     cluster, node = single_node()
     cluster.commit(*numbered(10))
     start_blocked_snapshot(cluster, node)
-    node.handle._snapshots.want()
+    node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.commit(*numbered(5, 10))
-    node.handle._snapshots.want()
+    node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     node.threads.held.clear()
     cluster.run(50)
     assert node.handle.status().snapshots_written == 1
-    node.handle._snapshots.want()
+    node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.run(50)
     assert node.writer.log == ["record 11", "record 16"]
 
@@ -294,7 +295,7 @@ def test_no_snapshot_is_written_at_index_zero() -> None:
     assert host.capture(1) is None
     cluster.leader()
     node.handle._machine._index = 0
-    node.handle._snapshots.want()
+    node.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.run(50)
     assert node.handle.status().snapshots_written == 0
     assert not node.handle._snapshots.writer.active  # type: ignore[union-attr]
