@@ -9,7 +9,7 @@ The modules, in reading order:
 * `interface` defines the protocols and the outcomes of requests, and `options` defines the limits.
 * `node` manages all groups of a node. It uses `event_scope`, `heartbeats` and `services`. `disk` watches the disk, and
   `disk_share` divides the disk's time.
-* `group` drives one replica, and `machine` applies its entries.
+* `group` drives one replica, and `machine` applies its entries. `recovered_bytes` measures a recovery's progress.
 * `snapshots` writes, sends and receives snapshots.
 * `policies` decides on pacing, disk space and leadership.
 * `threads` provides the log writer and the worker threads.

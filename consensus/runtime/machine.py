@@ -80,7 +80,10 @@ class Unreadable:
 
 
 class MachineHost:
-    """A state machine with its applied index and waiting entries. Use it only on the apply thread."""
+    """A state machine with its applied index and waiting entries. Use it only on the apply thread.
+
+    `count_loaded` receives the size of each piece of a snapshot or of the log that is read from disk.
+    """
 
     def __init__(
         self,
@@ -91,6 +94,7 @@ class MachineHost:
         node: int,
         incarnation: int,
         load: Load,
+        count_loaded: Callable[[int], None] = lambda _: None,
         budget_bytes: int = 64 << 20,
         batch_bytes: int = 8 << 20,
     ) -> None:
@@ -100,6 +104,7 @@ class MachineHost:
         self._configuration = configuration
         self._suffix = f"n{node}-i{incarnation}"
         self._load = load
+        self._count_loaded = count_loaded
         self._budget_bytes = budget_bytes
         self._batch_bytes = batch_bytes
         self._index = 0
@@ -160,6 +165,7 @@ class MachineHost:
         if loaded is None:
             self._held = True
             return False
+        self._count_loaded(sum(entry.stored_bytes for entry in part))
         for _ in part:
             waiting.popleft()
         waiting.extendleft(reversed(loaded))
@@ -241,9 +247,9 @@ class MachineHost:
         """
         self.release(self._captured)
         try:
-            self._machine.restore(store.read(self._group, meta.snapshot_id))
+            self._machine.restore(self._read(store, meta))
         except (SnapshotDamaged, UnknownFormat) as error:
-            return Unreadable(str(error), damaged=_damaged(store, self._group, meta))
+            return Unreadable(str(error), damaged=self._damaged(store, meta))
         self._index, self._term = meta.index, meta.term
         self._configuration = meta.configuration
         self._held = False
@@ -251,16 +257,20 @@ class MachineHost:
             self._waiting.popleft()
         return None
 
+    def _read(self, store: SnapshotStore, meta: SnapshotMeta) -> Iterator[memoryview]:
+        for chunk in store.read(self._group, meta.snapshot_id):
+            self._count_loaded(len(chunk))
+            yield chunk
 
-def _damaged(store: SnapshotStore, group: GroupId, meta: SnapshotMeta) -> bool:
-    try:
-        for _ in store.read(group, meta.snapshot_id):
-            pass
-    except SnapshotDamaged:
-        return True
-    except UnknownFormat:
+    def _damaged(self, store: SnapshotStore, meta: SnapshotMeta) -> bool:
+        try:
+            for _ in self._read(store, meta):
+                pass
+        except SnapshotDamaged:
+            return True
+        except UnknownFormat:
+            return False
         return False
-    return False
 
 
 class Backlog:

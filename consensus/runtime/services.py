@@ -17,6 +17,7 @@ from paramserver.consensus.runtime.disk import WatchedWriter
 from paramserver.consensus.runtime.disk_share import DiskShare
 from paramserver.consensus.runtime.interface import Clock, WorkerThreads
 from paramserver.consensus.runtime.options import RuntimeOptions
+from paramserver.consensus.runtime.recovered_bytes import RecoveredBytes
 from paramserver.consensus.storage.interface import SnapshotStore
 from paramserver.consensus.transport.interface import Channel, Envelope
 
@@ -96,6 +97,7 @@ class Services:
     log_busy: Callable[[], bool] = lambda: False
     """Returns whether log writes are pending. Snapshot writers give those writes priority."""
     applying: ApplyLoad = field(default_factory=ApplyLoad)
+    recovered: RecoveredBytes = field(default_factory=RecoveredBytes)
     avoided: set[NodeId] = field(default_factory=set)
     """The nodes that should not lead a group if another voter can. `NodeRuntime.avoid` updates this set in place."""
 

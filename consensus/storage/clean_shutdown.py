@@ -30,6 +30,7 @@ from paramserver.consensus.storage.interface import FileSystem, Identity, Recove
 from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.patience import patient
 from paramserver.consensus.storage.small_files import read_small, replace_small
+from paramserver.consensus.storage.wal.recovery import CountRead, uncounted
 from paramserver.consensus.storage.wal.segments import NO_SPACE
 from paramserver.consensus.storage.wal.wal import Wal
 
@@ -48,6 +49,7 @@ def open_log(
     options: WalOptions | None = None,
     *,
     replicated: bool = False,
+    count_read: CountRead = uncounted,
 ) -> tuple[Wal, Recovery]:
     """Open the log in a data directory, and mark its groups as forgetful if acknowledged entries may be lost.
 
@@ -55,7 +57,7 @@ def open_log(
     errors as `Wal.open`.
     """
     doubt = possible_loss(filesystem, folder)
-    wal, recovery = Wal.open(filesystem, f"{folder}/wal", identity, options, forgotten=doubt)
+    wal, recovery = Wal.open(filesystem, f"{folder}/wal", identity, options, forgotten=doubt, count_read=count_read)
     _begin(filesystem, folder, replicated=replicated)
     return wal, recovery
 

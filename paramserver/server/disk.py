@@ -17,6 +17,7 @@ from paramserver.consensus.storage.filesystem import DirectoryLock, OsFileSystem
 from paramserver.consensus.storage.identity import ClusterListing, NodeIdentity, load_or_create
 from paramserver.consensus.storage.interface import FileSystem, Recovery
 from paramserver.consensus.storage.snapshots import SnapshotFiles
+from paramserver.consensus.storage.wal.recovery import CountRead, uncounted
 from paramserver.consensus.storage.wal.wal import Wal
 from paramserver.net.identity import ClusterIdentity, Metadata
 from paramserver.server.catalogue.bootstrap import cluster_id, terms
@@ -65,7 +66,7 @@ class Disk:
         return self.cluster().metadata()
 
     @classmethod
-    def open(cls, config: NodeConfig, filesystem: FileSystem | None = None) -> Disk:
+    def open(cls, config: NodeConfig, filesystem: FileSystem | None = None, count_read: CountRead = uncounted) -> Disk:
         """Open the configured data directory. Raises `StorageError` or `UnusableDirectory`."""
         folder, filesystem = config.data_dir, filesystem or filesystem_for(config)
         try:
@@ -98,6 +99,7 @@ class Disk:
                 identity.identity(),
                 config.wal_options(),
                 replicated=config.durability == REPLICATED,
+                count_read=count_read,
             )
             snapshots = SnapshotFiles(filesystem, f"{folder}/snapshots")
         except BaseException:

@@ -256,7 +256,7 @@ class Node:
                     alarms=self._alarm_lines,
                     gauges=self._gauges,
                     disk_full=self._writer.full,
-                    recovered_bytes=recovery.total,
+                    recovered_bytes=lambda: recovery.read_bytes + self._runtime.recovered.total(),
                     pace=self._usage.now,
                     add_page_fields=lambda status: self._contribution.add(status),
                 ),

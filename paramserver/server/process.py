@@ -166,7 +166,7 @@ async def _serve(config: NodeConfig) -> int:
     if injection is not None:
         injection.watch(loop)
     filesystem = filesystem_for(config) if injection is None else injection.filesystem(filesystem_for(config))
-    opening = loop.run_in_executor(None, Disk.open, config, recovery.around(filesystem))
+    opening = loop.run_in_executor(None, Disk.open, config, filesystem, recovery.count_read)
     await asyncio.wait([opening], timeout=QUIET_START_S)
     if not opening.done():
         await server.start()

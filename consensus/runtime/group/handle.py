@@ -130,6 +130,7 @@ class GroupHandle:
             node=services.node,
             incarnation=services.incarnation,
             load=lambda entries: services.writer.load(group, entries),
+            count_loaded=services.recovered.loaded,
             budget_bytes=services.options.snapshot_budget_bytes,
             batch_bytes=services.options.raft.committed_bytes_max,
         )

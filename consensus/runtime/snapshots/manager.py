@@ -317,6 +317,7 @@ class SnapshotManager:
     def _recorded(self, meta: SnapshotMeta) -> None:
         """Handle a locally written snapshot whose file and log record are both durable."""
         self.newest = meta
+        self._services.recovered.snapshot_stored(self._group)
         self._tidy()
 
     def _tidy(self) -> None:

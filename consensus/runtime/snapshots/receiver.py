@@ -211,8 +211,11 @@ class SnapshotReceiver:
                 self._send_answer(message, term=term, next_offset=0, refused=True)
             return
         receipt.progress_ms = self._services.clock.now_ms()
-        self._send_answer(message, term=term, next_offset=message.offset + len(message.data))
+        end = message.offset + len(message.data)
+        self._services.recovered.received_up_to(self._group, end)
+        self._send_answer(message, term=term, next_offset=end)
         if message.last:
+            self._services.recovered.snapshot_stored(self._group)
             self._receipt = None
             self._offer(receipt.meta, message)
 

@@ -15,12 +15,12 @@ from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.wal.append import entry_record
 from paramserver.consensus.storage.wal.live_entries import LiveLog
 from paramserver.consensus.storage.wal.records import HEADER_BYTES, Kind, Record
-from paramserver.consensus.storage.wal.recovery import Recovered, load_entries
+from paramserver.consensus.storage.wal.recovery import CountRead, Recovered, load_entries
 from paramserver.consensus.storage.wal.replay import GroupReplay, Position
 
 
 def entries_to_open(
-    filesystem: FileSystem, directory: str, recovered: Recovered, options: WalOptions
+    filesystem: FileSystem, directory: str, recovered: Recovered, options: WalOptions, count_read: CountRead
 ) -> tuple[dict[GroupId, list[Entry]], list[Record]]:
     """Return each group's entries, and the COPY records to write to the new segment.
 
@@ -39,7 +39,7 @@ def entries_to_open(
         }
         newest = _newest(found, options.recovered_bytes_max)
         wanted = again.union(index for index, _ in found if index >= newest)
-        loaded = load_entries(filesystem, directory, found, wanted)
+        loaded = load_entries(filesystem, directory, found, wanted, count_read)
         copies += [entry_record(Kind.COPY, number, entry) for entry in loaded if entry.index in again]
         entries[number] = [entry if entry.index >= newest else entry.left_out() for entry in loaded]
     return entries, copies

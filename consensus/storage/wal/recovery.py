@@ -23,8 +23,9 @@ entry is *live* until it is overwritten or released after a snapshot.
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 from dataclasses import field, replace
+from typing import TypeAlias
 
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.dataclass import dataclass
@@ -114,11 +115,22 @@ class _Newest:
     data: bytes = b""
 
 
+CountRead: TypeAlias = Callable[[int], None]
+"""Receives the size of each read, so that the caller can report the progress of a long recovery."""
+
+
+def uncounted(size: int) -> None:
+    """The default `CountRead`."""
+
+
 class Reader:
     """A single-use reader of one log directory."""
 
-    def __init__(self, filesystem: FileSystem, directory: str, identity: Identity | None) -> None:
+    def __init__(
+        self, filesystem: FileSystem, directory: str, identity: Identity | None, count_read: CountRead
+    ) -> None:
         self._filesystem = filesystem
+        self._count_read = count_read
         self._directory = directory
         self._identity = identity
         self._out = Recovered()
@@ -185,6 +197,7 @@ class Reader:
             payload = file.pread(header.length, header.payload_offset) if header is not None else b""
         finally:
             file.close()
+        self._count_read(len(data) + len(payload))
         if header is None or header.kind is not Kind.HEAD or crc32c(payload) != header.crc:
             data = self._load(number)
             headers = list(find_headers(data, 0, number))
@@ -376,28 +389,36 @@ class Reader:
     def _load(self, number: int) -> bytes:
         file = self._filesystem.open(segment_path(self._directory, number))
         try:
-            return file.pread(file.size(), 0)
+            data = file.pread(file.size(), 0)
         finally:
             file.close()
+        self._count_read(len(data))
+        return data
 
 
 def _is_head(data: bytes, header: Header) -> bool:
     return header.kind is Kind.HEAD and payload_of(data, header) is not None
 
 
-def read_log(filesystem: FileSystem, directory: str, identity: Identity | None) -> Recovered:
+def read_log(
+    filesystem: FileSystem, directory: str, identity: Identity | None, count_read: CountRead = uncounted
+) -> Recovered:
     """Read the whole log. Unless `identity` is None, check that the log belongs to that node.
 
     Raises `IdentityMismatch`, `UnknownFormat`, `LogLost` or `StorageFailed`.
     """
     try:
-        return Reader(filesystem, directory, identity).read()
+        return Reader(filesystem, directory, identity, count_read).read()
     except OSError as error:
         raise StorageFailed(f"reading the log in {directory}: {error}") from error
 
 
 def load_entries(
-    filesystem: FileSystem, directory: str, places: list[tuple[int, Position]], wanted: Container[int]
+    filesystem: FileSystem,
+    directory: str,
+    places: list[tuple[int, Position]],
+    wanted: Container[int],
+    count_read: CountRead = uncounted,
 ) -> list[Entry]:
     """Build the entries at `places`, reading and verifying the payloads for the indexes in `wanted`.
 
@@ -412,6 +433,7 @@ def load_entries(
                 entries.append(Entry(place.term, index, place.kind, b"", place.crc, place.length))
                 continue
             payload = segments.file(place.segment).pread(place.length, place.offset)
+            count_read(len(payload))
             if len(payload) != place.length or crc32c(payload) != place.crc:
                 raise StorageFailed(f"entry {index} in segment {place.segment} changed between two reads")
             entries.append(Entry(place.term, index, place.kind, payload, place.crc))

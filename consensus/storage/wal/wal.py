@@ -43,7 +43,7 @@ from paramserver.consensus.storage.wal.entry_reader import EntryReader, Place
 from paramserver.consensus.storage.wal.live_entries import LiveLog
 from paramserver.consensus.storage.wal.opening import entries_to_open, live_log
 from paramserver.consensus.storage.wal.records import HEADER_BYTES, Kind, Record
-from paramserver.consensus.storage.wal.recovery import Recovered, read_log
+from paramserver.consensus.storage.wal.recovery import CountRead, Recovered, read_log, uncounted
 from paramserver.consensus.storage.wal.rewrite import SegmentRewriter
 from paramserver.consensus.storage.wal.segments import NO_SPACE, Prepared, SegmentPool
 from paramserver.consensus.storage.wal.tables import (
@@ -156,6 +156,7 @@ class Wal:
         options: WalOptions | None = None,
         *,
         forgotten: str = "",
+        count_read: CountRead = uncounted,
     ) -> tuple[Wal, Recovery]:
         """Read the log, mark the groups that lost data, and make the recovered state durable.
 
@@ -169,7 +170,7 @@ class Wal:
         options.validate()
         try:
             patient(filesystem).mkdir(directory)
-            recovered = read_log(patient(filesystem), directory, identity)
+            recovered = read_log(patient(filesystem), directory, identity, count_read)
             if identity.activated and recovered.incarnation == 0:
                 raise IdentityMismatch(
                     f"the log in {directory} is missing, but this node has taken part in its cluster: without the log, "
@@ -182,7 +183,7 @@ class Wal:
             wal = cls(filesystem, directory, identity, options, recovered)
         except OSError as error:
             raise StorageFailed(f"opening the log in {directory}: {error}") from error
-        entries = wal._begin(recovered)
+        entries = wal._begin(recovered, count_read)
         groups = {
             number: RecoveredGroup(
                 hard_state=group.hard_state,
@@ -636,7 +637,7 @@ class Wal:
 
     # --- opening -------------------------------------------------------------------------------------------------
 
-    def _begin(self, recovered: Recovered) -> dict[GroupId, list[Entry]]:
+    def _begin(self, recovered: Recovered, count_read: CountRead) -> dict[GroupId, list[Entry]]:
         """Start a new segment, and return each group's entries. Only the newest entries include their payloads.
 
         The first batch holds the head, with the marks of the groups that lost data. It also holds copies of these
@@ -647,7 +648,9 @@ class Wal:
         * The remaining entries of corrupt segments.
         * All entries if the log is small, which frees its old segments.
         """
-        entries, copies = entries_to_open(patient(self._filesystem), self._directory, recovered, self._options)
+        entries, copies = entries_to_open(
+            patient(self._filesystem), self._directory, recovered, self._options, count_read
+        )
         copied = {(record.group, record.index) for record in copies}
         for number, group in recovered.groups.items():
             self._groups[number] = live_log(group, copied, self._pool.next_number)

@@ -75,3 +75,13 @@ def test_harmless_corruption_is_logged_as_no_data_loss(tmp_path: Path, caplog: p
         disk = start(config)
     assert [entry.index for entry in disk.recovery.groups[1].entries] == [1, 2, 3, 4, 5]
     assert "no needed data was lost" in caplog.text
+
+
+def test_opening_the_log_reports_its_progress(tmp_path: Path) -> None:
+    """The count covers the scan of the segment, and then the payload of each of the five entries."""
+    config, path, _ = write_log(tmp_path)
+    segment_bytes = os.path.getsize(path)
+    reads: list[int] = []
+    Disk.open(config, count_read=reads.append).lock.release()
+    assert segment_bytes in reads
+    assert reads[-5:] == [500] * 5

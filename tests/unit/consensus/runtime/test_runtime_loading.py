@@ -158,6 +158,7 @@ def test_cluster_restarts_with_payloads_left_on_disk() -> None:
     cluster.leader()
     cluster.commit(b"and on")
     assert [node.machine.commands for node in cluster.nodes.values()] == [[*commands, b"and on"]] * 3
+    assert [node.runtime.recovered.total() for node in cluster.nodes.values()] == [sum(map(len, commands))] * 3
 
 
 # --- the state machine's side -----------------------------------------------------------------------------------------

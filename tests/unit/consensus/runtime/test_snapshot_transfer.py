@@ -41,6 +41,27 @@ def test_transfer_resumes_after_reconnection() -> None:
     assert leader.handle.status().snapshots_sent == 2
 
 
+def test_recovery_progress_counts_each_transferred_byte_once() -> None:
+    """Half of a snapshot arrives twice, because the receiver discards it. The count pauses during the repetition, and
+    ends at twice the snapshot's size: it is received once and loaded once.
+    """
+    cluster, leader, third, wire = start_partial_transfer()
+    receiver = cluster.nodes[third]
+    assert receiver.runtime.recovered.total() == 3 * CHUNK_BYTES
+    cluster.network.leave(third)
+    cluster.run(NARROW.receive_lease_ms + 1000)
+    wire.chunks.clear()
+    cluster.network.join(third, receiver.runtime)
+    cluster.network.connect(third)
+    cluster.until(lambda: 2 * CHUNK_BYTES in wire.offsets)
+    cluster.run(100)
+    assert receiver.runtime.recovered.total() == 3 * CHUNK_BYTES
+    wire.stop_at = 1 << 60
+    cluster.until(lambda: agree(cluster), ms=20_000)
+    assert receiver.runtime.recovered.total() == 2 * leader.handle._snapshots.newest.size_bytes
+    assert leader.runtime.recovered.total() == 0, "reading a snapshot for a peer is no recovery"
+
+
 def restart_during_transfer(end: Callable[[Cluster, int], None]) -> tuple[Cluster, list[int]]:
     """Stop the receiver with `end` halfway through a transfer. Return the cluster and the offsets sent after its
     restart.
