@@ -136,7 +136,6 @@ def digests(out: str) -> dict[str, str]:
     return dict(re.findall(words, out, re.MULTILINE))
 
 
-@pytest.mark.slow
 def test_launch_example_is_bit_identical_after_worker_kill(cluster: Cluster, tmp_path: Path) -> None:
     """Rank 1 is killed after step 50, and the launcher restarts it. The digests match an undisturbed run."""
     gate = StepGate(tmp_path)
@@ -169,7 +168,6 @@ def test_launch_example_is_bit_identical_after_worker_kill(cluster: Cluster, tmp
     assert len(set(digests(out).values())) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "words"),
     [
@@ -219,7 +217,6 @@ def listed_rounds(cluster: Cluster) -> str:
     return result.stdout
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_diloco_example_replays_bit_identically_after_member_kill(cluster: Cluster, tmp_path: Path) -> None:
     """One of two members is killed. Replaying the listed rounds offline gives the same result (E7 listed-rounds)."""
@@ -255,7 +252,6 @@ def test_diloco_example_replays_bit_identically_after_member_kill(cluster: Clust
     assert re.search(r"nothing to train: .* at round 5 of 5 .* paramserver model delete diloco-numpy", finished.stderr)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_rollouts_example_runs_and_resumes(cluster: Cluster, tmp_path: Path) -> None:
     """The example runs for 12 versions and then resumes for 3. Each run reports the lag of every batch."""

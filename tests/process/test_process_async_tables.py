@@ -19,8 +19,6 @@ from paramserver.worker.push.row_step import RowStep
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
-pytestmark = pytest.mark.slow
-
 RANKS = 3
 KEYS = np.arange(2000)
 """With blocks of 4,096 bytes, each part's share of a push is several log entries."""

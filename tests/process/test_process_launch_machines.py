@@ -102,7 +102,6 @@ def job(cluster, request):
     return "--servers", cluster.endpoints, "--rdzv-id", request.node.name, "--grace", 0
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_host_that_loses_its_disk_is_rebuilt(machines, monkeypatch):
     """Two of three hosts lose their disks in turn and are rebuilt, and the result is correct. Launchers with a
@@ -137,7 +136,6 @@ def test_host_that_loses_its_disk_is_rebuilt(machines, monkeypatch):
     assert all(final(3) in launcher.output for launcher in launchers)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_servers_stay_up_for_final_save_after_sigterm(machines):
     """All launchers and servers receive SIGTERM. A worker can still save, and the next launch resumes at step 3."""
@@ -167,7 +165,6 @@ def test_a_host_that_never_starts_is_named(machines):
     assert f"node rank 1 at {hosts.split(',')[1]}: its launcher has not started" in launcher.output
 
 
-@pytest.mark.slow
 def test_launchers_that_conflict_are_rejected_and_the_job_continues(machines, job):
     """Launchers with a duplicate node rank or a different job size exit with an error. A valid one can still join."""
     first = machines.launch(*job, "--nnodes", 3, "--node-rank", 0, "-n", 2, *WAITS)
@@ -192,7 +189,6 @@ def test_launchers_that_conflict_are_rejected_and_the_job_continues(machines, jo
     assert "restart 1" not in first.output
 
 
-@pytest.mark.slow
 def test_watchdog_dumps_stack_and_restarts_only_hung_rank(machines, job):
     """Rank 1 of three hangs at step 2. The output shows where it hung, and the job finishes with the correct result."""
     launcher = machines.launch(*job, "-n", 3, "--watchdog", 5, "--", sys.executable, "train.py", "hang", MODEL="hung")

@@ -42,7 +42,6 @@ def hosted(cluster: Cluster, node: int) -> set[int]:
     return {group.group for group in response.groups}
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(200)
 def test_wiped_node_is_replaced_during_training(tmp_path: Path) -> None:
     """A node returns with an empty disk. `node add` fails and suggests `node replace`, which restores its replicas."""
@@ -68,7 +67,6 @@ def test_wiped_node_is_replaced_during_training(tmp_path: Path) -> None:
         cluster.await_leaders(GROUPS)  # A majority now needs the new replicas' votes.
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(200)
 def test_leader_node_is_drained_and_removed_during_training(tmp_path: Path) -> None:
     """The metadata leader's replicas move to a new node. After its removal, the old node exits with 2 on restart."""
@@ -94,7 +92,6 @@ def test_leader_node_is_drained_and_removed_during_training(tmp_path: Path) -> N
         training.finish()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(200)
 def test_leadership_moves_by_command_and_on_sigterm_during_training(tmp_path: Path) -> None:
     """`group transfer` and `node drain --leaders-only` move leaders. A stopping server transfers each group once."""

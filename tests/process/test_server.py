@@ -313,7 +313,6 @@ def settled(cluster: Cluster) -> dict[tuple[int, int, int], tuple[int, str]]:
     return cluster.wait_for(agreed, "equal digests on all replicas")
 
 
-@pytest.mark.slow
 def test_stopped_and_killed_servers_come_back_with_the_same_state(tmp_path: Path) -> None:
     """All servers restart after SIGTERM and again after SIGKILL. Every block keeps its version and digest."""
     with Cluster(3, folder=tmp_path, options=STABLE_OPTIONS) as cluster:
