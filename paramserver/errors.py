@@ -142,13 +142,17 @@ class RankTaken(FailedPrecondition):
     """Another session holds the rank.
 
     Attributes:
-        holder: The name of that session.
+        holder: A description of that session, for messages.
+        holder_name: The name of the session's client. It is empty if the name is not known.
         lease_ends_ms: Milliseconds until its lease expires, unless the session renews it.
     """
 
-    def __init__(self, cause: str, hint: str = "", *, holder: str = "", lease_ends_ms: int = 0) -> None:
+    def __init__(
+        self, cause: str, hint: str = "", *, holder: str = "", lease_ends_ms: int = 0, holder_name: str = ""
+    ) -> None:
         super().__init__(cause, hint)
         self.holder = holder
+        self.holder_name = holder_name
         self.lease_ends_ms = lease_ends_ms
 
 

@@ -175,6 +175,7 @@ class Refusal(WireError):
         version: int = 0,
         retry_after_ms: int = 0,
         holder: str = "",
+        holder_name: str = "",
         lease_ends_ms: int = 0,
         epoch: int = 0,
         rank: int = 0,
@@ -194,6 +195,7 @@ class Refusal(WireError):
         self.version = version
         self.retry_after_ms = retry_after_ms
         self.holder = shown(holder)
+        self.holder_name = shown(holder_name)
         self.lease_ends_ms = lease_ends_ms
         self.epoch = epoch
         self.rank = rank
@@ -220,6 +222,7 @@ class Refusal(WireError):
             version=self.version,
             retry_after_ms=self.retry_after_ms,
             holder=self.holder,
+            holder_name=self.holder_name,
             lease_ends_ms=self.lease_ends_ms,
             epoch=self.epoch,
             rank=self.rank,
@@ -249,6 +252,7 @@ class Refusal(WireError):
             version=parsed.version,
             retry_after_ms=parsed.retry_after_ms,
             holder=parsed.holder,
+            holder_name=parsed.holder_name,
             lease_ends_ms=parsed.lease_ends_ms,
             epoch=parsed.epoch,
             rank=parsed.rank,

@@ -274,6 +274,7 @@ class ErrorDetail(google.protobuf.message.Message):
     LEASE_ENDS_MS_FIELD_NUMBER: builtins.int
     EPOCH_FIELD_NUMBER: builtins.int
     RANK_FIELD_NUMBER: builtins.int
+    HOLDER_NAME_FIELD_NUMBER: builtins.int
     reason: builtins.str
     """A name such as NOT_LEADER or VIEW_CHANGED. common/errors.py lists all names."""
     field: builtins.str
@@ -291,6 +292,8 @@ class ErrorDetail(google.protobuf.message.Message):
     """The remaining time of the lease."""
     epoch: builtins.int
     rank: builtins.int
+    holder_name: builtins.str
+    """With RANK_TAKEN, the name of the session that `holder` describes. Since 0.9.0."""
     def __init__(
         self,
         *,
@@ -309,8 +312,9 @@ class ErrorDetail(google.protobuf.message.Message):
         lease_ends_ms: builtins.int = ...,
         epoch: builtins.int = ...,
         rank: builtins.int = ...,
+        holder_name: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "expected", b"expected", "field", b"field", "group", b"group", "hint", b"hint", "holder", b"holder", "leader_address", b"leader_address", "lease_ends_ms", b"lease_ends_ms", "rank", b"rank", "reason", b"reason", "received", b"received", "retry_after_ms", b"retry_after_ms", "term", b"term", "version", b"version", "view", b"view"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "expected", b"expected", "field", b"field", "group", b"group", "hint", b"hint", "holder", b"holder", "holder_name", b"holder_name", "leader_address", b"leader_address", "lease_ends_ms", b"lease_ends_ms", "rank", b"rank", "reason", b"reason", "received", b"received", "retry_after_ms", b"retry_after_ms", "term", b"term", "version", b"version", "view", b"view"]) -> None: ...
 
 global___ErrorDetail = ErrorDetail
 

@@ -163,6 +163,7 @@ def test_claim_of_held_rank_reports_holder_and_lease_expiry(anna: Client, bert: 
     error_detail = detail(caught.value)
     assert error_detail.reason == "RANK_TAKEN"
     assert "anna" in error_detail.holder
+    assert error_detail.holder_name == "anna"
     assert 0 < error_detail.lease_ends_ms <= LONG_LEASE_MS
 
 

@@ -159,7 +159,9 @@ async def _fence(catalogue: Catalogue, found: Description, rank: int) -> None:
             if extensions > 1:
                 cause = f"model {found.spec.name!r} cannot change while its old workers are alive: {taken.cause}"
                 hint = "stop them first, and pass the same changes on every worker"
-                raise RankTaken(cause, hint, holder=taken.holder, lease_ends_ms=taken.lease_ends_ms) from None
+                raise RankTaken(
+                    cause, hint, holder=taken.holder, holder_name=taken.holder_name, lease_ends_ms=taken.lease_ends_ms
+                ) from None
         await asyncio.sleep(POLL_S)
 
 

@@ -250,6 +250,7 @@ class Publishing:
                     f"another publisher has taken over {self.name!r}",
                     "this publisher's lease expired, and nothing was changed; stop one of the two",
                     holder=taken.holder,
+                    holder_name=taken.holder_name,
                 ) from None
             if only_under:
                 raise
@@ -404,6 +405,7 @@ class Publishing:
             f"{self.name!r} is published by {taken.holder or 'another client'}",
             f"close that publisher; if it has died, its lease expires in {taken.lease_ends_ms / 1000:.1f} s",
             holder=taken.holder,
+            holder_name=taken.holder_name,
             lease_ends_ms=taken.lease_ends_ms,
         )
 

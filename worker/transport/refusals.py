@@ -48,6 +48,13 @@ def to_error(refusal: Refusal) -> errors.ParameterServerError:
     return error
 
 
+def _holder_name(refusal: Refusal) -> str:
+    """Return the name of a rank's holder. Servers before 0.9.0 send it only within the holder's description."""
+    if refusal.holder_name:
+        return refusal.holder_name
+    return refusal.holder.rpartition(" (session ")[0]
+
+
 def _exception(refusal: Refusal) -> errors.ParameterServerError:
     match refusal.reason:
         case Reason.RANK_TAKEN:
@@ -58,6 +65,7 @@ def _exception(refusal: Refusal) -> errors.ParameterServerError:
                 refusal.hint
                 or "wait until the lease expires, or use the holder's session file to regain the rank immediately",
                 holder=refusal.holder,
+                holder_name=_holder_name(refusal),
                 lease_ends_ms=refusal.lease_ends_ms,
             )
         case Reason.SPEC_MISMATCH | Reason.ALREADY_EXISTS if refusal.code == "ALREADY_EXISTS":

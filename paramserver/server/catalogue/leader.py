@@ -544,6 +544,7 @@ class CatalogueLeader:
             field="rank",
             rank=rank,
             holder=holder,
+            holder_name=self._name_of(answer.holder),
             lease_ends_ms=ends_ms,
             retry_after_ms=ends_ms,
             epoch=answer.value,
@@ -551,9 +552,13 @@ class CatalogueLeader:
         )
 
     def holder(self, session: SessionId) -> str:
-        known = self._machine.session(session)
-        name = known.name if known is not None else ""
+        """Describe the session for a message."""
+        name = self._name_of(session)
         return f"{name} (session {session})" if name else f"session {session}"
+
+    def _name_of(self, session: SessionId) -> str:
+        known = self._machine.session(session)
+        return known.name if known is not None else ""
 
     # --- background tasks
 

@@ -36,13 +36,12 @@ async def claim_when_free(
         try:
             return await claim()
         except RankTaken as taken:
-            host, _, pid = taken.holder.partition(" (session ")[0].rpartition("-")
-            same_name = f"{host}-{pid}" == default_name()
+            same_name = taken.holder_name == default_name()
             if same_name and kept_here():
                 hint = "this process holds the rank through another client; reuse that client, or close() it first"
                 taken.hint, taken.args = hint, (f"{taken.cause}; {hint}",)
             wait_s = taken.lease_ends_ms / 1000 + EXPIRY_S
-            exited = not kept_here() if same_name else _has_exited(host, pid)
+            exited = not kept_here() if same_name else _has_exited(taken.holder_name)
             if deadline_s is None and wait_s < timeout_s and exited:
                 log.warning("%s; that process has exited, waiting for the lease to end", taken.cause)
                 deadline_s = now_s() + wait_s
@@ -51,7 +50,9 @@ async def claim_when_free(
         await asyncio.sleep(RETRY_S)
 
 
-def _has_exited(host: str, pid: str) -> bool:
+def _has_exited(name: str) -> bool:
+    """Return whether `name` is the `default_name` of a process of this machine that no longer exists."""
+    host, _, pid = name.rpartition("-")
     try:
         os.getpgid(int(pid))
     except (OSError, ValueError, OverflowError) as error:

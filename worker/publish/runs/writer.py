@@ -68,6 +68,7 @@ class RunWriter(Publishing):
             f"run {self.name!r} belongs to another job, {taken.holder or 'which is still alive'}",
             "stop one of the two jobs, or give this one another name",
             holder=taken.holder,
+            holder_name=taken.holder_name,
             lease_ends_ms=taken.lease_ends_ms,
         )
 
