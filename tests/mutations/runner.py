@@ -54,12 +54,18 @@ def python_for(test: str) -> str:
     return str(ROOT / ".venv-torch/bin/python") if test.startswith("tests/adapters/") else sys.executable
 
 
-def pytest_run(tests: Sequence[str], *options: str, seconds: float) -> subprocess.CompletedProcess[str]:
-    """Run tests of one environment. Long tests are omitted, because CI must catch each mutation without them."""
+def pytest_run(
+    tests: Sequence[str], *options: str, seconds: float, python: str = ""
+) -> subprocess.CompletedProcess[str]:
+    """Run tests of one environment. Long tests are omitted, because CI must catch each mutation without them.
+
+    `python` replaces the interpreter of that environment.
+    """
     # The child must not inherit this process's pytest options or its pytest-xdist worker identity.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     environment["OMP_NUM_THREADS"] = "1"
-    (python,) = set(map(python_for, tests))
+    if not python:
+        (python,) = set(map(python_for, tests))
     command = [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "not long", *options, *tests]
     if needs_cupy(tests[0]):
         command = [python, "-m", "tests.softgpu", *command]
@@ -77,11 +83,13 @@ def pytest_run(tests: Sequence[str], *options: str, seconds: float) -> subproces
                     raise
 
 
-def judge(mutation: Mutation) -> Verdict:
+def judge(mutation: Mutation, python: str = "") -> Verdict:
     """Run the mutation's tests. Only a test failure counts as caught; a collection or setup error does not."""
     began = time.monotonic()
     try:
-        result = pytest_run(mutation.caught_by, "-x", "--mutation", mutation.name, seconds=MUTATION_S_MAX)
+        result = pytest_run(
+            mutation.caught_by, "-x", "--mutation", mutation.name, seconds=MUTATION_S_MAX, python=python
+        )
     except subprocess.TimeoutExpired as error:
         return Verdict(mutation, "", time.monotonic() - began, f"timed out after {MUTATION_S_MAX} s\n{error.output}")
     failed = _FAILED.search(result.stdout) if result.returncode == 1 else None
