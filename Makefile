@@ -118,6 +118,19 @@ test-jax: $(call env,jax) ## Test the JAX adapter, and Keras on JAX
 test-flower: $(call env,flower) ## Test the Flower integration with real Flower processes
 	@$(call pytest,.venv-flower/bin/python,flower)
 
+SMOKE_TORCH = torch/test_torch_training.py::test_training_matches_single_process_pytorch \
+	frameworks/test_transformers.py::test_the_default_arguments_of_transformers_work \
+	frameworks/test_lightning_trainer.py::test_local_updates_give_the_same_run_after_interruptions \
+	frameworks/test_accelerate.py::test_the_recipe_resumes_exactly_and_its_metrics_are_global
+SMOKE_JAX = jax/test_jax_training.py::test_optax_style_update_matches_optax \
+	keras/test_keras_diloco.py::test_the_run_averages_weights_and_statistics_with_another_worker
+SMOKE_FLOWER = flower/test_flower_strategies.py::test_resumed_run_matches_plain_flower
+smoke = $(call pytest,.venv-$(1)/bin/python,$(1),$(addprefix tests/adapters/,$(2)))
+test-smoke: $(call env,torch) $(call env,jax) $(call env,flower) ## Run one test per framework, out of those of the targets above
+	@$(call smoke,torch,$(SMOKE_TORCH)); status=$$?; \
+		$(ON_JAX) $(call smoke,jax,$(SMOKE_JAX)) || status=1; \
+		$(call smoke,flower,$(SMOKE_FLOWER)) && exit $$status
+
 test-engines: $(call env,peers) ## Test workers that Ray and torchrun start and restart
 	@$(call pytest,.venv-peers/bin/python,engines)
 

@@ -49,9 +49,21 @@ def test_every_documented_target_runs_and_is_reported(tmp_path):
 def test_the_two_parts_divide_the_targets(tmp_path):
     core, core_table, core_called = run_ci(tmp_path, "core", FAILING="test-torch")
     rest, rest_table, rest_called = run_ci(tmp_path, "integrations", FAILING="test-torch")
-    assert sorted(core_called + rest_called) == documented_targets()
+    assert sorted(core_called + rest_called) == sorted([*documented_targets(), "test-smoke"])
+    assert "test-smoke" in core_called
     assert (core.returncode, sorted(core_table)) == (0, [*core_called, "total"])
     assert (rest.returncode, sorted(rest_table)) == (1, [*rest_called, "total"])
+
+
+def test_each_smoke_test_exists_and_runs_in_ci():
+    """A complete run omits `make test-smoke`, so it would not notice that one of these tests is renamed or long."""
+    tests = re.findall(r"(\w+/test_\w+\.py)::(\w+)", (ROOT / "Makefile").read_text())
+    assert tests
+    for file, name in tests:
+        before, found, _ = (ROOT / "tests/adapters" / file).read_text().partition(f"\ndef {name}(")
+        decorators = before.rpartition("\n\n\n")[2]
+        assert found, f"{file} has no {name}"
+        assert "@pytest.mark.long" not in decorators, name
 
 
 def test_an_unknown_part_runs_nothing(tmp_path):
