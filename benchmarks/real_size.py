@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -24,6 +25,7 @@ import numpy as np
 import paramserver
 from benchmarks.common import machine, results
 from benchmarks.common.markdown import grid, sourced
+from paramserver.consensus.runtime.policies.disk_budget import volume_bytes_min
 from paramserver.lab.chaos.replication import Replication
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.errors import ParameterServerError
@@ -32,7 +34,8 @@ Result = dict[str, Any]
 Train = Callable[[int], list[float]]
 STATE_PER_WEIGHT = 4
 """The state consists of two versions of the weights and AdamW's two moments."""
-MULTIPLES, SPARE_MB = (3, 4, 6, 8), 200
+MULTIPLES = (3, 4, 6, 8)
+"""The volumes to try, as multiples of the state. The first gives the smallest volume that the servers accept."""
 
 
 @contextmanager
@@ -87,11 +90,18 @@ def written(mib: int, steps: int, *, groups: int) -> Result:
         return {"mean_s": round(mean(times), 2), "written_per_model_byte": round(most / steps / (mib << 20), 2)}
 
 
+def volume_mb(mib: int, multiple: int) -> int:
+    """Return the servers' minimum volume for `mib` of weights, enlarged to `multiple` times the state, in MB."""
+    state_bytes = STATE_PER_WEIGHT * (mib << 20)
+    extra_bytes = (multiple - MULTIPLES[0]) * state_bytes
+    return math.ceil((volume_bytes_min(state_bytes) + extra_bytes) / 1e6)
+
+
 def smallest_volume(mib: int, steps: int) -> Result:
     """Try ever larger volumes until all steps complete."""
     failures = {}
     for multiple in MULTIPLES:
-        disk_mb = round(multiple * STATE_PER_WEIGHT * (mib << 20) / 1e6) + SPARE_MB
+        disk_mb = volume_mb(mib, multiple)
         try:
             with training(mib, disk_mb=disk_mb) as (_, train):
                 mean_s = round(mean(train(steps)), 2)
@@ -116,7 +126,8 @@ FINDINGS = {
     "longest_s": "longest step: {} s",
     "two_steps_after_kill_s": "two steps after another server is killed: {} s",
     "written_per_model_byte": "{} bytes written per model byte",
-    "state_multiple": f"fits in {{}} times the state plus {SPARE_MB} MB",
+    "disk_mb": "fits in {} MB",
+    "state_multiple": "that is {} times the state plus a fixed part",
     "error": "failed: {}",
 }
 
@@ -128,7 +139,18 @@ def table(result: Result) -> str:
             found = "; ".join(text.format(one[key]) for key, text in FINDINGS.items() if key in one)
             rows.append((disks, one["mib"], one["steps"], one.get("mean_s"), found))
     head = ("Disks", "Weights, MiB", "Steps", "Mean step, s", "Result")
-    return sourced(grid(head, rows), result | {"command": "python -m benchmarks.real_size"})
+    return sourced(grid(head, rows), result | {"command": "`, `".join(commands(result["cases"]))})
+
+
+def commands(cases: Result) -> list[str]:
+    """Return the commands that measure these cases with the same sizes and numbers of steps."""
+    by_flags: dict[str, list[str]] = {}
+    for name, (_, _, mib, steps) in CASES.items():
+        if one := cases.get(name):
+            defaults = {"mib": mib, "steps": steps}
+            flags = "".join(f" --{key} {one[key]}" for key, default in defaults.items() if one[key] != default)
+            by_flags.setdefault(flags, []).append(f"--only {name}")
+    return [f"python -m benchmarks.real_size {' '.join(names)}{flags}" for flags, names in by_flags.items()]
 
 
 def main() -> int:
