@@ -113,7 +113,7 @@ def bound(
     chunk = runtime.chunk_bytes_max
     return {
         "base": BASE_BYTES,
-        "state": sum(states) * (100 + SLACK_PERCENT) // 100,
+        "models": sum(states) * (100 + SLACK_PERCENT) // 100,
         "log": groups * log_bytes(config, peers=peers) + sum(states) // 8,
         "uncommitted": groups * (config.uncommitted_bytes_max + FOLLOWER_BEHIND_BYTES + runtime.applying_bytes_max),
         "sums": config.window_bytes + shards * ranks * block_bytes + staged,

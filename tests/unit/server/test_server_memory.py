@@ -60,11 +60,11 @@ def test_stream_count_affects_only_the_streams_term() -> None:
 
 
 def test_documented_default_overhead_matches_the_formula() -> None:
-    """With three data groups and eight workers, the memory other than state and log is within 0.1 GB below the
+    """With three data groups and eight workers, the memory other than models and log is within 0.1 GB below the
     documented figure.
     """
     terms = memory.bound(CONFIG, **{**DEFAULTS, "streams": 24})
-    overhead_bytes = sum(bytes_ for term, bytes_ in terms.items() if term not in ("state", "log"))
+    overhead_bytes = sum(bytes_ for term, bytes_ in terms.items() if term not in ("models", "log"))
     (documented_gb,) = re.findall(r"below ([\d.]+) GB", DOCUMENT.read_text())
     assert float(documented_gb) - 0.1 < overhead_bytes / 1e9 < float(documented_gb)
 
