@@ -163,6 +163,7 @@ def test_claim_of_held_rank_reports_holder_and_lease_expiry(anna: Client, bert: 
     error_detail = detail(caught.value)
     assert error_detail.reason == "RANK_TAKEN"
     assert "anna" in error_detail.holder
+    assert error_detail.holder_name == "anna"
     assert 0 < error_detail.lease_ends_ms <= LONG_LEASE_MS
 
 
@@ -313,7 +314,6 @@ def settled(cluster: Cluster) -> dict[tuple[int, int, int], tuple[int, str]]:
     return cluster.wait_for(agreed, "equal digests on all replicas")
 
 
-@pytest.mark.slow
 def test_stopped_and_killed_servers_come_back_with_the_same_state(tmp_path: Path) -> None:
     """All servers restart after SIGTERM and again after SIGKILL. Every block keeps its version and digest."""
     with Cluster(3, folder=tmp_path, options=STABLE_OPTIONS) as cluster:

@@ -29,6 +29,7 @@ while applying is paused. If the log never pauses, `disk_share.py` makes it wait
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable
 from enum import Enum
@@ -38,9 +39,12 @@ from paramserver.consensus.core.interface import Core, GroupId, SnapshotMeta
 from paramserver.consensus.runtime.interface import APPLY_THREAD
 from paramserver.consensus.runtime.machine import AppliedBatch, Capture, MachineHost
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
-from paramserver.consensus.runtime.snapshots.pace import Pace
+from paramserver.consensus.runtime.snapshots.rate_limit import RateLimit
+from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.interface import GroupAppend, SnapshotFileWriter
+
+_log = logging.getLogger(__name__)
 
 
 class _Step(Enum):
@@ -92,7 +96,7 @@ class SnapshotWriter:
         self._kept_for = kept_for
         self._on_recorded = recorded
         self._resume = resume
-        self._pace = Pace(services.options.snapshot_bytes_per_s)
+        self._rate_limit = RateLimit(services.options.snapshot_bytes_per_s)
         self._sizes: deque[tuple[int, int]] = deque()
         """The index and size in bytes of each applied entry that may still be in the log."""
         self._since_bytes = self._since_entries = 0
@@ -125,10 +129,12 @@ class SnapshotWriter:
         self._since_bytes += sum(size for _, size in batch.sizes)
         self._since_entries += len(batch.sizes)
         self.state_bytes, self._largest_bytes = batch.state_bytes, max(self._largest_bytes, batch.state_bytes)
-        if self._has_shrunk() or self._services.options.snapshot_due(
+        if self._has_shrunk():
+            self.want(SnapshotReason.STATE_SHRANK)
+        elif self._services.options.snapshot_due(
             log_bytes=self._since_bytes, entries=self._since_entries, state_bytes=batch.state_bytes
         ):
-            self.want()
+            self.want(SnapshotReason.LOG_GREW)
         if batch.waits:
             self._hold_up(progress=bool(batch.sizes))
         else:
@@ -143,7 +149,7 @@ class SnapshotWriter:
     def _has_shrunk(self) -> bool:
         return self._services.options.has_shrunk(self._stored_bytes, self.state_bytes)
 
-    def want(self, *, urgent: bool = False) -> None:
+    def want(self, reason: SnapshotReason, *, urgent: bool = False) -> None:
         """Write a snapshot as soon as no other group of the node is writing one.
 
         After a failure, an `urgent` request waits for only a tenth of `snapshot_retry_ms`.
@@ -151,6 +157,7 @@ class SnapshotWriter:
         earlier_ms = self._services.options.snapshot_retry_ms * 9 // 10 if urgent else 0
         if self.pending or self._services.clock.now_ms() < self._not_before_ms - earlier_ms:
             return
+        _log.debug("group %d: a snapshot will be written, because %s", self._group, reason.value)
         self._wanted = True
         self._services.writing.acquire(self._begin)
 
@@ -193,7 +200,7 @@ class SnapshotWriter:
 
     def _may_write(self, work: _Work) -> bool:
         now_ms = self._services.clock.now_ms()
-        if not self._pace.may(now_ms):
+        if not self._rate_limit.may(now_ms):
             return False
         patience_ms = self._services.options.snapshot_yield_ms
         if self._applying_waits or now_ms - work.progress_ms >= patience_ms:
@@ -223,7 +230,7 @@ class SnapshotWriter:
             return
         now_ms = self._services.clock.now_ms()
         work.progress_ms = now_ms
-        self._pace.took(work.piece_bytes, now_ms)
+        self._rate_limit.took(work.piece_bytes, now_ms)
         self._services.writer.note_load(work.piece_bytes)
         self._services.share.snapshot_grew(work.piece_bytes)
         if step is _Step.NO_SPACE:
@@ -344,7 +351,7 @@ class SnapshotWriter:
             self._largest_bytes = max(self._captured_bytes, self.state_bytes)
             self._end()
             if self._has_shrunk():  # The state shrank while the snapshot was being written.
-                self.want()
+                self.want(SnapshotReason.STATE_SHRANK)
 
     def _end(self) -> None:
         self.active = False

@@ -7,6 +7,7 @@ from typing import Any
 
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.runtime import RuntimeOptions
+from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.snapshots import CHUNK_BYTES
 from paramserver.consensus.transport.interface import Envelope, SnapshotAnswer, SnapshotChunk, SnapshotRequest
@@ -38,6 +39,27 @@ def test_transfer_resumes_after_reconnection() -> None:
     cluster.until(lambda: agree(cluster), ms=5000)
     assert wire.offsets == [3 * CHUNK_BYTES, 4 * CHUNK_BYTES, 5 * CHUNK_BYTES]
     assert leader.handle.status().snapshots_sent == 2
+
+
+def test_recovery_progress_counts_each_transferred_byte_once() -> None:
+    """Half of a snapshot arrives twice, because the receiver discards it. The count pauses during the repetition, and
+    ends at twice the snapshot's size: it is received once and loaded once.
+    """
+    cluster, leader, third, wire = start_partial_transfer()
+    receiver = cluster.nodes[third]
+    assert receiver.runtime.recovered.total() == 3 * CHUNK_BYTES
+    cluster.network.leave(third)
+    cluster.run(NARROW.receive_lease_ms + 1000)
+    wire.chunks.clear()
+    cluster.network.join(third, receiver.runtime)
+    cluster.network.connect(third)
+    cluster.until(lambda: 2 * CHUNK_BYTES in wire.offsets)
+    cluster.run(100)
+    assert receiver.runtime.recovered.total() == 3 * CHUNK_BYTES
+    wire.stop_at = 1 << 60
+    cluster.until(lambda: agree(cluster), ms=20_000)
+    assert receiver.runtime.recovered.total() == 2 * leader.handle._snapshots.newest.size_bytes
+    assert leader.runtime.recovered.total() == 0, "reading a snapshot for a peer is no recovery"
 
 
 def restart_during_transfer(end: Callable[[Cluster, int], None]) -> tuple[Cluster, list[int]]:
@@ -159,7 +181,7 @@ def test_leader_keeps_snapshot_and_log_for_interrupted_transfer() -> None:
     for start in range(0, 200, 10):
         cluster.commit(*numbered(10, start))
         if start == 100:
-            leader.handle._snapshots.want()
+            leader.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     newest = leader.handle._snapshots.newest
     assert newest is not None
     assert newest.index > before.index
@@ -182,7 +204,7 @@ def test_log_kept_for_absent_receiver_is_released_after_timeout() -> None:
     cluster.run(NARROW.transfer_resume_ms + 1000)
     for start in range(0, 200, 10):
         cluster.commit(*numbered(10, start))
-    leader.handle._snapshots.want()
+    leader.handle._snapshots.want(SnapshotReason.OWNER_ASKED)
     cluster.run(100)
     status = leader.handle.status().core
     assert status is not None
