@@ -9,7 +9,7 @@ When `sync` returns, everything written so far is durable.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import field
 from typing import Protocol
 
@@ -260,7 +260,7 @@ class SnapshotStore(Protocol):
     def allocatable_bytes(self, wanted_bytes: int, precision_bytes: int) -> int | None:
         """Try to allocate `wanted_bytes`, and return how much of that fits, or None if the trial is impossible."""
 
-    def delete_older(self, group: GroupId, keep_snapshot_id: str) -> None: ...
+    def delete_older(self, group: GroupId, keep_snapshot_id: str, in_use: Collection[str] = ()) -> None: ...
 
     def delete_unrecorded(self, group: GroupId, recorded_snapshot_id: str) -> None:
         """Delete the group's other complete snapshots. Call this only before an intact replica starts."""

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 
 from paramserver.consensus.core.checksum import crc32c
@@ -342,8 +342,8 @@ class SnapshotFiles:
         for _ in self.read(group, meta.snapshot_id):
             pass
 
-    def delete_older(self, group: GroupId, keep_snapshot_id: str) -> None:
-        """Delete the group's snapshots except `keep_snapshot_id` and any readable snapshot with a higher index.
+    def delete_older(self, group: GroupId, keep_snapshot_id: str, in_use: Collection[str] = ()) -> None:
+        """Delete the group's snapshots except `keep_snapshot_id`, those `in_use`, and any readable newer one.
 
         Call this only after the log record of `keep_snapshot_id` is durable. If the file of `keep_snapshot_id` is
         unreadable, this raises `SnapshotDamaged` and deletes nothing.
@@ -353,7 +353,7 @@ class SnapshotFiles:
         try:
             for name in self._filesystem.listdir(folder):
                 snapshot_id = name.removesuffix(SUFFIX)
-                if name != snapshot_id and snapshot_id != keep_snapshot_id:
+                if name != snapshot_id and snapshot_id != keep_snapshot_id and snapshot_id not in in_use:
                     if self._index(group, snapshot_id) <= keep.index:
                         self._discard(f"{folder}/{name}")
         except OSError as error:

@@ -22,7 +22,7 @@ def _one_file(directory: str, group: GroupId, snapshot_id: str) -> str:
     return f"{directory}/group-{group}/state.snapshot"
 
 
-def _nothing(self: SnapshotFiles, group: GroupId, meta_or_id: SnapshotMeta | str) -> None:
+def _nothing(self: SnapshotFiles, group: GroupId, meta_or_id: SnapshotMeta | str, *in_use: object) -> None:
     """Do nothing: a single state file has no index to verify and no older file to delete."""
 
 

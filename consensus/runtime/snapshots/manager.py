@@ -321,15 +321,16 @@ class SnapshotManager:
         self._tidy()
 
     def _tidy(self) -> None:
-        """Delete older snapshot files, unless a snapshot is being read, written, received or installed."""
-        busy = self._installing or self.writer.active or self.sender.active or self.receiver.active
+        """Delete older snapshots that are not being sent, unless one is being written, received or installed."""
+        busy = self._installing or self.writer.active or self.receiver.active
         if busy or self.newest is None:
             return
         keep, store = self.newest.snapshot_id, self._services.store
+        being_sent = self.sender.snapshot_ids()
 
         def delete() -> str:
             try:
-                store.delete_older(self._group, keep)
+                store.delete_older(self._group, keep, being_sent)
             except (SnapshotDamaged, UnknownFormat) as error:
                 return str(error)
             return ""

@@ -138,6 +138,12 @@ class SnapshotSender:
         """Whether any transfer is in progress or may still be resumed."""
         return bool(self._transfers or self._broken_off)
 
+    def snapshot_ids(self) -> set[str]:
+        """Return the snapshots whose files the transfers need, including those that may still be resumed."""
+        transfers = [transfer.meta for transfer in self._transfers.values()]
+        broken_off = [each.meta for each in self._broken_off.values()]
+        return {meta.snapshot_id for meta in (*transfers, *broken_off)}
+
     def is_sending(self, replica: ReplicaId) -> bool:
         """Return whether the peer has chunks to store."""
         transfer = self._transfers.get(replica)

@@ -41,6 +41,20 @@ def test_transfer_resumes_after_reconnection() -> None:
     assert leader.handle.status().snapshots_sent == 2
 
 
+def test_a_long_transfer_keeps_only_its_own_snapshot_and_the_newest() -> None:
+    cluster, leader, _, wire = start_partial_transfer()
+    snapshots = leader.handle._snapshots
+    being_sent = snapshots.newest
+    for _ in range(3):
+        cluster.commit(b"more")
+        snapshots.want(SnapshotReason.OWNER_ASKED)
+        cluster.until(lambda: not snapshots.writer.pending)
+    files = cluster.disks[leader.runtime.node].listdir("snapshots/group-1")
+    assert sorted(files) == sorted(f"{meta.snapshot_id}.snapshot" for meta in (being_sent, snapshots.newest))
+    wire.stop_at = 1 << 60
+    cluster.until(lambda: agree(cluster), ms=20_000)
+
+
 def test_recovery_progress_counts_each_transferred_byte_once() -> None:
     """Half of a snapshot arrives twice, because the receiver discards it. The count pauses during the repetition, and
     ends at twice the snapshot's size: it is received once and loaded once.
