@@ -5,7 +5,7 @@ and applies none of them. Another job's training therefore does not extend the w
 per group, so that a call can ignore the groups that it does not need.
 
 A group whose leader only this client cannot reach is not blocked. Its followers keep applying entries, but none of that
-brings this client's calls nearer to their end.
+brings this client's calls nearer to their end. Neither does another group's progress, for a call that needs both.
 """
 
 from __future__ import annotations
@@ -48,11 +48,15 @@ class RecoveryWatch:
         self._diagnosis = ""
         self._progress: dict[int, tuple[float, str]] = {}
         """For each group, when its recovery last progressed, and how."""
+        self._out_of_reach_s: dict[int, float] = {}
+        """For each group whose leader this client cannot reach, since when that is so."""
 
     def progress(self, groups: Collection[int] | None) -> tuple[float, str]:
         # This works on a copy, because other threads read a call's deadline too.
         relevant = [one for group, one in self._progress.copy().items() if groups is None or group in groups]
-        return max(relevant, default=(-math.inf, ""))
+        progress_s, how = max(relevant, default=(-math.inf, ""))
+        cut_off_s = [since_s for group, since_s in self._out_of_reach_s.items() if group in (groups or ())]
+        return min([progress_s, *cut_off_s]), how
 
     def diagnosis(self) -> str:
         return self._diagnosis if self._clock() - self._compared_s < CURRENT_S else ""
@@ -61,7 +65,7 @@ class RecoveryWatch:
         age_s = self._clock() - self._asked_s
         if age_s >= 0.9 * interval_s and (self._task is None or self._task.done()):
             if age_s > FORGET_S:
-                self._before, self._restarts = {}, Counter()
+                self._before, self._restarts, self._out_of_reach_s = {}, Counter(), {}
             self._asked_s, self._task = self._clock(), asyncio.create_task(self._ask_all())
 
     async def _ask_all(self) -> None:
@@ -75,6 +79,7 @@ class RecoveryWatch:
         self._before.update(statuses)
         out_of_reach = _leaders_out_of_reach(statuses.values())
         self._compared_s, self._diagnosis = self._clock(), _diagnosis(statuses.values(), groups, out_of_reach)
+        self._out_of_reach_s = {group: self._out_of_reach_s.get(group, self._clock()) for group in out_of_reach}
         blocked = (
             set(groups)
             - out_of_reach.keys()

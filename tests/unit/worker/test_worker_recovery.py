@@ -102,3 +102,20 @@ def test_only_the_recovery_of_a_needed_group_renews_the_default_timeout(needed, 
     while now_s < 100 and budget.continues(0, str):
         now_s += budget.pause_s
     assert (now_s == TIMEOUT_S) == expires
+
+
+@pytest.mark.parametrize(("needed", "expires"), [({1, 2}, True), ({2}, False)])
+def test_no_recovery_renews_a_call_that_also_needs_an_unreachable_leader(needed, expires):
+    """Node 2 leads group 1 and does not respond, while a replica of group 2 replays its log."""
+    now_s = 0
+
+    def statuses():
+        groups = [pb.GroupState(group=1, leader_node=2), pb.GroupState(group=2, applied_index=int(now_s))]
+        return {"a": pb.NodeStatus(node=1, groups=groups)}
+
+    watch, budget = RecoveryWatch(None, lambda: now_s), Budget(TIMEOUT_S, "step", lambda: now_s)
+    watch.ask = lambda _: watch.compare(statuses(), [1, 2])
+    budget.recovery, budget.groups = watch, needed
+    while now_s < 100 and budget.continues(0, str):
+        now_s += budget.pause_s
+    assert (now_s < 100) == expires

@@ -14,6 +14,7 @@ from paramserver.lab.simulation.system import SystemLoad
 from paramserver.wire.frames import PushKind
 from paramserver.worker.cluster.recovery import RecoveryWatch
 from paramserver.worker.publish.connection import PublishingContext
+from paramserver.worker.push.engine import Engine
 from paramserver.worker.transport.retry import CANNOT_REACH, Budget, DefaultTimeout
 from paramserver.worker.types.tensors import Tensors
 
@@ -37,7 +38,7 @@ class Stranded(Trainer):
         self._cut_off = True
         engine.begin(0, PushKind.GRADIENT, self._training.initial, Tensors(self._training.layout), [])
         try:
-            await self.call("a step whose timeout never expires", engine.wait(self._budget(to)))
+            await self.call("a step whose timeout never expires", engine.wait(self._budget(to, engine)))
         except DeadlineExceeded as error:
             if CANNOT_REACH not in str(error) or f"node {self._unreachable} leads" not in str(error):
                 raise Violated(f"the timeout does not name the unreachable node {self._unreachable}: {error}") from None
@@ -48,9 +49,10 @@ class Stranded(Trainer):
         await self.watchers.close()
         await self.rest()
 
-    def _budget(self, to: PublishingContext) -> Budget:
+    def _budget(self, to: PublishingContext, engine: Engine) -> Budget:
         clock = asyncio.get_running_loop().time
         addresses = [address_of(node) for node in self.load.cluster.nodes]
         budget = Budget(TIMEOUT_S, "the step", clock)
         budget.recovery = RecoveryWatch(lambda: (to.network, addresses, list(to.cluster.groups)), clock)
+        budget.groups = engine.model.groups
         return budget
