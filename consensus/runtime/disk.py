@@ -146,6 +146,11 @@ class WatchedWriter:
         return self._writer.exhausted()
 
     @property
+    def durable_entry_bytes(self) -> int:
+        """The sum of the sizes of all entries that have become durable."""
+        return self.entry_bytes - self._waiting_bytes
+
+    @property
     def busy(self) -> bool:
         """Whether any submitted append is not yet durable."""
         return self._waiting > 0

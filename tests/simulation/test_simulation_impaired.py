@@ -42,6 +42,9 @@ PAST_FAILURES = {
     "a slow disk looked fast while it waited for a snapshot": 1109,
     "a pausing leader was found too late": 1129,
     "a leader's guess made a restarted server fit": 2039,
+    "a busy group renewed the timeout of a stranded worker": 2112,
+    "a dead peer made a healthy disk look slow": 2113,
+    "snapshots piled up during a long transfer": 2130,
 }
 
 

@@ -54,7 +54,8 @@ class Speed:
 def performance_of(usage: Usage, as_leader: Observation, as_follower: Sequence[Observation]) -> Performance:
     """Combine a node's usage with the observations of its replicas, which it and its leaders have made."""
     observations = [as_leader, *as_follower]
-    stored = sum(one.stored_bytes_per_s for one in observations)
+    # Leaders do not measure a group that has lost a replica, but its entries keep the disk busy too.
+    stored = max(sum(one.stored_bytes_per_s for one in observations), usage.log_bytes_per_s)
     capacity = stored / _busy(usage, observations)
     # A slow leader keeps its followers busy, so the best rate that another leader has seen is a lower limit.
     for one in as_follower:

@@ -18,12 +18,13 @@ Both are 0 if the system does not report them.
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Usage:
-    """The last seconds. All fields but the rate are shares of that time."""
+    """The last seconds. All fields but the rates are shares of that time."""
 
     disk_busy: float = 0.0
     """The log's entries waited for the disk. Entries count by their size, as in `followers.py`."""
     awaiting_snapshots: float = 0.0
     """The log's entries waited for a snapshot to make progress."""
+    log_bytes_per_s: float = 0.0
     snapshot_bytes_per_s: float = 0.0
     cpu_running: float = 0.0
     cpu_waiting: float = 0.0
@@ -50,7 +51,7 @@ class UsageMeter:
         self.paused_ms = RecentTotal()
         self._running_ms, self._waiting_ms = map(_Growth, cpu_times())
         self._disk_busy_ms, self._awaiting_snapshots_ms = _Growth(), _Growth()
-        self._snapshot_bytes = _Growth()
+        self._log_bytes, self._snapshot_bytes = _Growth(), _Growth()
         self._entry_bytes, self._squared_entry_bytes = _Growth(), _Growth()
 
     def close_interval(self, window_ms: float) -> Usage:
@@ -68,6 +69,7 @@ class UsageMeter:
         return Usage(
             disk_busy=share_of(self._disk_busy_ms.close(writer.backlog_ms)),
             awaiting_snapshots=share_of(self._awaiting_snapshots_ms.close(share.held_ms)),
+            log_bytes_per_s=self._log_bytes.close(writer.durable_entry_bytes) * 1000 / window_ms,
             snapshot_bytes_per_s=self._snapshot_bytes.close(share.snapshot_bytes) * 1000 / window_ms,
             cpu_running=share_of(self._running_ms.close(running_ms)),
             cpu_waiting=share_of(self._waiting_ms.close(waiting_ms)),

@@ -90,6 +90,12 @@ def test_a_slow_disk_does_not_look_fast_while_its_leader_has_no_snapshot_to_send
     assert (found.cause, round(found.slowdown)) == (Cause.SLOW_DISK, 11)
 
 
+def test_the_entries_of_a_group_that_no_leader_measures_do_not_make_a_disk_look_slow():
+    usage = Usage(disk_busy=1, log_bytes_per_s=100)
+    peer = replace(PEER, stored_bytes_per_s=50)
+    assert speed.relative_speed(usage, Observation(), [LAGGARD], [peer, peer]).slowdown == 1
+
+
 def test_nodes_that_are_equally_slow_or_starved_are_not_slower():
     starved = Usage(disk_busy=1, cpu_running=0.1, cpu_waiting=0.8)
     peer = Performance(stored_bytes_per_s=10, capacity_bytes_per_s=10, cpu_running=0.1, cpu_waiting=0.8)
