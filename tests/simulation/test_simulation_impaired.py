@@ -45,6 +45,7 @@ PAST_FAILURES = {
     "a busy group renewed the timeout of a stranded worker": 2112,
     "a dead peer made a healthy disk look slow": 2113,
     "snapshots piled up during a long transfer": 2130,
+    "the peers of a slow link forgot their speed too early": 2204,
 }
 
 

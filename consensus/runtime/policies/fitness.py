@@ -69,7 +69,7 @@ class Fitness:
         self._meter = UsageMeter(services, cpu_times)
         self._peers: dict[NodeId, _Peer] = {}
         self.usage = Usage()
-        self._performances: deque[Performance] = deque(maxlen=periods.judge_ms // periods.report_ms)
+        self._performances: deque[Performance] = deque(maxlen=periods.capacity_ms // periods.report_ms)
         self._performance = Performance()
         self._speed: speed.Speed | None = None
         self._window_ms = RecentTotal()

@@ -42,6 +42,11 @@ class Periods:
         return self.judge_ms // 2
 
     @property
+    def capacity_ms(self) -> int:
+        """How long a node reports its best speed (1 min). A slow peer holds it back, and must be judged before then."""
+        return 2 * self.judge_ms
+
+    @property
     def probation_ms(self) -> int:
         """How long a node that was too slow only follows after its recovery (2 min)."""
         return 4 * self.judge_ms
