@@ -9,7 +9,7 @@ A model that cannot be read is omitted and reported, so that it does not prevent
 
 Invariants of a restore:
 
-- Access tokens are restored last.
+- Access tokens are restored last. A closed cluster is then opened, unless the backup lacks a model.
 - The restored data has the same digests as the saved data, or the command fails.
 - An existing model that does not come from this backup is never modified.
 """
@@ -48,12 +48,13 @@ from paramserver.model import clocks
 from paramserver.model.grouped_update import first_scalars
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec, NonFinite
+from paramserver.net.access import Access
 from paramserver.numerics.tables.keys import HASHES_END
 from paramserver.numerics.types import FLOAT
 from paramserver.server.shard.machine.tables.store.arrays import fingerprint_of
 from paramserver.server.shard.machine.tables.store.state import PartCounters, digest_of
 from paramserver.wire.block_runs import blocks_in
-from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.client.client import Client, set_access
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.file_flat import is_large
@@ -433,6 +434,8 @@ def restore(
     """
     admin.restore_tokens(manifest.tokens, check_only=True)
     _led(admin)
+    if admin.is_closed():
+        set_access(client, Access.RESTORE)
     there = _restored(client, folder, manifest)
     if manifest.lock_token and not admin.restore_lock_token(lock_token_floor(manifest, time.time())):
         raise BackupError("the backup has locks, but the servers run an older version", "upgrade all servers")
@@ -453,7 +456,8 @@ def restore(
         made = client.describe(name)
         if [one.digest.hex() for one in made.published] == [one.digest for one in versions]:
             admin.restore_epochs(made.model, made.generation, [one.epoch for one in versions])
-    return admin.restore_tokens(manifest.tokens)
+    set_access(client, Access.WORKER)
+    return admin.restore_tokens(manifest.tokens, then_open=not manifest.omitted)
 
 
 def lock_token_floor(manifest: Manifest, now_s: float) -> int:

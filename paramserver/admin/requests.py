@@ -260,10 +260,22 @@ class Admin:
     def tokens(self) -> TokenList:
         return _tokens(self._ask("Tokens", pb.TokensRequest()))
 
-    def restore_tokens(self, tokens: Sequence[StoredToken], *, check_only: bool = False) -> tuple[int, ...]:
-        """Restore tokens into a cluster that has no other tokens. Return the nodes that have not confirmed them."""
+    def restore_tokens(
+        self, tokens: Sequence[StoredToken], *, check_only: bool = False, then_open: bool = False
+    ) -> tuple[int, ...]:
+        """Restore tokens into a cluster that has no other tokens. Return the nodes that have not confirmed them.
+
+        `then_open` opens a closed cluster in the same request, because a later one would need one of these tokens.
+        """
         made = [build(pb.AccessToken, one, digest=bytes.fromhex(one.digest)) for one in tokens]
-        return tuple(self._ask("Restore", pb.RestoreRequest(tokens=made, check_only=check_only)).behind)
+        return tuple(self._ask("Restore", pb.RestoreRequest(tokens=made, check_only=check_only, open=then_open)).behind)
+
+    def is_closed(self) -> bool:
+        """Return whether workers wait for a restore."""
+        return bool(self._ask("Restore", pb.RestoreRequest(check_only=True)).closed)
+
+    def open_cluster(self) -> None:
+        self._ask("Restore", pb.RestoreRequest(open=True))
 
     def restore_lock_token(self, floor: int) -> bool:
         """Make all later fencing tokens (the numbers of lock grants) higher than `floor`.

@@ -27,6 +27,17 @@ def connected(values: flags.Values, timeout_s: float | None = None) -> Iterator[
 
 
 @contextlib.contextmanager
+def connected_as_operator(values: flags.Values, timeout_s: float | None = None) -> Iterator[Client]:
+    """Like `connected`, but a closed cluster serves the client too, so that an operator can complete a restore."""
+    from paramserver.net.access import Access
+    from paramserver.worker.api.client.client import set_access
+
+    with connected(values, timeout_s) as client:
+        set_access(client, Access.OPERATOR)
+        yield client
+
+
+@contextlib.contextmanager
 def told() -> Iterator[None]:
     """Convert errors of the client library into a `CommandError` with the matching exit code."""
     from paramserver.worker import errors

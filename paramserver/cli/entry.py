@@ -108,6 +108,7 @@ COMMANDS = (
     ),
     Command("backup verify", "verify a backup and list its contents", "paramserver.cli.cluster.backup:VERIFY"),
     Command("backup restore", "restore a backup into a new cluster", "paramserver.cli.cluster.backup:RESTORE"),
+    Command("cluster open", "open a cluster that waits for its restore", "paramserver.cli.cluster.backup:OPEN"),
     Command("lock", "run a command while holding a distributed lock", "paramserver.cli.cluster.locks:LOCK"),
     Command("locks", "list lock holders, waiters and barriers", "paramserver.cli.cluster.locks:LIST"),
     Command("sim run", "run the deterministic simulator on a range of seeds", "paramserver.cli.lab.sim_run"),

@@ -25,6 +25,8 @@ A limit is needed because the text may quote a client's input, and gRPC allows o
 
 
 DISK_FULL_RETRY_MS = 1000
+CLOSED_CAUSE = "the cluster is closed until `paramserver backup restore` or `paramserver cluster open` opens it"
+"""The message names the remedy, because older clients report no hint for a call that they retry."""
 
 
 class WireError(Exception):
@@ -37,6 +39,7 @@ class Reason(StrEnum):
     NOT_READY = "NOT_READY"
     UNCONFIRMED = "UNCONFIRMED"
     BUSY = "BUSY"
+    CLOSED = "CLOSED"
     # Models and their state
     NOT_FOUND = "NOT_FOUND"
     ALREADY_EXISTS = "ALREADY_EXISTS"
@@ -79,6 +82,7 @@ CODES: dict[Reason, str] = {
     Reason.NOT_READY: "UNAVAILABLE",
     Reason.UNCONFIRMED: "UNAVAILABLE",
     Reason.BUSY: "RESOURCE_EXHAUSTED",
+    Reason.CLOSED: "UNAVAILABLE",
     Reason.NOT_FOUND: "NOT_FOUND",
     Reason.ALREADY_EXISTS: "ALREADY_EXISTS",
     Reason.SPEC_MISMATCH: "ALREADY_EXISTS",
@@ -117,6 +121,7 @@ RETRYABLE: frozenset[Reason] = frozenset(
         Reason.NOT_READY,
         Reason.UNCONFIRMED,
         Reason.BUSY,
+        Reason.CLOSED,
         Reason.NOT_OPEN,
         Reason.VIEW_CHANGED,
         Reason.STALE_EPOCH,

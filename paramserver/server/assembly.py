@@ -6,8 +6,9 @@ therefore tests the same wiring that users run.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import grpc
 
@@ -16,13 +17,14 @@ from paramserver.consensus.core.interface import Configuration, GroupId, NodeId,
 from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import GroupListener, Outcome, Refused, StateMachine, WorkerThreads
 from paramserver.consensus.runtime.threads.mailbox import PostLetter
+from paramserver.net.access import Access, access_in
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.commands import UrgentCommand, decode
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.moved import Told
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S
-from paramserver.server.catalogue.state import AccessToken, NodeRecord
+from paramserver.server.catalogue.state import AccessToken, NodeRecord, TokenRole
 from paramserver.server.features import TABLE_UNDO
 from paramserver.server.hosting import HostedDirectory, Hosting, Peers
 from paramserver.server.observe.counters import Counters
@@ -48,6 +50,7 @@ from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.rpc.watch import LeadershipBoard, LeadershipListener, WatchService
 from paramserver.server.security.clock import ClusterClock
+from paramserver.server.security.tokens import CALLER
 from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.server.shard.leader.step_metrics import StepObserver
 from paramserver.server.shard.leader.window import SumWindow
@@ -118,6 +121,7 @@ class Options:
     limits: Limits | None = None
     target_patience_s: float = TARGET_PATIENCE_S
     heal_after_s: float = 0.0
+    start_closed: bool = False
 
 
 class Assembly:
@@ -188,6 +192,7 @@ class Assembly:
             check_streams=self._capacity.check_shrinking,
             target_patience_s=options.target_patience_s,
             heal_after_s=options.heal_after_s,
+            start_closed=options.start_closed,
         )
         self.busy = OverloadPolicy(limits)
         self._watchers = Quota(limits.watchers_max, "clients watch this node", limits, self.busy)
@@ -234,6 +239,8 @@ class Assembly:
         `clients` applies the limits for clients. `nodes` serves other servers and operators, without those limits.
         """
         me = self._identity
+        # The data groups need no guard, because a client reaches them only with a model's id.
+        when_open = clients.guarded(self._admit)
         return (
             CatalogueService(
                 leader=self.catalogue_leader,
@@ -243,15 +250,20 @@ class Assembly:
                 zone=me.zone,
                 members=lambda: self._network.members() if self._storage.directory.activated else {},
                 capacity=self._capacity,
-            ).handlers(clients),
+            ).handlers(when_open, always=clients),
             self.data.handlers(clients),
-            self._locks.handlers(clients),
+            self._locks.handlers(when_open),
             WatchService(
                 self.board, self._watchers, node=me.node, address=me.address, cluster=me.cluster, zone=me.zone
             ).handlers(clients),
             self.admin.handlers(nodes),
             self._internal.handlers(nodes),
         )
+
+    def _admit(self, metadata: Iterable[Any] | None) -> None:
+        caller = CALLER.get()
+        is_admin = caller is None or caller.role is TokenRole.ADMIN
+        self.catalogue_leader.opening.admit(access_in(metadata) if is_admin else Access.WORKER)
 
     def new_replica(self, group: GroupId, replica: ReplicaId) -> tuple[StateMachine, GroupListener]:
         """Create an empty state machine and a listener for a replica of `group`."""

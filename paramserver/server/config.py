@@ -107,6 +107,8 @@ class NodeConfig:
     """Training waits for a server that is at most this many times slower than the others. With 1, it never waits."""
     heal_after: int = defaults.HEAL_AFTER
     """The seconds for which a server may be silent before its replicas move to other servers. 0 turns healing off."""
+    start_closed: bool = False
+    """Keep a new cluster closed to workers until it is restored or opened. An existing cluster is not affected."""
     lease_ms: int = defaults.LEASE_MS
     """How long a silent worker keeps its rank."""
     token_trust_ms: int = defaults.TOKEN_TRUST_MS

@@ -69,6 +69,12 @@ TABLE_UNDO = "undo records"
 """Snapshots that keep what the last step of a table replaced, so that an unfinished step does not prevent a save."""
 VERDICTS = "verdicts"
 """The message `FitnessReport`. Nodes send it only to peers that have this feature, so it is never required."""
+CLOSED_CLUSTERS = "closed clusters"
+"""Clusters that reject workers until they are opened. Nodes need this only while the cluster is closed."""
+STARTS_OPEN = "starts open"
+"""Reported by a server without `--start-closed`, so that any leader knows the flags of its peers. Nodes store only the
+features that they have themselves, which is why the name is negated. It is never required.
+"""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 
@@ -78,6 +84,7 @@ COMMAND_FEATURES = (
     HISTORY,
     TABLE_UNDO,
     VERDICTS,
+    CLOSED_CLUSTERS,
     *ASYNCHRONOUS,
 )
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
@@ -113,7 +120,7 @@ def require(feature: str, lacking: Callable[[str], Sequence[NodeId]], what: str)
         raise Refusal(Reason.CONFLICT, cause, hint=f"upgrade or start {nodes} with this server's version")
 
 
-def announcement(digests: Mapping[str, bytes]) -> dict[str, bytes]:
+def announcement(digests: Mapping[str, bytes], *, start_closed: bool = False) -> dict[str, bytes]:
     """Encode this server's features for its peers, given the `digests` of its arithmetic.
 
     The peer protocol has no list of features. It has only the map `known_answers` from names to 16-byte digests.
@@ -121,4 +128,5 @@ def announcement(digests: Mapping[str, bytes]) -> dict[str, bytes]:
     their own. A feature without arithmetic is therefore sent with a constant in place of a digest. That constant must
     never change.
     """
-    return {**digests, **dict.fromkeys(COMMAND_FEATURES, (1).to_bytes(16, "big"))}
+    names = COMMAND_FEATURES if start_closed else (*COMMAND_FEATURES, STARTS_OPEN)
+    return {**digests, **dict.fromkeys(names, (1).to_bytes(16, "big"))}

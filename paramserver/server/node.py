@@ -47,6 +47,7 @@ from paramserver.server.directory import save as save_directory
 from paramserver.server.disk import Disk
 from paramserver.server.fault_injection.control import Injection
 from paramserver.server.features import (
+    CLOSED_CLUSTERS,
     GROUPS,
     LOCKS,
     NAMED_TABLES,
@@ -167,7 +168,7 @@ class Node:
             addresses={**config.members, config.node: config.address},
             open_channel=open_channel,
             options=transport_options,
-            known_answers=announcement(known_answers()),
+            known_answers=announcement(known_answers(), start_closed=config.start_closed),
             durability=config.durability,
             dial=config.dial,
             peer_listen=config.peer_bind,
@@ -267,6 +268,7 @@ class Node:
                 leader=config.leader_options(),
                 limits=limits,
                 heal_after_s=config.heal_after,
+                start_closed=config.start_closed,
             ),
         )
         self._contribution = Contribution(
@@ -542,6 +544,7 @@ class Node:
                 groups=self._groups.layout,
                 nodes=self._groups.addresses,
                 healing=parts.catalogue_leader.healing_state,
+                closed=lambda: parts.catalogue.closed,
             )
             return Watchers(
                 config.metrics_listen,
@@ -589,6 +592,9 @@ class Node:
         names = {name for shard in shards for name in needed(shard.info.create.spec)}
         if self._parts.catalogue.locks.last_token:
             names.add(LOCKS)
+        is_founding = not self._disk.identity.activated and not self._disk.identity.joined
+        if self._parts.catalogue.closed or (self._config.start_closed and is_founding):
+            names.add(CLOSED_CLUSTERS)
         names |= {REVISED_TABLES for shard in shards if shard.info.create.revised}
         names |= {NAMED_TABLES for shard in shards if shard.info.create.edits}
         names |= {TABLE_UNDO for shard in shards if isinstance(shard, TableShard) and shard.undo_in_snapshot}

@@ -5162,10 +5162,13 @@ class RestoreRequest(google.protobuf.message.Message):
     CHECK_ONLY_FIELD_NUMBER: builtins.int
     HISTORY_FIELD_NUMBER: builtins.int
     LOCK_TOKEN_FIELD_NUMBER: builtins.int
+    OPEN_FIELD_NUMBER: builtins.int
     check_only: builtins.bool
     """Only check whether the restore would succeed."""
     lock_token: builtins.int
     """All fencing tokens issued after the restore are higher than this value."""
+    open: builtins.bool
+    """Open a closed cluster, after everything else in this request."""
     @property
     def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]: ...
     @property
@@ -5177,9 +5180,10 @@ class RestoreRequest(google.protobuf.message.Message):
         check_only: builtins.bool = ...,
         history: global___RestoreHistory | None = ...,
         lock_token: builtins.int = ...,
+        open: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["history", b"history"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["check_only", b"check_only", "history", b"history", "lock_token", b"lock_token", "tokens", b"tokens"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["check_only", b"check_only", "history", b"history", "lock_token", b"lock_token", "open", b"open", "tokens", b"tokens"]) -> None: ...
 
 global___RestoreRequest = RestoreRequest
 
@@ -5213,12 +5217,14 @@ global___RestoreHistory = RestoreHistory
 
 @typing.final
 class RestoreResponse(google.protobuf.message.Message):
-    """`behind` lists the nodes that do not have the access tokens yet."""
+    """`behind` lists the nodes that do not have the access tokens yet. `closed` means that the cluster is still closed."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     BEHIND_FIELD_NUMBER: builtins.int
+    CLOSED_FIELD_NUMBER: builtins.int
     LOCK_TOKEN_FIELD_NUMBER: builtins.int
+    closed: builtins.bool
     lock_token: builtins.int
     @property
     def behind(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
@@ -5226,9 +5232,10 @@ class RestoreResponse(google.protobuf.message.Message):
         self,
         *,
         behind: collections.abc.Iterable[builtins.int] | None = ...,
+        closed: builtins.bool = ...,
         lock_token: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["behind", b"behind", "lock_token", b"lock_token"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["behind", b"behind", "closed", b"closed", "lock_token", b"lock_token"]) -> None: ...
 
 global___RestoreResponse = RestoreResponse
 
@@ -5888,24 +5895,39 @@ global___ShardsDeleted = ShardsDeleted
 
 @typing.final
 class RegisterNode(google.protobuf.message.Message):
+    """`closes` closes the cluster if it is new."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     NODE_FIELD_NUMBER: builtins.int
     ADDRESS_FIELD_NUMBER: builtins.int
     NODE_UUID_FIELD_NUMBER: builtins.int
+    CLOSES_FIELD_NUMBER: builtins.int
     node: builtins.int
     address: builtins.str
     node_uuid: builtins.bytes
+    closes: builtins.bool
     def __init__(
         self,
         *,
         node: builtins.int = ...,
         address: builtins.str = ...,
         node_uuid: builtins.bytes = ...,
+        closes: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "node", b"node", "node_uuid", b"node_uuid"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "closes", b"closes", "node", b"node", "node_uuid", b"node_uuid"]) -> None: ...
 
 global___RegisterNode = RegisterNode
+
+@typing.final
+class OpenCluster(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___OpenCluster = OpenCluster
 
 @typing.final
 class WantedMove(google.protobuf.message.Message):
@@ -6362,6 +6384,7 @@ class CatalogueCommand(google.protobuf.message.Message):
     REVOKE_TOKEN_FIELD_NUMBER: builtins.int
     RESTORE_HISTORY_FIELD_NUMBER: builtins.int
     TAKE_CUT_FIELD_NUMBER: builtins.int
+    OPEN_CLUSTER_FIELD_NUMBER: builtins.int
     ACQUIRE_LOCK_FIELD_NUMBER: builtins.int
     END_CLAIM_FIELD_NUMBER: builtins.int
     RAISE_LOCK_TOKEN_FIELD_NUMBER: builtins.int
@@ -6434,6 +6457,8 @@ class CatalogueCommand(google.protobuf.message.Message):
     @property
     def take_cut(self) -> global___TakeCut: ...
     @property
+    def open_cluster(self) -> global___OpenCluster: ...
+    @property
     def acquire_lock(self) -> global___AcquireLock: ...
     @property
     def end_claim(self) -> global___EndClaim: ...
@@ -6478,6 +6503,7 @@ class CatalogueCommand(google.protobuf.message.Message):
         revoke_token: global___RevokeToken | None = ...,
         restore_history: global___RestoreHistory | None = ...,
         take_cut: global___TakeCut | None = ...,
+        open_cluster: global___OpenCluster | None = ...,
         acquire_lock: global___AcquireLock | None = ...,
         end_claim: global___EndClaim | None = ...,
         raise_lock_token: global___RaiseLockToken | None = ...,
@@ -6485,9 +6511,9 @@ class CatalogueCommand(google.protobuf.message.Message):
         revise_tables: global___ReviseTables | None = ...,
         placement_rule: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier", "revise_tables"] | None: ...
+    def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "open_cluster", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier", "revise_tables"] | None: ...
 
 global___CatalogueCommand = CatalogueCommand
 
@@ -6575,12 +6601,14 @@ class CatalogueHeader(google.protobuf.message.Message):
     NEXT_SESSION_FIELD_NUMBER: builtins.int
     NEXT_MOVE_FIELD_NUMBER: builtins.int
     DIRECTORY_FIELD_NUMBER: builtins.int
+    CLOSED_FIELD_NUMBER: builtins.int
     LAST_LOCK_TOKEN_FIELD_NUMBER: builtins.int
     format: builtins.int
     next_model: builtins.int
     next_session: builtins.int
     next_move: builtins.int
     directory: builtins.int
+    closed: builtins.bool
     last_lock_token: builtins.int
     def __init__(
         self,
@@ -6590,9 +6618,10 @@ class CatalogueHeader(google.protobuf.message.Message):
         next_session: builtins.int = ...,
         next_move: builtins.int = ...,
         directory: builtins.int = ...,
+        closed: builtins.bool = ...,
         last_lock_token: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["directory", b"directory", "format", b"format", "last_lock_token", b"last_lock_token", "next_model", b"next_model", "next_move", b"next_move", "next_session", b"next_session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["closed", b"closed", "directory", b"directory", "format", b"format", "last_lock_token", b"last_lock_token", "next_model", b"next_model", "next_move", b"next_move", "next_session", b"next_session"]) -> None: ...
 
 global___CatalogueHeader = CatalogueHeader
 

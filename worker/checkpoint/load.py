@@ -34,6 +34,7 @@ from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFo
 from paramserver.worker.push.initial_values import Sender, SentByCaller
 from paramserver.worker.tables.loading import RowLoader
 from paramserver.worker.transport.network import Network
+from paramserver.worker.transport.retry import DefaultLimit
 
 Open: TypeAlias = Callable[[Description, int], Awaitable[Description]]
 """A function that opens a fully loaded model for training.
@@ -41,7 +42,7 @@ Open: TypeAlias = Callable[[Description, int], Awaitable[Description]]
 Its arguments are the model and the epoch of the lease that the loader held while it sent the values.
 """
 
-LOAD_TIMEOUT_S = 600.0
+LOAD_TIMEOUT_S: float = DefaultLimit(600.0)
 """The default timeout of a load."""
 RENEWALS_A_LEASE = 4
 GIVE_UP_TIMEOUT_S = 5.0

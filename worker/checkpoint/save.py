@@ -32,11 +32,12 @@ from paramserver.worker.pull.puller import Puller
 from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.tables.pages import PageReader
 from paramserver.worker.transport.network import Network
+from paramserver.worker.transport.retry import DefaultLimit
 from paramserver.worker.types.spec import check_trained
 
 P = TypeVar("P", bound=Puller)
 
-SAVE_TIMEOUT_S = 600.0
+SAVE_TIMEOUT_S: float = DefaultLimit(600.0)
 """The default timeout of a save."""
 RENEWALS_A_LEASE = 4
 RELEASE_TIMEOUT_S = 5.0

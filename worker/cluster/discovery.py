@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 from paramserver.common.errors import Reason, Refusal, shown
 from paramserver.common.listing import listed
+from paramserver.net.access import Access
 from paramserver.net.identity import ClusterIdentity, Metadata
 from paramserver.net.one_cluster import addresses_of, identity_of, one_cluster
 from paramserver.net.tls_problems import HOW
@@ -59,10 +60,12 @@ class Cluster:
     zones: dict[str, str] = field(default_factory=dict)
     folders: frozenset[bytes] = frozenset()
     """The ids of the nodes' data directories. They differ if the cluster is recreated on the same addresses."""
+    access: Access = Access.WORKER
+    """What this client may do while the cluster is closed."""
 
     def metadata(self) -> Metadata:
         """Return the gRPC metadata that identifies this cluster, so that other clusters' servers reject the call."""
-        return ClusterIdentity(self.identity, self.folders).metadata()
+        return ClusterIdentity(self.identity, self.folders).metadata() + self.access.metadata()
 
     def learn(self, description: pb.ClusterDescription) -> bool:
         """Adopt a server's description. Return False if it is outdated, has no nodes or describes another cluster."""

@@ -51,6 +51,9 @@ class LeaderCalls:
             try:
                 answer = await self._unless_moved(route, self._network.call(route.address, method, request, timeout_s))
             except Refusal as refusal:
+                if self._waits_for_opening(refusal):
+                    await asyncio.sleep(backoff.next_s(refusal.retry_after_ms))
+                    continue
                 if refusal.reason in final or not transient(refusal):
                     raise
                 if not (self.problem and refusal.reason is Reason.NOT_LEADER and refusal.leader_address):
@@ -69,6 +72,14 @@ class LeaderCalls:
             else:
                 self.problem = ""
                 return answer
+
+    def _waits_for_opening(self, refusal: Refusal) -> bool:
+        if refusal.reason is Reason.CLOSED:
+            self.problem = refusal.message
+            self._routes.closed.note()
+            return True
+        # A restore adds the access tokens one by one just before it opens the cluster, so ours may be the next.
+        return refusal.reason is Reason.UNTRUSTED and self._routes.closed.is_current
 
     def _anyone(self, turn: int, silent: str | None) -> Route:
         """Return a route to the group's next member. A member that is not the leader responds with a redirect.

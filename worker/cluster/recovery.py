@@ -16,10 +16,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 
-from paramserver.common.errors import Refusal
+from paramserver.common.errors import CLOSED_CAUSE, Refusal
 from paramserver.common.listing import listed
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.awaited import RECOVERED_BYTES
+from paramserver.worker.cluster.closed import ClosedReports
 from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.retry import CANNOT_REACH
 
@@ -39,7 +40,9 @@ class RecoveryWatch:
         self,
         cluster: Callable[[], tuple[Network, Collection[str], Collection[int]]],
         clock: Callable[[], float] = time.monotonic,
+        closed: ClosedReports | None = None,
     ) -> None:
+        self._closed = closed or ClosedReports(clock)
         self._cluster, self._clock = cluster, clock
         self._task: asyncio.Task[None] | None = None
         self._before: dict[str, pb.NodeStatus] = {}
@@ -54,7 +57,12 @@ class RecoveryWatch:
         relevant = [one for group, one in self._progress.copy().items() if groups is None or group in groups]
         return max(relevant, default=(-math.inf, ""))
 
+    def closed_s(self) -> float:
+        return self._closed.latest_s
+
     def diagnosis(self) -> str:
+        if self._closed.is_current:
+            return CLOSED_CAUSE
         return self._diagnosis if self._clock() - self._compared_s < CURRENT_S else ""
 
     def ask(self, interval_s: float) -> None:

@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from paramserver.worker.cluster.closed import ClosedReports
 from paramserver.worker.transport.retry import RetryBudget
 
 GROUPS_MAX = 65_536
@@ -67,6 +68,8 @@ class Routes:
         """The budget that all of the client's retries share."""
         self.warnings = ServerWarnings()
         """The warning log that all of the client's streams share."""
+        self.closed = ClosedReports()
+        """The reports that the cluster is closed, which all of the client's calls share."""
         self.silent: dict[int, str] = {}
         """For each group, the last address at which a call has timed out."""
         self._routes: dict[int, Route] = {}

@@ -26,7 +26,7 @@ async def within(budget: Budget, work: Coroutine[Any, Any, T], why: Callable[[],
 
     timer = loop.call_later(budget.pause_s, check_progress) if budget.renews or budget.recovery else None
     try:
-        async with asyncio.timeout(None if budget.renews else budget.remaining_s) as limit:
+        async with asyncio.timeout(budget.remaining_s if budget.is_fixed else None) as limit:
             return await work
     except TimeoutError:
         raise budget.exceeded(why()) from None

@@ -143,6 +143,7 @@ class Subscriber:
         end = reader._end(timeout)
         while True:
             found = await settled(reader._start_pull(version, min_version, NOTHING, timeout))
+            end = reader._extended(end, timeout)
             with contextlib.suppress(NotFound):
                 if found is None:
                     found = await _awaited(reader._step(version, min_version or 0, None, end))

@@ -41,7 +41,7 @@ from paramserver.worker.publish.table_readers import TableReader
 from paramserver.worker.publish.version_reader import LOOK_S, LOOK_S_MAX, NOTHING, VersionReader
 from paramserver.worker.publish.weights import Weights
 from paramserver.worker.push.gradients import Norms
-from paramserver.worker.transport.retry import TIMEOUT_S_MAX
+from paramserver.worker.transport.retry import TIMEOUT_S_MAX, DefaultLimit
 from paramserver.worker.types.consistency import LINEARIZABLE
 from paramserver.worker.types.spec import check_name, check_no_tables
 
@@ -130,12 +130,18 @@ class Subscriber:
         end = self._end(timeout)
         while True:
             found = self._calls.result(self._start_pull(version, min_version, NOTHING, timeout))
+            end = self._extended(end, timeout)
             with contextlib.suppress(NotFound):
                 return self._core.deliver(found or self._result(self._step(version, min_version or 0, None, end)))
             timeout = self._left(end)
 
     def _end(self, timeout: float | None) -> float:
         return time.monotonic() + (self._calls.timeout_s if timeout is None else timeout)
+
+    def _extended(self, end: float, timeout: float | None) -> float:
+        """Return the deadline of a pull whose default timeout did not run while the cluster was closed."""
+        limit_s = self._calls.timeout_s if timeout is None else timeout
+        return max(end, self._client._routes.closed.latest_s + limit_s) if isinstance(limit_s, DefaultLimit) else end
 
     def _start_pull(
         self, version: int | None, min_version: int | None, newer_than: tuple[int, int], timeout: float | None

@@ -23,6 +23,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Protocol
 
+from paramserver.common.errors import CLOSED_CAUSE
 from paramserver.worker.errors import DeadlineExceeded, InvalidArgument
 
 log = logging.getLogger("paramserver")
@@ -32,8 +33,12 @@ JITTER = random.Random()
 os.register_at_fork(after_in_child=JITTER.seed)
 
 
-class DefaultTimeout(float):
-    """A timeout that the user did not choose. It limits the time without progress, and not the total time."""
+class DefaultLimit(float):
+    """A timeout that the user did not choose. It does not run while the cluster is closed."""
+
+
+class DefaultTimeout(DefaultLimit):
+    """A `DefaultLimit` that limits the time without progress, and not the total time."""
 
 
 TIMEOUT_S = DefaultTimeout(30.0)
@@ -61,6 +66,9 @@ class Recovery(Protocol):
 
     def progress(self, groups: Collection[int] | None) -> tuple[float, str]:
         """Return when the recovery of any of these groups last progressed, and how. None means all groups."""
+
+    def closed_s(self) -> float:
+        """Return when the servers last reported that the cluster is closed, or minus infinity."""
 
     def diagnosis(self) -> str:
         """Describe the groups that have no leader, or one that this client cannot reach, if that is known."""
@@ -99,10 +107,17 @@ class Budget:
 
     @property
     def _deadline_s(self) -> float:
-        if self.renews and self.recovery is not None:
-            recovered_s, _ = self.recovery.progress(self.groups)
-            return max(self._progress_s, recovered_s) + self.timeout_s
-        return self._progress_s + self.timeout_s
+        since_s = self._progress_s
+        if self.recovery is not None and isinstance(self.timeout_s, DefaultLimit):
+            since_s = max(since_s, self.recovery.closed_s())
+        if self.recovery is not None and self.renews:
+            since_s = max(since_s, self.recovery.progress(self.groups)[0])
+        return since_s + self.timeout_s
+
+    @property
+    def is_fixed(self) -> bool:
+        """Whether nothing can move the deadline."""
+        return not self.renews and (self.recovery is None or not isinstance(self.timeout_s, DefaultLimit))
 
     @property
     def _interval_s(self) -> float:
@@ -150,7 +165,7 @@ class Budget:
         return min(longest_s, self.remaining_s)
 
     def exceeded(self, why: str = "") -> DeadlineExceeded:
-        if self.recovery is not None and (diagnosis := self.recovery.diagnosis()):
+        if self.recovery is not None and (diagnosis := self.recovery.diagnosis()) not in why:
             why = f"{why}; {diagnosis}" if why else diagnosis
         since = " of its last progress" * (self._deadline_s > self._began_s + self.timeout_s)
         return DeadlineExceeded(f"{self._what} was not done within {self.timeout_s:g} s{since}", _hint(why), why=why)
@@ -163,6 +178,8 @@ class Budget:
 
 def _hint(why: str) -> str:
     """Return the advice for a timeout. It points to the servers unless the call only waited for another worker."""
+    if CLOSED_CAUSE in why:
+        return "restore or open the cluster; without a timeout of your own, the call waits for that"
     if CANNOT_REACH in why:
         return "check the network and firewall between this worker and that server; you can retry the call"
     if not re.search("unreachable|no leader", why):

@@ -1,4 +1,4 @@
-"""Implements `paramserver backup create|rescue|verify|restore`.
+"""Implements `paramserver backup create|rescue|verify|restore` and `paramserver cluster open`.
 
 This module defines the flags and prints progress and results. `paramserver.admin.backup` does the work, and
 `paramserver.admin.backup_folder` defines the files of a backup.
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
 from paramserver.cli import codes, flags
-from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, SERVERS, Verb, admin_of, command_error
+from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb, admin_of, command_error
 from paramserver.cli.codes import CommandError
 from paramserver.cli.connecting import connected
 from paramserver.cli.flags import Flag
@@ -174,6 +174,7 @@ def _restore(values: flags.Values) -> int:
     made = _checked(values, ProgressLines(sys.stderr))
     with _told():
         admin = admin_of(values)
+        was_closed = admin.is_closed()
         with connected(values, ASK_TIMEOUT_S) as client:
             behind = backup.restore(
                 client, admin, Path(values["DIR"]), made, timeout_s=values["timeout"], report=report
@@ -182,7 +183,23 @@ def _restore(values: flags.Values) -> int:
         nodes = ", ".join(map(str, behind))
         print(f"! nodes {nodes} do not have the tokens yet; they get them when they reconnect", file=sys.stderr)
     _warn_of_defects(made, report)
-    _end(values, made, "restored")
+    stays_closed = was_closed and bool(made.omitted)
+    _end(values, made, "restored, and opened the cluster" if was_closed and not stays_closed else "restored")
+    if stays_closed:
+        raise CommandError(
+            f"the cluster stays closed, because the backup lacks {', '.join(made.omitted)}",
+            "load what you have elsewhere with paramserver model load, then run paramserver cluster open",
+        )
+    return codes.OK
+
+
+def _open(values: flags.Values) -> int:
+    with _told():
+        admin = admin_of(values)
+        if was_closed := admin.is_closed():
+            admin.open_cluster()
+    text = "opened the cluster" if was_closed else "the cluster is already open"
+    print(json.dumps({"opened": was_closed}) if values["json"] else text)
     return codes.OK
 
 
@@ -221,9 +238,18 @@ VERIFY = Verb(
     _verify,
 )
 RESTORE = Verb(
-    "Restore a backup into a new cluster of any size. Run the same command again to resume after an interruption.",
+    "Restore a backup into a new cluster of any size, and open that cluster if it is closed and the backup lacks no "
+    "model. Run the same command again to resume after an interruption.",
     "example:\n  paramserver backup restore /backups/monday --servers new-1:7101\n",
     (FOLDER, SERVERS, TIMEOUT, JSON),
     "backup restore",
     _restore,
+)
+OPEN = Verb(
+    "Let workers use a cluster that was started with --start-closed. They train from step 0 every model that was not "
+    "restored or loaded. A cluster cannot be closed again.",
+    "example:\n  paramserver cluster open --servers ps-1:7101\n",
+    LOOKING,
+    "cluster open",
+    _open,
 )

@@ -98,6 +98,8 @@ COMMON = _section(
     Flag("--heal-after", "move the replicas of a server that is silent for this long to other servers; 0 turns healing "
          "off, including the rebuilding of a server that returns empty; the same on every node",
          flags.integer(0, 10**9), metavar="SECONDS"),
+    Flag("--start-closed", "make workers wait until `paramserver backup restore` or `cluster open`; affects only a new "
+         "cluster, which is closed if any of its servers has this flag"),
     _address("--listen", "address to bind [this node's address in --members]"),
     _address("--peer-listen", "address to bind for traffic between nodes [a free port on the host of --listen]"),
     _address("--lane-listen", "address to bind for workers' data connections (lanes), which carry gradients and "

@@ -177,7 +177,7 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
     from paramserver.worker.bundled.data import digits
     from paramserver.worker.bundled.data.augment import USUAL, parse_augmentation
     from paramserver.worker.bundled.training.config import TrainConfig, parse_optimizer
-    from paramserver.worker.transport.retry import TIMEOUT_S
+    from paramserver.worker.transport.retry import TIMEOUT_S, DefaultLimit
 
     network = values["model"]
     optimizer, augmentation = parse_optimizer("adam", network), USUAL
@@ -226,7 +226,7 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
         transport=values["transport"],
         session_file=_path(values["session"] or _launcher_session(values["rank"])),
         connect_timeout_s=values["timeout"] or TIMEOUT_S,
-        patience_s=values["patience"],
+        patience_s=values["patience"] if "patience" in values.given else DefaultLimit(values["patience"]),
     )
     problems += [
         f"--{problem}" if problem.startswith(("rank ", "ranks ")) else problem for problem in config.validate()

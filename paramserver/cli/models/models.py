@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb
 from paramserver.cli.codes import CommandError
-from paramserver.cli.connecting import connected, told
+from paramserver.cli.connecting import connected, connected_as_operator, told
 from paramserver.cli.flags import Flag
 from paramserver.cli.models import runs, table_usage
 from paramserver.cli.text import SENTENCE_MAX, escape, listing, terminal_width
@@ -142,7 +142,7 @@ def _list(values: flags.Values) -> int:
 
 
 def _show(values: flags.Values) -> int:
-    with connected(values) as client:
+    with connected_as_operator(values) as client:
         fragments = client.fragments(values["MODEL"])
         run = runs.summary(client, fragments[0]) if _run_version(fragments[0]) else None
     used = _table_usage(values, fragments[0])
@@ -341,7 +341,8 @@ def _load(values: flags.Values) -> int:
     if not values["servers"]:
         raise CommandError("only a saved run can be loaded without servers", "pass --servers", code=codes.USAGE)
     _check_path(values, reading=True)
-    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client, progress_bar("loading") as progress:
+    timeout_s = min(values["timeout"], ASK_TIMEOUT_S)
+    with connected_as_operator(values, timeout_s) as client, progress_bar("loading") as progress:
         loaded = client.load(
             values["PATH"],
             name=values["name"],

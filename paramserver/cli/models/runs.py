@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb
 from paramserver.cli.codes import CommandError
-from paramserver.cli.connecting import connected, told
+from paramserver.cli.connecting import connected_as_operator, told
 from paramserver.cli.flags import Flag
 from paramserver.cli.text import SENTENCE_MAX, escape, listing, table
 
@@ -52,8 +52,9 @@ class StorageVerb(Verb):
 
 @contextlib.contextmanager
 def connection(values: flags.Values) -> Iterator[Client | None]:
-    """Like `connected`, but yield None if a `StorageVerb` has no servers."""
-    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) if values["servers"] else told() as client:
+    """Like `connected_as_operator`, but yield None if a `StorageVerb` has no servers."""
+    timeout_s = min(values["timeout"], ASK_TIMEOUT_S)
+    with connected_as_operator(values, timeout_s) if values["servers"] else told() as client:
         yield client
 
 
@@ -157,11 +158,14 @@ def overview(stored: Sequence[dict[str, Any]], width: int | None) -> list[str]:
 def summaries(servers: Sequence[str], names: Sequence[str], timeout_s: float) -> list[dict[str, Any]]:
     """Describe the runs among the published models `names`, as far as the servers respond and permit."""
     import paramserver
+    from paramserver.net.access import Access
     from paramserver.worker import errors
+    from paramserver.worker.api.client.client import set_access
     from paramserver.worker.publish.runs import manifest
 
     found = []
     with contextlib.suppress(errors.ParameterServerError), paramserver.connect(servers, timeout=timeout_s) as client:
+        set_access(client, Access.OPERATOR)
         for name in names:
             with contextlib.suppress(errors.NotFound, errors.FailedPrecondition):
                 if manifest.is_run((model := client.describe(name)).published):

@@ -61,6 +61,13 @@ class OpenSession:
 @dataclass(frozen=True, slots=True)
 class RegisterNode:
     node: NodeRecord
+    closes: bool = False
+    """Close the cluster if it is new."""
+
+
+@dataclass(frozen=True, slots=True)
+class OpenCluster:
+    """Open a closed cluster for good."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,6 +340,7 @@ Command: TypeAlias = (
     ClientCommand
     | OpenSession
     | RegisterNode
+    | OpenCluster
     | ShardCreated
     | ShardDeleted
     | ExpireLease
@@ -405,6 +413,7 @@ _PLAIN: dict[str, type[Any]] = {
     "set_roster": SetRoster,
     "restore_history": RestoreHistory,
     "take_cut": TakeCut,
+    "open_cluster": OpenCluster,
 }
 """The commands that `fill` and `read` convert, by their field name in `CatalogueCommand`."""
 _PLAIN_NAMES = {kind: name for name, kind in _PLAIN.items()}
@@ -415,9 +424,9 @@ def encode(envelope: CommandEnvelope) -> bytes:
         session=envelope.session, sequence=envelope.sequence, secret_digest=envelope.secret_digest
     )
     match envelope.command:
-        case RegisterNode(node):
+        case RegisterNode(node, closes):
             message.register_node.CopyFrom(
-                pb.RegisterNode(node=node.node, address=node.address, node_uuid=node.node_uuid)
+                pb.RegisterNode(node=node.node, address=node.address, node_uuid=node.node_uuid, closes=closes)
             )
         case CreateModel(spec, rule):
             message.create_model.CopyFrom(spec_to_proto(spec))
@@ -449,7 +458,7 @@ def _command(message: pb.CatalogueCommand) -> Command:
     match message.WhichOneof("kind"):
         case "register_node":
             node = message.register_node
-            return RegisterNode(NodeRecord(node.node, node.address, node.node_uuid))
+            return RegisterNode(NodeRecord(node.node, node.address, node.node_uuid), node.closes)
         case "create_model":
             return CreateModel(spec_from_proto(message.create_model), ShardingRule(message.placement_rule))
         case "load_model":

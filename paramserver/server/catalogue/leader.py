@@ -30,6 +30,7 @@ from paramserver.consensus.runtime.interface import Applied, Committed, Outcome,
 from paramserver.model.spec import Mode
 from paramserver.server.catalogue import commands
 from paramserver.server.catalogue.backups.cuts import Cuts
+from paramserver.server.catalogue.backups.opening import ALARM, Opening
 from paramserver.server.catalogue.backups.requests import CutRequests
 from paramserver.server.catalogue.commands import (
     ClaimRank,
@@ -81,6 +82,7 @@ TOLD_MS = 1000
 TOLD_CHECK_S = 0.01
 MOVED_CHECK_S = 1.0
 """How often the leader checks whether nodes have changed their addresses."""
+REGISTER_AGAIN_S = 0.1
 SEQUENCE_MAX = 2**62
 NEWS_WAIT_MS_MAX = 2000
 """The longest time that a reader's long poll waits for the next version."""
@@ -141,6 +143,7 @@ class CatalogueLeader:
         check_streams: CheckStreams = lambda *_: None,
         target_patience_s: float = TARGET_PATIENCE_S,
         heal_after_s: float = 0.0,
+        start_closed: bool = False,
     ) -> None:
         """Connect the leader to the rest of the server.
 
@@ -163,6 +166,7 @@ class CatalogueLeader:
             check_streams: Rejects a drain or rebalance that leaves too few nodes for a model's push streams.
             target_patience_s: How long a move waits for a target that cannot hold the new replica.
             heal_after_s: How long a node may be silent before its replicas move. 0 turns healing off.
+            start_closed: Whether this server asks for a new cluster to be closed.
         """
         self._machine = machine
         self._propose = propose
@@ -186,6 +190,8 @@ class CatalogueLeader:
         """Keeps the published weights that readers and backups still need."""
         self.backups = CutRequests(self, machine, self.holds)
         """Handles requests for a cut."""
+        self.opening = Opening(self, machine, start_closed=start_closed)
+        """Decides which calls a closed cluster serves, and opens it."""
         self.changes = ModelChanges(self, self.backups)
         """Handles learning rate changes and pins."""
         self.lifecycle = Lifecycle(self, machine, self.holds)
@@ -442,7 +448,8 @@ class CatalogueLeader:
             return []
         moving = leadership.administration.mover.troubles() if leadership.administration is not None else []
         healing = leadership.healer.lines() if leadership.healer is not None else []
-        return leadership.reconciler.troubles() + moving + healing
+        closed = [ALARM] if self.opening.is_closed else []
+        return closed + leadership.reconciler.troubles() + moving + healing
 
     def healing_state(self) -> str:
         """Return "off" or the `Healer.state`, or an empty string if this node does not lead."""
@@ -589,9 +596,15 @@ class CatalogueLeader:
 
     async def _register_nodes(self) -> None:
         """Register each cluster member that is known to this node but missing from the catalogue."""
-        for node in self._nodes().values():
-            if node.node not in self._machine.nodes:
-                await self._quietly(RegisterNode(node))
+        while True:
+            for node in self._nodes().values():
+                if node.node not in self._machine.nodes:
+                    await self._quietly(RegisterNode(node, closes=self.opening.must_close))
+            if not self.opening.must_close:
+                break
+            await asyncio.sleep(REGISTER_AGAIN_S)
+        if self._machine.closed:
+            log.warning("%s", ALARM)
 
     async def _follow(self, node_client: NodeClient, told: Callable[[], tuple[Told, Container[NodeId]]]) -> None:
         """Record the new addresses of nodes that were restarted elsewhere."""

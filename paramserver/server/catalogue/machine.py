@@ -8,6 +8,7 @@ Invariants:
 - Ids, view numbers and epochs only increase.
 - A model's spec never changes, except that `max_rows` can increase.
 - A model is *opened* for training when it has all its initial values. After that, it accepts no more of them.
+- Only a new cluster can be closed.
 - The machine is deterministic. It reads no clock, and a lease ends only through a command.
 
 `apply` runs on the apply thread. Any thread may read `models`, `nodes` and `session()`, because their values are
@@ -40,6 +41,7 @@ from paramserver.server.catalogue.commands import (
     ExpireLease,
     LoadModel,
     ModelOpened,
+    OpenCluster,
     OpenSession,
     PinAdvanced,
     PinModel,
@@ -115,6 +117,8 @@ class CatalogueMachine:
         """The deleted models that some data groups have not dropped yet. Like `models`, it is replaced on change."""
         self.placement = Placement()
         self.locks = locks.Locks()
+        self.closed = False
+        """Whether workers must wait for a restore (`backups/opening.py`)."""
 
     def reset(self) -> None:
         """Clear the state. This is called when a replica of group 0 is created or deleted on this node."""
@@ -126,8 +130,14 @@ class CatalogueMachine:
         self.leaving = {}
         self.placement = Placement()
         self.locks = locks.Locks()
+        self.closed = False
 
     # --- reading, from any thread
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the cluster has never had a registered node or a model."""
+        return not self.placement.nodes and self._next_model == 1
 
     @property
     def next_model(self) -> ModelId:
@@ -174,6 +184,7 @@ class CatalogueMachine:
             models=list(self.models.values()),
             leaving=list(self.leaving.values()),
             locks=self.locks,
+            closed=self.closed,
         )
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
@@ -182,6 +193,7 @@ class CatalogueMachine:
         for session in contents.sessions:
             sessions.put(session)
         sessions.next_session = contents.next_session
+        self.closed = contents.closed
         self._sessions = sessions
         self._next_model = contents.next_model
         self._specs_bytes = sum(_spec_bytes(model) for model in contents.models)
@@ -222,8 +234,13 @@ class CatalogueMachine:
         match command:
             case OpenSession():
                 return self._open_session(command)
-            case RegisterNode(node):
+            case RegisterNode(node, closes):
+                if closes and self.is_new:
+                    self.closed = True
                 self.placement = register(self.placement, node)
+                return CommandResult(ok=True)
+            case OpenCluster():
+                self.closed = False
                 return CommandResult(ok=True)
             case MoveAdvanced() | MoveEnded() | LeftoverDeleted() | NodeRemoved():
                 self.placement, answer = advance(self.placement, command)

@@ -62,6 +62,7 @@ class CatalogueContents:
     models: Sequence[ModelRecord]
     leaving: Sequence[DeletedModel] = ()
     locks: Locks = NO_LOCKS
+    closed: bool = False
 
 
 def write(
@@ -73,6 +74,7 @@ def write(
     models: Iterable[ModelRecord],
     leaving: Iterable[DeletedModel] = (),
     locks: Locks = NO_LOCKS,
+    closed: bool = False,
 ) -> Iterator[Payload]:
     """Yield the snapshot in chunks, each of which exceeds `CHUNK_BYTES` by at most one record."""
 
@@ -86,6 +88,7 @@ def write(
             next_session=next_session,
             next_move=placement.next_move,
             directory=placement.directory,
+            closed=closed,
             last_lock_token=locks.last_token,
         )
         yield pb.CatalogueRecord(header=header)
@@ -192,6 +195,7 @@ def read(chunks: Iterable[Payload]) -> CatalogueContents:
         models=models,
         leaving=leaving,
         locks=Locks(header.last_lock_token, {name: tuple(queue) for name, queue in queues.items()}, barriers),
+        closed=header.closed,
     )
 
 

@@ -63,6 +63,7 @@ class Metrics:
         groups: All groups of the cluster, so that alerts can detect a missing group.
         nodes: All nodes of the cluster, so that alerts can detect a missing node.
         healing: Returns the state of healing, or an empty string if this node does not lead the metadata group.
+        closed: Returns whether this node's replica of the metadata group records that the cluster is closed.
 
     Raises:
         ImportError: The package prometheus_client is not installed.
@@ -83,6 +84,7 @@ class Metrics:
         groups: Collection[int] = (),
         nodes: Collection[int] = (),
         healing: Callable[[], str] = str,
+        closed: Callable[[], bool] = bool,
     ) -> None:
         from prometheus_client import ProcessCollector, generate_latest
 
@@ -98,6 +100,7 @@ class Metrics:
         self._groups = groups
         self._nodes = nodes
         self._healing = healing
+        self._closed = closed
         self._process = ProcessCollector(registry=None)
         self._encode = generate_latest
 
@@ -117,6 +120,8 @@ class Metrics:
         yield _gauge("cluster_nodes", "Nodes in the cluster, including those that are down.", len(self._nodes))
         text = "1 for the state of healing, on the metadata group's leader: off, idle, waiting or repairing."
         yield _gauge("healing", text, {state: 1} if (state := self._healing()) else {}, ["state"])
+        text = "1 while workers wait for a restore, on the nodes of the metadata group."
+        yield _gauge("cluster_closed", text, self._closed())
         yield from _groups(status.groups, self._leaderships, self._groups)
         yield from self._models()
         yield from _tables(status.groups)

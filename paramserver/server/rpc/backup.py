@@ -47,6 +47,10 @@ class BackupService:
 
     async def backup(self, request: pb.BackupRequest, context: Context = None) -> pb.BackupResponse:
         await self._leader.confirmed()
+        if self._leader.opening.is_closed:
+            # A scheduled backup of the empty cluster would succeed, and then delete the backups that it waits for.
+            hint = "run paramserver backup restore, or paramserver cluster open"
+            raise Refusal(Reason.CONFLICT, "the cluster is closed, so its backup would be incomplete", hint=hint)
         if request.session:
             return await self._cut(request)
         return pb.BackupResponse(tokens=map(protos.from_token, self._machine.placement.tokens.values()))
@@ -84,7 +88,11 @@ class BackupService:
             await self._restore_history(request.history)
         if request.lock_token and not request.check_only:
             await self._locks.raise_tokens(request.lock_token)
-        return pb.RestoreResponse(behind=await self._restore_tokens(request), lock_token=self._machine.locks.last_token)
+        behind = await self._restore_tokens(request)
+        if request.open and not request.check_only:
+            await self._leader.opening.open()
+        closed = self._leader.opening.is_closed
+        return pb.RestoreResponse(behind=behind, closed=closed, lock_token=self._machine.locks.last_token)
 
     async def _restore_history(self, message: pb.RestoreHistory) -> None:
         self._check_known(RESTORED)

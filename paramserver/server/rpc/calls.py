@@ -14,6 +14,7 @@ The wrappers guarantee the following:
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeAlias, TypeVar
@@ -92,6 +93,18 @@ class MethodHandlers:
         self._check = check
         self._admission = admission
         self._part_s = part_ms / 1000
+
+    def guarded(self, admit: Check) -> MethodHandlers:
+        """Return handlers that also pass each call's metadata to `admit`, which may raise `Refusal`."""
+
+        def check(metadata: Any) -> None:
+            if self._check is not None:
+                self._check(metadata)
+            admit(metadata)
+
+        guarded = copy.copy(self)
+        guarded._check = check
+        return guarded
 
     def unary(self, kind: type[Request], handler: Unary[Request]) -> grpc.RpcMethodHandler:
         async def call(data: bytes, context: Context) -> bytes:

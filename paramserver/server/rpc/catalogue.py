@@ -80,10 +80,11 @@ class CatalogueService:
         self._members = members
         self._capacity = capacity
 
-    def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
+    def handlers(self, calls: MethodHandlers, always: MethodHandlers) -> grpc.GenericRpcHandler:
+        """`always` serves the calls that reveal no model, and that a closed cluster therefore accepts."""
         methods = {
-            "DescribeCluster": calls.unary(pb.DescribeClusterRequest, self._describe_cluster),
-            "OpenSession": calls.unary(pb.OpenSessionRequest, self._open_session),
+            "DescribeCluster": always.unary(pb.DescribeClusterRequest, self._describe_cluster),
+            "OpenSession": always.unary(pb.OpenSessionRequest, self._open_session),
             "CreateModel": calls.unary(pb.CreateModelRequest, self._scoped(self._create_model)),
             "DescribeModel": calls.unary(pb.DescribeModelRequest, self._scoped(self._describe_model)),
             "ClaimInitialization": calls.unary(pb.ClaimInitializationRequest, self._scoped(self._claim_initialization)),

@@ -27,6 +27,7 @@ from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode as StoredMode
 from paramserver.model.spec import NonFinite, Reduction
+from paramserver.net.access import Access
 from paramserver.net.tls import Tls
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
@@ -164,6 +165,16 @@ def budget_of(client: Client, timeout: float | None, what: str) -> Budget:
     return client._calls.budget(timeout, what)
 
 
+def waits_for_opening(client: Client) -> bool:
+    """Return whether the servers have just reported that the cluster is closed."""
+    return client._routes.closed.is_current
+
+
+def set_access(client: Client, access: Access) -> None:
+    """Choose what the client's calls may do while the cluster is closed. Only an admin can be more than a worker."""
+    client._cluster.access = access
+
+
 class Client(ClientLocks, ModelAdmin):
     """A connection to a cluster, as returned by `connect`. Use it as a context manager.
 
@@ -193,7 +204,6 @@ class Client(ClientLocks, ModelAdmin):
         self._servers = servers
         terminal.install()
         self._calls = Calls(timeout)
-        self._calls.recovery = RecoveryWatch(self._watched)
         self._lock = threading.Lock()
         self._models: list[Model] = []
         self._loads = set()
@@ -206,6 +216,7 @@ class Client(ClientLocks, ModelAdmin):
         self._cluster: Cluster
         self._problems: dict[str, str] = {}
         self._routes = Routes()
+        self._calls.recovery = RecoveryWatch(self._watched, closed=self._routes.closed)
         self._watchers: WatchStreams
         self._catalogue: Catalogue
         self._creator: ModelCreator

@@ -26,8 +26,9 @@ from paramserver.worker.bundled.data.dataset import Dataset
 from paramserver.worker.bundled.training.mixed import Mixed
 from paramserver.worker.bundled.training.network import NETWORKS, NeuralNetwork, build
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.transport.retry import TIMEOUT_S
+from paramserver.worker.transport.retry import TIMEOUT_S, DefaultLimit
 
+PATIENCE_S = DefaultLimit(3600.0)
 PRECISIONS = ("fp32", "mixed")
 MODES = {"bsp": Mode.FIXED, "asp": Mode.ASP, "ssp": Mode.SSP}
 EVALUATE_EVERY_MIN = 25
@@ -91,7 +92,7 @@ class TrainConfig:
     evaluate_every: int | None = None
     """The number of steps between evaluations. None means one epoch, but at least EVALUATE_EVERY_MIN steps."""
     connect_timeout_s: float = TIMEOUT_S
-    patience_s: float = 3600.0
+    patience_s: float = PATIENCE_S
     """How long to wait without progress before the run ends with DeadlineExceeded."""
 
     def validate(self) -> list[str]:

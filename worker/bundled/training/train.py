@@ -22,7 +22,7 @@ from paramserver.common.listing import listed
 from paramserver.model.spec import Mode
 from paramserver.worker import device as devices
 from paramserver.worker.api.arguments import ANY_RANK
-from paramserver.worker.api.client.client import Client, SessionPlace, connect
+from paramserver.worker.api.client.client import Client, SessionPlace, connect, waits_for_opening
 from paramserver.worker.api.link import Link
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.bundled.data.batches import ImageBatch
@@ -45,6 +45,7 @@ from paramserver.worker.cluster.session import default_path
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import DeadlineExceeded, DeviceOutOfMemory, InvalidArgument, RankTaken
 from paramserver.worker.push.diagnostics import ABSENT_HINT
+from paramserver.worker.transport.retry import DefaultLimit
 from paramserver.worker.types.spec import mode_of
 from paramserver.worker.types.tensors import Tensors
 
@@ -164,7 +165,8 @@ class _Run:
                 timeout=ATTEMPT_S,
             )
 
-        return _Patience(self, 0).calls(attempt)
+        is_default = isinstance(config.patience_s, DefaultLimit)
+        return _Patience(self, 0, lambda: is_default and waits_for_opening(client)).calls(attempt)
 
     def _train(self, client: Client, model: Model, loaded: DataLoaded) -> TrainResult:
         config = replace(self._config, rank=model.rank)
@@ -262,10 +264,12 @@ class _Run:
 class _Patience:
     """Waits for one result, reports why it takes long, and gives up after the configured time."""
 
-    def __init__(self, run: _Run, step: int) -> None:
+    def __init__(self, run: _Run, step: int, is_excused: Callable[[], bool] = bool) -> None:
+        """The configured time starts again whenever `is_excused` returns True."""
         self._run = run
+        self._is_excused = is_excused
         self._step = step
-        self._began = time.monotonic()
+        self._began = self._counted_from = time.monotonic()
         self._said: tuple[str, float] | None = None
         self._asked: Future[list[int]] | None = None
         self._absent: list[int] = []
@@ -302,7 +306,9 @@ class _Patience:
 
     def _late(self, error: DeadlineExceeded, remark: str = "") -> None:
         now = time.monotonic()
-        if now - self._began > self._run._config.patience_s:
+        if self._is_excused():
+            self._counted_from = now
+        if now - self._counted_from > self._run._config.patience_s:
             raise error
         # The error may advise the user to look for absent ranks. Remove that advice, because this class looks for them
         # itself.

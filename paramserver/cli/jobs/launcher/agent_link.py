@@ -58,6 +58,7 @@ class AgentLink:
             "launcher": f"{socket.gethostname()[:100]} (process {os.getpid()})",
             "flags": f"--nnodes {place.nodes} -n {place.workers}{group}{together}",
             "timeout_s": place.join_timeout_s,
+            "awaits_opening": place.awaits_opening,
             "watchdog_s": watchdog_s,
             "own_launch": plan.launch,
             "command": zlib.crc32(ascii(plan.command).encode()),

@@ -75,6 +75,8 @@ class MachineRole(NamedTuple):
     hosts: tuple[str, ...] = ()
     """The server addresses from --hosts. The launcher with node rank K runs the server at `hosts[K]`."""
     secret: bytes | None = None
+    awaits_opening: bool = False
+    """True if `join_timeout_s` is the default, which does not run while the cluster is closed."""
 
 
 def read(values: flags.Values, problems: list[str]) -> MachineRole:
@@ -112,7 +114,8 @@ def read(values: flags.Values, problems: list[str]) -> MachineRole:
         problems.append("--no-tls conflicts with --secret-file")
     secret = _secret(values["secret_file"], problems) if hosts and not values["no_tls"] else None
     environment.pop(SECRET, None)
-    return MachineRole(nodes, node_rank or 0, workers, values["rdzv_id"], values["join_timeout"], hosts, secret)
+    timeout_s, is_default = values["join_timeout"], "join_timeout" not in values.given
+    return MachineRole(nodes, node_rank or 0, workers, values["rdzv_id"], timeout_s, hosts, secret, is_default)
 
 
 def _given(values: flags.Values, flag: str) -> bool:

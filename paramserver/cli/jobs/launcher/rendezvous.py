@@ -38,8 +38,9 @@ from paramserver.cli.jobs.launcher.addresses import own_address
 from paramserver.cli.jobs.launcher.watchdog import statuses
 from paramserver.cli.text import escape
 from paramserver.common.conditions import Condition
+from paramserver.common.errors import CLOSED_CAUSE
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.worker.api.client.client import Client, connect
+from paramserver.worker.api.client.client import Client, connect, waits_for_opening
 from paramserver.worker.api.client.locks import Lock
 from paramserver.worker.cluster.locks import list_locks
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, LockLost, ParameterServerError
@@ -85,6 +86,8 @@ class JobSettings:
     """The port and the token of the coordinator, if this launcher runs it."""
     command: int = 0
     """A checksum of the workers' command."""
+    awaits_opening: bool = False
+    """True if `timeout_s` does not run while the cluster is closed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -414,6 +417,10 @@ class Rendezvous:
 
     def _explain_wait(self, error: ParameterServerError) -> None:
         """Report why the servers are not ready. Raise `CommandError` if this machine should give up."""
+        if self._settings.awaits_opening and hasattr(self, "_client") and waits_for_opening(self._client):
+            self._report(f"waiting for the servers: {CLOSED_CAUSE}")
+            self._started_s = time.monotonic()
+            return
         own, waited_s = self._settings, time.monotonic() - self._started_s
         problems, mismatches = self._host_problems() if own.colocated else ({}, set())
         for node_rank, problem in problems.items():

@@ -20,7 +20,7 @@ from paramserver.worker.adapters.pytorch.run.store.local import LocalCopies
 from paramserver.worker.adapters.pytorch.run.store.saved import read_saved
 from paramserver.worker.adapters.pytorch.run.store.upload import Destination
 from paramserver.worker.adapters.pytorch.run.store.watch import Watch
-from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.client.client import Client, waits_for_opening
 from paramserver.worker.environment import SERVERS, STORAGE
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.group import WorkerGroup
@@ -87,6 +87,8 @@ class Opening:
 
     def _find(self, options: Options) -> dict[str, Any]:
         watch, arguments = self._watch(WorkerGroup()), (self._link, self._name, options.storage, options.keep)
+        if (client := self._link.client) is not None:
+            watch.is_excused = lambda: waits_for_opening(client)
         self._store = store = once_free(lambda: watch.decide(lambda: opening.open_store(*arguments)))
         self._closing.callback(store.close)
         newest = store.head

@@ -13,10 +13,11 @@ from paramserver.common import rehearsal
 from paramserver.model.versions import SEPARATOR
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.publish.runs.storage import SERVERS, normalized
+from paramserver.worker.transport.retry import DefaultLimit
 from paramserver.worker.types.spec import check_name
 
 KEEP_MAX = 1000
-TIMEOUT_S = 600.0
+TIMEOUT_S: float = DefaultLimit(600.0)
 
 
 @dataclass(frozen=True, slots=True)

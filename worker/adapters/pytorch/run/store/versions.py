@@ -21,7 +21,10 @@ from paramserver.worker.publish.runs.history import Version
 from paramserver.worker.publish.runs.lists import default_storage
 from paramserver.worker.publish.runs.storage import normalized
 from paramserver.worker.publish.runs.store import Link
+from paramserver.worker.transport.retry import DefaultLimit
 from paramserver.worker.types.spec import check_name
+
+_TIMEOUT_S = DefaultLimit(600.0)
 
 File = str | os.PathLike[str]
 
@@ -42,7 +45,7 @@ class Versions:
         *,
         servers: str | Sequence[str] | Client | None = None,
         storage: File | None = None,
-        timeout: float = 600.0,
+        timeout: float = _TIMEOUT_S,
     ) -> None:
         """Connect to the servers, or use only the files if there is a storage but no servers.
 

@@ -28,6 +28,8 @@ class Watch:
         self.stalled = False
         """Whether any call has stalled. All ranks find that out at the same point."""
         self.on_stall: Callable[[], None] = lambda: None
+        self.is_excused: Callable[[], bool] = lambda: False
+        """Returns whether the call waits for something other than the storage, which has its own timeout."""
         self._moved_at = 0.0
 
     def progress(self) -> None:
@@ -52,6 +54,8 @@ class Watch:
 
         def idle_s() -> float | None:
             done = wait([future], min(STALL_S, self._timeout) / 60).done
+            if self.is_excused():
+                self.progress()
             return None if done else time.monotonic() - self._moved_at
 
         self.progress()
