@@ -22,6 +22,7 @@ import grpc.aio
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import APPLY_THREAD
+from paramserver.consensus.runtime.policies.disk_budget import volume_bytes_min
 from paramserver.consensus.runtime.services import FILES_THREAD, LOADS_THREAD
 from paramserver.consensus.runtime.threads.doorbell import Doorbell
 from paramserver.consensus.runtime.threads.flush_queue import DeferredSync
@@ -41,6 +42,7 @@ from paramserver.server import assembly, file_limit, memory, node_addresses, sup
 from paramserver.server.alarms import Alarms
 from paramserver.server.catalogue.bootstrap import data_groups, layout
 from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.placement.healing import REBUILD_AFTER_S
 from paramserver.server.catalogue.state import NodeRecord
 from paramserver.server.config import REPLICATED, NodeConfig
 from paramserver.server.directory import save as save_directory
@@ -205,7 +207,7 @@ class Node:
         )
         self._unary = UnaryClient(config.dial, named=disk.named, patience=config.patience, open_channel=open_channel)
         introductions = self._transport.introductions
-        self._fault_alarms = FaultAlarms(config.data_dir, self._runtime.fitness.formed_here)
+        self._fault_alarms = FaultAlarms(config.data_dir, self._runtime.fitness.formed_here, self._missing_bytes)
         self._usage = ResourceUsage(
             self._runtime, lambda: self._groups.addresses.keys() - {config.node}, lambda: self._transport.connected
         )
@@ -453,8 +455,12 @@ class Node:
         what = f"replace {config.node}" if config.node in config.members else "add"
         others = ",".join(address for node, address in sorted(config.members.items()) if node != config.node)
         command = f"paramserver node {what} {config.node}={config.address} --servers {others}"
+        remedy = f"run: {command}"
+        if config.heal_after and not config.join:
+            delay_s = min(REBUILD_AFTER_S, config.heal_after)
+            remedy = f"healing rebuilds this node after {delay_s:g} s, or paramserver status reports why it waits"
         while not self._hosting.admitted.is_set():
-            log.warning("waiting to be admitted to the cluster; run: %s", command)
+            log.warning("waiting to be admitted to the cluster; %s", remedy)
             try:
                 async with asyncio.timeout(REMIND_S):
                     await self._hosting.admitted.wait()
@@ -465,6 +471,14 @@ class Node:
     def _on_alarm(self, line: str) -> None:
         log.error("alarm: %s", line)
         self._incidents.add(line)
+
+    def _missing_bytes(self, node: NodeId) -> int:
+        """Return how far a node's volume is below its minimum size, or 0 if that is unknown."""
+        volume_bytes = self._runtime.budget.volume_bytes
+        if node != self._config.node or not volume_bytes:
+            return 0
+        state_bytes = sum(one.machine.size_bytes() for one in self._groups.hosted.values())
+        return max(0, volume_bytes_min(state_bytes, self._config.segment_bytes) - volume_bytes)
 
     def _alarm_lines(self) -> list[str]:
         return [*self._fault_alarms.lines(), *self._alarms.lines()]

@@ -208,7 +208,7 @@ class Introductions:
         address, here = self._members.get(node, "host:port"), self._members.get(self._folder.node, "host:port")
         return (
             f"node {node} has data directory {shown.hex()}, but is registered with {known.hex()}: it was wiped or "
-            f"replaced; restore its old directory, or replace the node: paramserver node replace {node} "
+            f"replaced; unless healing rebuilds it, replace the node: paramserver node replace {node} "
             f"{node}={address} --servers {here} (if most disks are lost, keep the others: paramserver backup rescue)"
         )
 
@@ -443,7 +443,7 @@ class Introductions:
             self._strangers.add(node)
             refusal = self.another_life(node, shown=response.node_uuid[:UUID_BYTES])
         elif not response.accepted or not response.holds_uuid:
-            refusal = f"node {node} refuses this node: {response.refusal[:500] or 'no reason given'}"
+            refusal = f"node {node} rejects this node: {response.refusal[:500] or 'no reason given'}"
         elif len(response.node_uuid) != UUID_BYTES:
             refusal = f"node {node} responded with a uuid of {len(response.node_uuid)} bytes, expected {UUID_BYTES}"
         elif len(response.life) > LIFE_BYTES_MAX or response.incarnation >= NUMBER_MAX:

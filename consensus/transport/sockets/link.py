@@ -154,7 +154,7 @@ class FrameLink:
         self._dropped["connection_refused"] += 1
         if text != self._refusal:
             self._refusal = text
-            _log.error("node %d at %s refuses this node's frames: %s", self._node, self._where(), text)
+            _log.error("node %d at %s rejects this node's frames: %s", self._node, self._where(), text)
 
     # --- sending ----------------------------------------------------------------------------------------------------
 

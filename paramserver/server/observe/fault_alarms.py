@@ -6,6 +6,7 @@ Only the node that has formed a verdict raises its alarm. That is the unfit node
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Mapping
 
 from paramserver.consensus.core.interface import NodeId
@@ -23,9 +24,18 @@ REMEDIES = {
 
 
 class FaultAlarms:
-    """`verdicts` returns the verdicts that this node has formed."""
+    """`verdicts` returns the verdicts that this node has formed.
 
-    def __init__(self, data_dir: str, verdicts: Callable[[], Mapping[NodeId, Verdict]]) -> None:
+    `missing_bytes` returns the space that a node's volume lacks, or 0 if that is unknown.
+    """
+
+    def __init__(
+        self,
+        data_dir: str,
+        verdicts: Callable[[], Mapping[NodeId, Verdict]],
+        missing_bytes: Callable[[NodeId], int] = lambda _: 0,
+    ) -> None:
+        self._missing_bytes = missing_bytes
         self._data_dir = data_dir
         self._verdicts = verdicts
         self._endings: dict[NodeId, str] = {}
@@ -51,9 +61,11 @@ class FaultAlarms:
 
     def _alarm(self, node: NodeId, verdict: Verdict) -> str:
         if verdict.cause is Cause.FULL_DISK:
+            missing_mb = math.ceil(self._missing_bytes(node) / 1e6)
+            amount = f"at least {missing_mb:,} MB" if missing_mb else "space"
             return (
                 f"the disk of node {node} is full: other nodes take over its groups if they have space; "
-                f"free space in {self._data_dir}, and it rejoins automatically"
+                f"free {amount} in {self._data_dir}, and it rejoins automatically"
             )
         if verdict.cause is Cause.STALLED_DISK:
             return f"the disk of node {node} is stalled: it completes no writes; check or replace it"

@@ -67,7 +67,7 @@ def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> Verdict:
             findings[f"may stop if one more server fails: {cause}"].append(group)
     problems = [f"group{'s' * (len(some) > 1)} {_listed(some)} {text}" for text, some in findings.items()]
     problems += [*zone_warnings(answers), *_reported(list(nodes.values()))]
-    problems += [_why_silent(one, nodes.values()) for one in silent]
+    problems += [_why_silent(one, nodes.values()) + _removal_advice(one.node, nodes, serving) for one in silent]
     level, summary = WARNING if problems else OK, "every group has a working leader"
     if unserved := [group for group, node in serving.items() if not node]:
         level, summary = UNAVAILABLE, f"groups without a working leader: {_listed(unserved)}"
@@ -91,6 +91,18 @@ def _why_silent(silent: UnreachableNode, peers: Iterable[NodeReport]) -> str:
     text = f"no response from {silent.address}: {silent.cause}"
     fault = fault_known_to_peers(silent.node, peers)
     return f"{text}; node {silent.node} reports to its peers that {fault.describe()}" if fault else text
+
+
+def _removal_advice(node: int, nodes: Mapping[int, NodeReport], serving: Mapping[int, int]) -> str:
+    """Return how to remove a silent node if the leaders of all data groups have no member there, or else ""."""
+    if not node or not all(serving.values()):
+        return ""
+    states = [state for group, leader in serving.items() if (state := nodes[leader].group(group)) is not None]
+    held = {state.group for state in states if not state.members or any(one.node == node for one in state.members)}
+    if held - {CATALOGUE_GROUP} or serving.keys() == {CATALOGUE_GROUP}:
+        return ""
+    command = f"node drain {node}, then node remove {node}" if held else f"node remove {node}"
+    return f"; node {node} stores no model data, so if it is gone for good, run paramserver {command}"
 
 
 def _lag_seconds(leaders: Sequence[NodeReport], node: int) -> float | None:

@@ -41,3 +41,11 @@ def test_a_memory_limit_that_allows_training_but_not_a_recovery_raises_an_alarm(
     assert "node 2 may use 0.70 GB of memory, but needs up to 0.85 GB to recover" in alarm
     assert memory.recovery_alarms(config, states, 10**9) == []
     assert memory.recovery_alarms(config, [10**5], 256 << 20) == []
+
+
+@pytest.mark.parametrize(
+    ("missing", "advice"), [(0, "free space in data"), (1_200_000_001, "free at least 1,201 MB in")]
+)
+def test_the_alarm_of_a_full_disk_states_the_missing_space_if_it_is_known(missing, advice):
+    (line,) = FaultAlarms("data", lambda: {3: Verdict(State.UNFIT, Cause.FULL_DISK)}, lambda _: missing).lines()
+    assert advice in line

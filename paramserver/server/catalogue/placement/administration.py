@@ -237,7 +237,8 @@ class Administration:
             async with asyncio.timeout(DELETE_TIMEOUT_S):
                 await self._node_client.delete(home, stray.group, stray.replica)
         except (Refusal, TimeoutError) as error:
-            log.info("replica %d of group %d stays on node %d: %r", stray.replica, stray.group, stray.node, error)
+            cause = error.message if isinstance(error, Refusal) else f"no response within {DELETE_TIMEOUT_S:g} s"
+            log.info("replica %d of group %d stays on node %d: %s", stray.replica, stray.group, stray.node, cause)
 
     async def _newcomer(self, request: AdminRequest) -> UnregisteredNode | None:
         """Identify the server at the request's address. Return None if the request has no address."""

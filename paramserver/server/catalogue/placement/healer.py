@@ -121,4 +121,4 @@ class Healer:
         self._waiting, self._waiting_directory = waiting, placement.directory
         was_repairing, self._repairing = self._repairing, any(move.is_healing for move in placement.moves.values())
         if was_repairing and not self._repairing:
-            log.info("healing: its moves have ended")
+            log.info("healing: no replica is moving any more; paramserver status shows whether redundancy is restored")

@@ -52,6 +52,8 @@ POLL_MS = 50
 """The polling interval for a group whose configuration is changing."""
 BACK_OFF_MS = (50, 100, 250, 500, 1000)
 """The delays between failed attempts. The last delay repeats."""
+ALARM_AFTER_FAILURES = 14
+"""A move raises an alarm after this many failed attempts in a row, or about ten seconds. Most moves need a few."""
 REMOVAL_NOTICE_ATTEMPTS = 5
 """The number of attempts to notify a removed node, which may be gone permanently."""
 TARGET_PATIENCE_S = 60.0
@@ -91,6 +93,8 @@ class Mover:
         self._slots = asyncio.Semaphore(MOVES_AT_ONCE)
         self._told: dict[NodeId, int] = {}
         self._troubles: dict[object, str] = {}
+        self._failures: dict[object, int] = {}
+        """How many attempts of each task have failed in a row."""
         self._handed: set[tuple[GroupId, int]] = set()
         """The (group, term) pairs in which a departing leader was already asked to transfer its leadership."""
         self._ended = False
@@ -148,12 +152,12 @@ class Mover:
         return self._troubles.get(("move", what.move) if isinstance(what, Move) else what, "")
 
     def troubles(self) -> list[str]:
-        """Return one line for each move that is currently failing."""
+        """Return one line for each move that has been held up for a while."""
         placement = self._placement()
         lines = []
         for move in placement.moves.values():
-            if trouble := self.trouble_of(move):
-                lines.append(f"group {move.group} cannot move to node {move.to_node}: {trouble}")
+            if self._failures.get(("move", move.move), 0) >= ALARM_AFTER_FAILURES:
+                lines.append(f"group {move.group} is still moving to node {move.to_node}: {self.trouble_of(move)}")
         return lines
 
     # --- tasks
@@ -164,13 +168,12 @@ class Mover:
 
     async def _run(self, key: object, work: Callable[[], Coroutine[Any, Any, bool]]) -> None:
         """Call `work` repeatedly until it returns True, and back off after errors."""
-        failures = 0
         try:
             while True:
                 try:
                     over = await work()
                     self._troubles.pop(key, None)
-                    failures = 0
+                    self._failures.pop(key, None)
                     if over:
                         break
                     await asyncio.sleep(POLL_MS / 1000)
@@ -184,11 +187,13 @@ class Mover:
                 if re.sub(r"\d+", "", trouble) != re.sub(r"\d+", "", self._troubles.get(key, "")):
                     log.info("%s: %s", _named(key), trouble)
                 self._troubles[key] = trouble
+                failures = self._failures.get(key, 0)
+                self._failures[key] = failures + 1
                 await asyncio.sleep(BACK_OFF_MS[min(failures, len(BACK_OFF_MS) - 1)] / 1000)
-                failures += 1
         finally:
             del self._tasks[key]
             self._troubles.pop(key, None)
+            self._failures.pop(key, None)
         self.poke()
 
     # --- one move

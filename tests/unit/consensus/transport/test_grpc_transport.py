@@ -440,7 +440,7 @@ def test_node_without_feature_in_use_is_rejected() -> None:
             await until(
                 lambda: "node 2 does not support later, which models in this cluster use" in refusals.get(2, "")
             )
-            await until(lambda: "node 1 refuses this node" in older.transport.introductions.refusals.get(1, ""))
+            await until(lambda: "node 1 rejects this node" in older.transport.introductions.refusals.get(1, ""))
             assert newer.transport.connected == older.transport.connected == frozenset()
             assert older.inbox.connections == []
         finally:

@@ -140,6 +140,12 @@ def test_lagging_learner_is_not_promoted_until_it_catches_up() -> None:
     async def scenario() -> None:
         mover = cluster.mover()
         mover.poke()
+        (move,) = cluster.placement.moves.values()
+        for _ in range(STEPS_MAX):
+            if mover.trouble_of(move):
+                break
+            await asyncio.sleep(0)
+        assert mover.troubles() == [], "a short wait is no alarm"
         for _ in range(STEPS_MAX):
             if any("holds 0 of 100" in line for line in mover.troubles()):
                 break

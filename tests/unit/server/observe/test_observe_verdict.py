@@ -35,7 +35,7 @@ def test_a_wiped_node_is_reported_once():
     """Both peers reject node 3, and node 3 repeats their rejections."""
     rejection = "node 3 has data directory 00, but is registered with 11: it was wiped or replaced"
     first, second, third = (replace(node, alarms=(rejection,)) for node in healthy_nodes())
-    third = replace(third, state="waiting", groups=(), alarms=(f"node 1 refuses this node: {rejection}",))
+    third = replace(third, state="waiting", groups=(), alarms=(f"node 1 rejects this node: {rejection}",))
     (problem,) = [one for one in judge([first, second, third]).problems if "wiped" in one]
     assert "wait for healing, or run paramserver node replace 3 3=" in problem
 
@@ -170,3 +170,12 @@ def test_peers_name_the_fault_of_a_node_that_is_too_slow_to_respond(state):
     problem = judge([seeing(leader, peer), second, UnreachableNode("h:3", "timed out", 3)]).problems[-1]
     assert problem.startswith("no response from h:3: timed out")
     assert problem.endswith("its CPU is throttled or overloaded") == (state == "unfit")
+
+
+def test_a_silent_node_without_replicas_can_be_removed():
+    """Node 4 is no member of any group, as after healing. Node 3 still is."""
+    first, second, _, _ = healthy_nodes(4, 3)
+    silent = [UnreachableNode(address=f"h:{node}", cause="timed out", node=node) for node in (3, 4)]
+    third, fourth = [one for one in judge([first, second, *silent]).problems if one.startswith("no response")]
+    assert "remove" not in third
+    assert fourth.endswith("if it is gone for good, run paramserver node remove 4")
