@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: db96a074deae92b35423c8df4d40390120117a6fb57d4509a77432706d2d977d
+# chart: b2ad97869641f67746b43ccd77851670fcee193737aeb54b874937ebb19a28b3
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.

@@ -133,7 +133,7 @@ start kubelet --kubeconfig "$KUBECONFIG" --config kubelet.yaml --node-ip $NODE
 start kube-proxy --kubeconfig "$KUBECONFIG" --proxy-mode nftables --cluster-cidr $PODS --oom-score-adj 0 \
     --conntrack-max-per-core 0 --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0
 start coredns -conf Corefile
-for number in $(seq 24); do
+for number in $(seq 32); do
     mkdir -m 777 "volume-$number"
     echo "---"$'\n'"{apiVersion: v1, kind: PersistentVolume, metadata: {name: volume-$number}, spec: {capacity: {storage: 100Gi},
         accessModes: [ReadWriteOnce, ReadWriteMany], hostPath: {path: $STATE/volume-$number}}}"

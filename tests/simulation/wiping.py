@@ -88,6 +88,7 @@ class ScriptedLoad(SystemLoad):
 
     server_type: type[SimulatedServer] = WipeableServer
     heal_after_s = 0.0
+    options = SimulationOptions()
 
     def __init__(self, seed: int, *, nodes: int, founders: int, groups: int) -> None:
         super().__init__(seed=seed, load_ms=1000)
@@ -102,7 +103,7 @@ class ScriptedLoad(SystemLoad):
 
     def run(self) -> Report:
         groups = [GroupSpec(group, one, {voter: voter for voter in one.voters}) for group, one in self._layout.items()]
-        options = replace(SimulationOptions(), load_ms=600_000, heal_some=False, events_max=3_000_000)
+        options = replace(self.options, load_ms=600_000, heal_some=False, events_max=3_000_000)
         profile = Profile(delay_us=(4 * MS, 16 * MS), sync_us=(4 * MS, 24 * MS))
         cluster = Cluster(
             seed=self._seed,

@@ -13,6 +13,10 @@ growTo: 12
 # The consensus protocol, raft or paxos. It cannot change after the installation.
 protocol: raft
 
+# true: workers wait until `paramserver backup restore` or `paramserver cluster open`. This affects only a new cluster, or
+# one that has lost all its volumes, so you can keep it set (see docs/operate/backup.md).
+startClosed: false
+
 # true: each server has its own Service, RELEASE-N.NAMESPACE.svc, so recovery does not wait for DNS caches.
 # false: servers advertise the names of their pods, in the form that `qualifiedNames` selects.
 # Unset: `helm upgrade` keeps the names in use. A new installation uses the Services if its certificates cover them and

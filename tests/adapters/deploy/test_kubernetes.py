@@ -146,6 +146,24 @@ class Release:
         assert addresses[0].isdisjoint(addresses[1])
         return self.longest_stall(start_s)
 
+    def wipe_server(self, number):
+        """Delete a server's pod and volume, and wait only until the new pod is ready."""
+        name, claim = f"paramserver-{number}", f"data-paramserver-{number}"
+        volume, uid = self.volume_of(claim), self.space.pods(SERVERS)[name]["metadata"]["uid"]
+        self.space.kubectl("delete", "pvc", claim, "--wait=false")
+        self.space.kubectl("delete", "pod", name, "--wait=false")
+
+        def is_replaced_and_ready():
+            pod = self.space.pods(SERVERS).get(name)
+            conditions = pod["status"].get("conditions", ()) if pod and pod["metadata"]["uid"] != uid else ()
+            return any((one["type"], one["status"]) == ("Ready", "True") for one in conditions)
+
+        self.space.wait(is_replaced_and_ready, f"the rebuild of {name}")
+        assert self.volume_of(claim) != volume
+
+    def volume_of(self, claim):
+        return self.space.objects("pvc")[claim]["spec"]["volumeName"]
+
     def finish(self):
         """Replace the Job with one at full speed, and return the digests of its workers."""
         assert (len(self.events("start")), self.events("end")) == (1, []), "the workers must survive the faults"
@@ -159,7 +177,8 @@ class Release:
 
 def test_the_chart_survives_faults_and_its_backup_restores(node, expected, report):
     """An installation from the manual loses its leader, an evicted server and then all servers. Its backup is restored
-    into a second installation, which also loses all servers. Both jobs end bit-identically.
+    into a second installation, whose workers already wait, and which also loses all servers. Both jobs end
+    bit-identically.
     """
     with Namespace(node, "default") as space:
         release = Release(space)
@@ -180,12 +199,29 @@ def test_the_chart_survives_faults_and_its_backup_restores(node, expected, repor
 
     with Namespace(node, "dns-3600") as space:
         release = Release(space)
-        release.install("--set", "job.enabled=false")
+        release.values["startClosed"] = True
+        release.install()
+        space.wait(lambda: any("the cluster is closed" in space.log(pod) for pod in space.pods(WORKERS)), "a worker")
         release.command(f"backup restore {node.state}/{volume}/20*")
-        release.upgrade()
         release.await_training()
         assert release.events("start")[0]["first_step"] > 1
         release.replace_all_servers()
+        assert release.finish() == [expected] * 2
+
+
+def test_each_server_is_rebuilt_after_losing_its_volume(node, expected):
+    """Each pod and its volume are deleted in turn. No operator acts, and the flag `startClosed` stays set."""
+    with Namespace(node, "wiped") as space:
+        release = Release(space)
+        release.values["startClosed"] = True
+        release.values["environment"] = {**SMALL, "PARAMSERVER_HEAL_AFTER": "10"}
+        release.values["job"]["command"][-1] = "4000"
+        release.install()
+        release.command("cluster open")
+        release.await_training()
+        for number in (1, 2, 3):
+            release.wipe_server(number)
+        release.await_training()
         assert release.finish() == [expected] * 2
 
 

@@ -47,6 +47,9 @@ spec:
             {{- if ne (.Values.protocol | default "raft") "raft" }}
             - {name: PARAMSERVER_PROTOCOL, value: {{ .Values.protocol | quote }}}
             {{- end }}
+            {{- if .Values.startClosed }}
+            - {name: PARAMSERVER_START_CLOSED, value: "true"}
+            {{- end }}
             - {name: PARAMSERVER_DATA_DIR, value: /data/node}
             - {name: PARAMSERVER_LISTEN, value: "0.0.0.0:7101"}
             - {name: PARAMSERVER_PEER_LISTEN, value: "0.0.0.0:7102"}
