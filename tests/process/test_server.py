@@ -239,8 +239,8 @@ def test_wiped_node_cannot_rejoin_under_old_id(tmp_path: Path) -> None:
         cluster.servers[2].start()
         server = cluster.servers[2]
         command = f"paramserver node replace 2 2={cluster.addresses[2]}"
-        cluster.wait_for(lambda: "healing rebuilds this node after 30 s" in server.output(), "the repair hint", 30)
-        assert f"it was wiped or replaced; unless healing rebuilds it, replace the node: {command}" in server.output()
+        cluster.wait_for(lambda: f"admitted to the cluster; run: {command}" in server.output(), "the repair hint", 30)
+        assert "it was wiped or replaced" in server.output()
         assert "ready" not in server.output()
         assert "Traceback" not in server.output(), server.output()
         assert server.terminate() == 0
@@ -343,3 +343,14 @@ def test_stopped_and_killed_servers_come_back_with_the_same_state(tmp_path: Path
             assert (model.model, model.open) == (opened.model, True)
             for node in cluster.addresses:
                 np.testing.assert_array_equal(again.pull(model, node=node, version=1), weights)
+
+
+def test_a_wiped_node_reports_that_healing_will_rebuild_it(tmp_path: Path) -> None:
+    with Cluster(2, folder=tmp_path, options=SMALL) as cluster:
+        server = cluster.servers[2]
+        server.kill()
+        shutil.rmtree(cluster.data_folder(2))
+        server.start()
+        cluster.wait_for(lambda: "waiting to be admitted" in server.output(), "the wiped node", 30)
+        assert "healing rebuilds this node after 30 s" in server.output()
+        assert "restore its old directory" not in server.output()
