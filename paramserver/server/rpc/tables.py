@@ -232,6 +232,8 @@ async def edit_rows(
         raise invalid("page", f"at most {PAGE_BYTES_MAX} bytes", len(command.page), reason=Reason.TOO_LARGE)
     if command.page:
         require(NAMED_TABLES, lacking, "writing or deleting rows")
+        if leader.paused:  # Otherwise, the edit could precede the pin in one group and follow it in another.
+            raise Refusal(Reason.BUSY, "the group is paused for the start of a backup", retry_after_ms=20)
         await commit(leader, command)
     elif not await result_of(leader.confirm):
         raise leader.not_leader()

@@ -6,7 +6,7 @@ weights to readers. The code calls the models to pin *trained*, even if no worke
 
 The leader of the metadata group (group 0) takes a cut in four steps, which last a few round trips:
 
-1. It pauses the data groups. Their leaders finish the gradient sums in progress and accept no further gradients.
+1. It pauses the data groups. Their leaders finish the gradient sums in progress and accept no gradients or edits.
 2. It commits one command that pins each model at the highest version of any of its blocks.
 3. It waits until the data groups have the pins of all models that workers may be training right now.
 4. It resumes the groups, and each group reports whether it stayed paused throughout.
@@ -165,9 +165,9 @@ def _may_advance(model: ModelRecord) -> bool:
 
     A synchronous model may be training if a worker holds one of its ranks. An asynchronous model is always treated as
     training. Its pin names no version, so if the pin were placed after the pause, `_placed` would not notice that the
-    model had changed (Y4 one-moment).
+    model had changed (Y4 one-moment). The same holds for a model with tables, whose rows any client may edit.
     """
-    return model.spec.mode.asynchronous or any(lease.held for lease in model.leases)
+    return model.spec.mode.asynchronous or bool(model.spec.tables) or any(lease.held for lease in model.leases)
 
 
 def _groups(models: Mapping[ModelId, ModelRecord]) -> tuple[GroupId, ...]:

@@ -188,7 +188,11 @@ class ShardLeader:
     @property
     def accepts_gradients(self) -> bool:
         """Whether new contributions are accepted. They wait during a leadership transfer or a `pause`."""
-        return not self._handing_over and not self._pause[0]
+        return not self._handing_over and not self.paused
+
+    @property
+    def paused(self) -> bool:
+        return bool(self._pause[0])
 
     def count(self, name: str) -> None:
         self.counters[name] += 1

@@ -201,6 +201,21 @@ def test_a_pin_keeps_its_version_until_it_ends():
     assert (values(node, version=2), node.machine.shards[MODEL].stores[0].views) == (None, [])
 
 
+@pytest.mark.parametrize("edited", [False, True])
+def test_a_restored_replica_serves_a_pin_only_if_no_edit_may_have_followed_it(edited):
+    train(node := leading(), range(1))
+    node.log.add(PinShard(**MODEL_FIELDS, number=1, step=1))
+    if edited:
+        delete(node, 3)
+    node.apply()
+    other = Node(Log())
+    other.machine.restore(iter([memoryview(bytes(chunk)) for chunk in node.machine.snapshot()]))
+    shard = other.machine.shards[MODEL]
+    assert [len(view.page().hashes) for view in shard.pinned_views] == ([] if edited else [40])
+    other.machine.apply(as_entry(PinShard(**MODEL_FIELDS, number=2, step=1)))
+    assert len(shard.pinned_views[0].page().hashes) == 40 - edited
+
+
 def test_a_snapshot_shows_its_step_while_training_continues():
     """A snapshot starts at version 2 and is read two steps later. It restores version 2."""
     node, other = leading(), Node(Log())

@@ -74,7 +74,7 @@ class TableShard(Shard):
         self.pinned_views: tuple[PartView, ...] = ()
         """Read-only views of the stores at the version that is pinned for a checkpoint. If the stores are still one
         step short of that version, the views show the current version instead. Snapshots do not contain the views. A
-        replica therefore has none after it restores a snapshot that is already past the pinned version.
+        replica therefore has none after it restores a snapshot that is past the pinned version, or has edits at it.
         """
         self.undo_in_snapshot = False
         """Whether this replica has written or read a snapshot with undo records, which older servers cannot read."""
@@ -252,8 +252,11 @@ class TableShard(Shard):
             return
         wanted = None if steps.pin is None or step < steps.pin.step - 1 else min(step, steps.pin.step)
         # A new pin needs new views even at the same step, because rows may have been edited since the last pin.
-        if wanted != (views[0].step if views else None) or (wanted == step and steps.pin != self.info.steps.pin):
-            self.pinned_views = tuple(store.view(self._spill) for store in self.stores) if wanted == step else ()
+        is_new = steps.pin != self.info.steps.pin
+        if wanted != (views[0].step if views else None) or (wanted == step and is_new):
+            # A snapshot does not show whether the edits of its step came before or after its pin.
+            is_exact = wanted == step and (is_new or not self.edits.count or self.edits.version != step)
+            self.pinned_views = tuple(store.view(self._spill) for store in self.stores) if is_exact else ()
             for view in views:
                 view.close()
 
