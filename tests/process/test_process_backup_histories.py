@@ -1,7 +1,8 @@
 """Backups and rescues at random moments of a seeded history, in all five modes and with tables.
 
 Each one is compared with the history, restored, trained further and compared again (W11 rescued-state-existed, T11
-undo-survives). The seeds in CI restore only some of them.
+undo-survives). The seeds in CI restore only some of them. Unlike `sim run --kind unattended`, this runs the commands
+themselves, on the directory of a real server with several models.
 """
 
 import random
@@ -13,19 +14,21 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.admin import backup, backup_folder, survivors
+from paramserver.admin import backup, backup_folder, status, survivors
 from paramserver.cli import entry
 from paramserver.consensus.storage.wal.recovery import read_log
 from paramserver.errors import DeadlineExceeded, Gone
 from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.simulation.unattended.history import BLOCKS, DELETE, MODES, STEP, WITH_TABLES, WRITE, History, Job
 from paramserver.worker.checkpoint import files
-from tests.process.backup_histories import MODES, STEP, WITH_TABLES, History, Job
+from paramserver.worker.push.row_step import RowStep
 from tests.sampling import sample
 
 GROUPS, LOG_BYTES = (1, 2, 3), "6000000"
 SNAPSHOTS = ("--snapshot-log-bytes-min", LOG_BYTES, "--snapshot-log-bytes-max", LOG_BYTES)
 OPTIONS = ServerOptions(flags=("--segment-bytes", str(4 << 20), "--groups", "3", *SNAPSHOTS))
 RANDOM_RESCUES = 3
+WRITE_TICK, DEATH_TICK = 5, 9
 RESTORED_IN_CI = {0: ["half", "mixed"], 1: ["backup", "steps"]}
 """The seeds that CI runs, and the backups that each of them restores."""
 
@@ -57,19 +60,44 @@ def create(cluster, to, *flags):
     return entry.run(["backup", "create", str(to), "--servers", cluster.endpoints, *flags])
 
 
+def draw_kinds(seed):
+    draw = random.Random(seed)
+
+    def some_ticks():
+        return draw.sample([STEP, STEP, draw.choice([WRITE, DELETE])], 3)
+
+    return [STEP, STEP, *some_ticks(), WRITE, *some_ticks(), STEP, *some_ticks(), STEP]
+
+
+def die_in_step(job, tick, cluster, monkeypatch):
+    """Send a step to only one data group, and close the workers."""
+    model, next_frame = job.client.describe(job.name).model, RowStep.next_frame
+
+    def rows_version():
+        blocks = status.block_states(cluster.statuses(blocks=True), model)
+        return max(replicas[1].version for (_, block), replicas in blocks.items() if block >= BLOCKS)
+
+    before = rows_version()
+    with monkeypatch.context() as patch:
+        patch.setattr(RowStep, "next_frame", lambda self: None if self._number else next_frame(self))
+        job.start_step(tick)
+        cluster.wait_for(lambda: rows_version() > before, "half a step", 100)
+        job.close()
+
+
 def live(history, root, copy_ticks, backup_tick, monkeypatch):
-    """Run the history. At its `death_tick`, the workers die in mid-step, and the server restarts from snapshots."""
+    """Run the history. At `DEATH_TICK`, the workers die in mid-step, and the server restarts from snapshots."""
     with Cluster(1, options=OPTIONS) as cluster, paramserver.connect(cluster.endpoints, timeout=100) as client:
         jobs = {name: Job(client, name, history.seed) for name in MODES}
         for tick, kind in enumerate(history.kinds):
             for job in jobs.values():
-                history.record(job)
+                history.record(job, tick)
             if tick == backup_tick:
                 assert create(cluster, root / "backup") == 0
-            if tick == history.death_tick:
+            if tick == DEATH_TICK:
                 jobs["rounds"].close()
                 for name in WITH_TABLES:
-                    jobs[name].die_in_step(tick, cluster, monkeypatch)
+                    die_in_step(jobs[name], tick, cluster, monkeypatch)
                 cause_snapshots(cluster, client)
                 cluster.kill(1)
                 cluster.start_server(1)
@@ -80,7 +108,7 @@ def live(history, root, copy_ticks, backup_tick, monkeypatch):
             for job in jobs.values():
                 job.run(tick, kind)
         for job in jobs.values():
-            history.record(job)
+            history.record(job, len(history.kinds))
 
 
 def rescue(root, to, ticks, lags, monkeypatch, *flags):
@@ -118,22 +146,17 @@ def restore_and_train(history, directory, target):
     for model in client.models():
         client.delete(model.name, force=True)
     assert entry.run(["backup", "restore", str(directory), "--servers", cluster.endpoints]) == 0
-    for name, model in checked(history, directory).items():
-        if not model.mixed:
-            history.resume(client, files.read(directory / model.stored.file))
-            continue
-        with Job(client, name, history.seed) as job:
-            for tick in range(3):
-                job.run(tick, STEP)
-            assert history.current(job).step == model.step + 3
+    for model in checked(history, directory).values():
+        resume = history.resume_mixed if model.mixed else history.resume
+        resume(client, files.read(directory / model.stored.file))
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", sample(range(30), len(RESTORED_IN_CI)))
 def test_every_backup_and_rescue_is_a_state_that_existed(seed, target, tmp_path, monkeypatch, capsys):
     """Copies of the data directory from several moments stand for servers that died at different times."""
-    history, draw, outcomes = History(seed, tmp_path), random.Random(seed), Counter()
-    write, death, last = history.write_tick, history.death_tick, len(history.kinds) - 1
+    history, draw, outcomes = History(seed, draw_kinds(seed), tmp_path), random.Random(seed), Counter()
+    write, death, last = WRITE_TICK, DEATH_TICK, len(history.kinds) - 1
     copies = sorted({2, write, write + 1, draw.randrange(3, death), death, draw.randrange(death, last), last})
     live(history, tmp_path, copies, draw.randrange(last), monkeypatch)
     assert checked(history, tmp_path / "backup").keys() == checked(history, tmp_path / "half").keys() == MODES.keys()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 import weakref
 from collections.abc import Callable, Collection, Coroutine
 from typing import Any, NoReturn, TypeVar
@@ -43,14 +44,20 @@ def forked_after_connecting() -> bool:
 class Calls:
     """The background thread and the open or closed state of one client. `timeout_s` is the default timeout."""
 
-    def __init__(self, timeout_s: float) -> None:
-        """Start the thread. Raise Forked if this process was forked while a client was open."""
+    def __init__(
+        self, timeout_s: float, thread: LoopThread | None = None, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        """Start the thread. Raise Forked if this process was forked while a client was open.
+
+        The simulator passes its own `thread` and `clock`.
+        """
         for reference in _instances.valuerefs():  # This iterates over a copy, because other threads may be connecting.
             if (other := reference()) and not other.closed and not other.own_process:
                 raise Forked("this process was forked while a client was open, so it cannot connect", SPAWN_HINT)
         self.timeout_s = timeout_s
         self.recovery: Recovery | None = None
-        self.thread = LoopThread("paramserver-client")
+        self.thread = thread or LoopThread("paramserver-client")
+        self.clock = clock
         self.closed: bool = False
         self._pid = os.getpid()
         _instances[id(self)] = self
@@ -84,7 +91,7 @@ class Calls:
 
     def budget(self, timeout_s: float | None, what: str, groups: Collection[int] | None = None) -> Budget:
         """Return the deadline of a call. If `timeout_s` is None, the client's timeout applies. See `Budget.groups`."""
-        budget = Budget(self.timeout_s if timeout_s is None else timeout_s, what)
+        budget = Budget(self.timeout_s if timeout_s is None else timeout_s, what, self.clock)
         budget.recovery = self.recovery
         budget.groups = groups
         return budget

@@ -42,6 +42,7 @@ KINDS = (
     "counting",
     "tables",
     "impaired",
+    "unattended",
 )
 
 
@@ -62,7 +63,8 @@ DESCRIPTION = "Simulate one cluster per seed under random faults, and check its 
 EPILOG = (
     "Of every sixteen seeds, two train a model, one runs the entire system, one also moves replicas, and one saves, "
     "loads and deletes the model. Eleven run clients of a ledger, a register and a counter, five of them during "
-    "membership changes. With --kind impaired, a job trains beside one slow, full or disconnected server."
+    "membership changes. With --kind impaired, a job trains beside one slow, full or disconnected server. With "
+    "--kind unattended, the cluster heals itself, and its backups and rescues are restored."
     "\n\nexample:\n  paramserver sim run --seeds 0:200 --json\n"
 )
 FLAGS = (

@@ -40,16 +40,23 @@ from paramserver.consensus.simulation.shrink import Shrunk, shrink
 from paramserver.lab.simulation.impaired.load import run_impaired_case
 from paramserver.lab.simulation.impaired.scenario import draw_impaired_case
 from paramserver.lab.simulation.impaired.script import MUST_BE_REACHED
+from paramserver.lab.simulation.unattended.run import UNATTENDED_STATES, run_unattended_case
+from paramserver.lab.simulation.unattended.scenario import draw_unattended_case
 from paramserver.model.spec import Mode
 
 LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING = "ledger", "churn", "training", "system", "reshaped", "keeping"
 LOCKS = "locks"
 ELASTIC, ROUNDS, RECIPE, COUNTING = "elastic", "rounds", "recipe", "counting"
 TABLES = "tables"
-IMPAIRED = "impaired"
-KINDS = (LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE, LOCKS, COUNTING, TABLES, IMPAIRED)
+IMPAIRED, UNATTENDED = "impaired", "unattended"
+SCRIPTED = {IMPAIRED: MUST_BE_REACHED, UNATTENDED: UNATTENDED_STATES}
+"""The kinds whose faults come from a script instead of a plan, and the states that their seeds must reach."""
+KINDS = (
+    *(LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE, LOCKS, COUNTING, TABLES),
+    *SCRIPTED,
+)
 COVERING_SEEDS = 200
-"""This many `IMPAIRED` seeds must reach every state of the policies."""
+"""This many seeds of a scripted kind must reach all of its states."""
 OF_SIXTEEN = (
     *(LEDGER, CHURN, LEDGER, TRAINING, LEDGER, CHURN, LEDGER, SYSTEM),
     *(LEDGER, CHURN, LEDGER, TRAINING, CHURN, CHURN, KEEPING, RESHAPED),
@@ -76,11 +83,12 @@ def draw_case(seed: int, *, kind: str = "", nodes: int | None = None, protocol: 
         COUNTING: training.draw_case,
         TABLES: tables.draw_tables_case,
         IMPAIRED: draw_impaired_case,
+        UNATTENDED: draw_unattended_case,
     }
     case = draw[kind_of(seed, kind)](seed, nodes=nodes)
     if protocol != PAXOS:
         return case
-    return replace(on_paxos(case), plan=()) if kind == IMPAIRED else on_paxos(case)
+    return replace(on_paxos(case), plan=()) if kind in SCRIPTED else on_paxos(case)
 
 
 def run_case(case: Case, *, kind: str = "") -> Report:
@@ -98,6 +106,7 @@ def run_case(case: Case, *, kind: str = "") -> Report:
         COUNTING: counting.run_counting_case,
         TABLES: tables.run_tables_case,
         IMPAIRED: run_impaired_case,
+        UNATTENDED: run_unattended_case,
     }
     return run[kind_of(case.seed, kind)](case)
 
@@ -123,7 +132,7 @@ def run_one(seed: int, *, kind: str = "", nodes: int | None = None, protocol: st
 
 def shrink_one(seed: int, report: Report, *, kind: str = "", nodes: int | None = None, protocol: str = RAFT) -> Shrunk:
     """Return the smallest case found that fails in the same way as `report`."""
-    if kind == IMPAIRED:  # Such a seed has only one fault.
+    if kind in SCRIPTED:  # Such a seed has no plan to shrink.
         return Shrunk(draw_case(seed, kind=kind, nodes=nodes, protocol=protocol), report, runs=0)
     with quiet():
         return shrink(draw_case(seed, kind=kind, nodes=nodes, protocol=protocol), report, partial(run_case, kind=kind))
@@ -156,12 +165,12 @@ class Totals:
             self.failed.append(report)
 
     def reached(self) -> dict[str, int]:
-        """Return how many `IMPAIRED` seeds have reached each state of the policies."""
-        return {name: self.counts[name] for name in MUST_BE_REACHED} if self.kinds[IMPAIRED] else {}
+        """Return how often the seeds of a scripted kind have reached each of its states."""
+        return {name: self.counts[name] for kind, names in SCRIPTED.items() if self.kinds[kind] for name in names}
 
     def unreached(self) -> list[str]:
         """Return the states that no seed has reached, if there were enough seeds to expect all of them."""
-        enough = self.kinds[IMPAIRED] >= COVERING_SEEDS
+        enough = any(self.kinds[kind] >= COVERING_SEEDS for kind in SCRIPTED)
         return [name for name, count in self.reached().items() if enough and not count]
 
     def as_json(self, wall_s: float) -> dict[str, object]:

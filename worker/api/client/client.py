@@ -192,8 +192,8 @@ class Client(ClientLocks, ModelAdmin):
         self.name = name
         self._servers = servers
         terminal.install()
-        self._calls = Calls(timeout)
-        self._calls.recovery = RecoveryWatch(self._watched)
+        self._calls = self._new_calls(timeout)
+        self._calls.recovery = RecoveryWatch(self._watched, self._calls.clock)
         self._lock = threading.Lock()
         self._models: list[Model] = []
         self._loads = set()
@@ -211,6 +211,9 @@ class Client(ClientLocks, ModelAdmin):
         self._creator: ModelCreator
         self._replicas: ReplicaChooser
         self._forget = interpreter_exit.close_at_end(self)
+
+    def _new_calls(self, timeout: float) -> Calls:
+        return Calls(timeout)
 
     # --- opening
 

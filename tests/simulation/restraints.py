@@ -1,4 +1,4 @@
-"""Simulated clusters that heal without an operator, and situations in which they must not heal."""
+"""Situations in which a simulated cluster must not heal."""
 
 from __future__ import annotations
 
@@ -11,82 +11,13 @@ from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.report import Report
 from paramserver.lab.simulation.server import SimulatedServer
+from paramserver.lab.simulation.unattended.servers import WipeableServer
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
-from paramserver.server.catalogue.state import NodeState
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.simulation.wiping import ScriptedLoad, WipeableServer
+from tests.simulation.wiping import ScriptedLoad
 
 HEAL_AFTER_S = 0.8
-EVENTS = ("dies", "is wiped", "is wiped twice", "dies during its rebuild", "returns", "returns empty")
 RESTRAINTS = ("partition", "broken link", "maintenance", "operator's move", "older release")
-
-
-class Unattended(ScriptedLoad):
-    """Servers die, are wiped and return. After each event, full redundancy must return if three servers run."""
-
-    heal_after_s = HEAL_AFTER_S
-
-    def __init__(self, seed: int, events: int) -> None:
-        nodes, founders = ((5, 5), (4, 3), (4, 4), (3, 3), (5, 3))[seed % 5]
-        super().__init__(seed, nodes=nodes, founders=founders, groups=2)
-        self._events = events
-        self._dead: list[NodeId] = []
-
-    async def script(self) -> None:
-        for _ in range(self._events):
-            await self._disturb()
-            if len(self.nodes) - len(self._dead) >= 3:
-                await self.until(self._is_redundant, "healing", within_s=30)
-            else:
-                await self.until(lambda: "no other node can take" in self.reported(), "the reason for waiting")
-            await self.train()
-            if any(node.state is not NodeState.ACTIVE for node in self.placement.nodes.values()):
-                raise Violated(f"healing changed the state of a node: {self.placement.nodes}")
-        for node in self._dead:
-            self.cluster.nodes[node].start()
-        self._dead = []
-        await self.until(lambda: self._is_redundant() and not self._strays(), "the return of all nodes", within_s=30)
-
-    async def _disturb(self) -> None:
-        running = [node for node in self.nodes if node not in self._dead]
-        possible = (EVENTS[:4] if len(running) >= 3 else ()) + (EVENTS[4:] if self._dead else ())
-        event = self.random.choice(possible)
-        self.cluster.counts[f"script: a server {event}"] += 1
-        if event.startswith("returns"):
-            node = self._dead.pop(self.random.randrange(len(self._dead)))
-            self.wipe(node) if event == "returns empty" else self.cluster.nodes[node].start()
-            return
-        node = self.random.choice([node for node in running if self.cluster.nodes[node].handles])
-        if event != "dies":
-            self.wipe(node)
-        if event in ("is wiped twice", "dies during its rebuild"):
-            await self.until(lambda: self.cluster.nodes[node].handles, "the start of the rebuild", 30, poll_s=0.01)
-            await asyncio.sleep(self.random.uniform(0, 0.2))
-        if event == "is wiped twice":
-            self.wipe(node)
-        elif event != "is wiped":
-            self.cluster.nodes[node].kill("the script kills it")
-            self._dead.append(node)
-
-    def _is_redundant(self) -> bool:
-        """Return whether all running nodes are admitted, and every group survives the loss of any of them."""
-        placement = self.placement
-        admitted = all(
-            node in placement.nodes and placement.nodes[node].node_uuid == self.data_directories[node].uuid
-            for node in self.nodes
-            if node not in self._dead
-        )
-        return admitted and not placement.moves and all(map(self._survives_a_loss, self.cluster.roster.groups))
-
-    def _survives_a_loss(self, group: GroupId) -> bool:
-        if self.is_complete(group):
-            return len(self.live_voters(group)) >= 3
-        # Five servers have no spare for the metadata group, which survives a further loss anyway.
-        return group == CATALOGUE_GROUP and len(self.live_voters(group)) == 4 and len(self._dead) == 1
-
-    def _strays(self) -> list[tuple[NodeId, GroupId]]:
-        hosts = self.cluster.nodes.values()
-        return [(one.node, group) for one in hosts for group in one.handles if one.node not in self.live_voters(group)]
 
 
 class OlderServer(WipeableServer):
@@ -189,10 +120,6 @@ class Restrained(ScriptedLoad):
         self._lose(victim)
         await self._waits_because("older release")
         self.older = set()
-
-
-def run_unattended_seed(seed: int, events: int = 4) -> Report:
-    return Unattended(seed, events).run()
 
 
 def run_restrained_seed(seed: int) -> Report:
