@@ -7,7 +7,6 @@ thread runs at any time, so the simulation stays deterministic.
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 
 from paramserver.consensus.simulation.errors import Misused, Violated
@@ -99,10 +98,9 @@ def wait_until(condition: Callable[[], object], within_s: float, poll_s: float =
 
 
 class VirtualTime:
-    """A mock of the module `time`. The calendar stays real, because backups record their real date."""
+    """A mock of the module `time`."""
 
     sleep = staticmethod(sleep)
-    time = staticmethod(time.time)
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
