@@ -203,7 +203,7 @@ class Client(ClientLocks, ModelAdmin):
         self.name = name
         self._servers = servers
         terminal.install()
-        self._calls = Calls(timeout)
+        self._calls = self._new_calls(timeout)
         self._lock = threading.Lock()
         self._models: list[Model] = []
         self._loads = set()
@@ -216,12 +216,15 @@ class Client(ClientLocks, ModelAdmin):
         self._cluster: Cluster
         self._problems: dict[str, str] = {}
         self._routes = Routes()
-        self._calls.recovery = RecoveryWatch(self._watched, closed=self._routes.closed)
+        self._calls.recovery = RecoveryWatch(self._watched, self._calls.clock, closed=self._routes.closed)
         self._watchers: WatchStreams
         self._catalogue: Catalogue
         self._creator: ModelCreator
         self._replicas: ReplicaChooser
         self._forget = interpreter_exit.close_at_end(self)
+
+    def _new_calls(self, timeout: float) -> Calls:
+        return Calls(timeout)
 
     # --- opening
 
