@@ -14,13 +14,14 @@ from paramserver.consensus.simulation.cluster import SimulationOptions, small_ru
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.lab.simulation.server import SimulatedServer
+from paramserver.lab.simulation.unattended.servers import WipeableServer
 from paramserver.net.access import Access
 from paramserver.server import assembly
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.features import STARTS_OPEN
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.simulation.wiping import ScriptedLoad, WipeableServer
+from tests.simulation.wiping import ScriptedLoad
 
 FLAGGED = ((1, 2, 3), (3,), (1,), (2, 3))
 """The nodes that have `--start-closed`, by seed. Node 1 usually leads first."""
