@@ -46,6 +46,7 @@ PAST_FAILURES = {
     "a dead peer made a healthy disk look slow": 2113,
     "snapshots piled up during a long transfer": 2130,
     "the peers of a slow link forgot their speed too early": 2204,
+    "snapshots excused a slow link": 2270,
 }
 
 

@@ -148,12 +148,13 @@ def _storing(
         return min(capacity_ratio, worst_backlog_ratio)
 
     slowdown = slowdown_at(own.capacity_bytes_per_s)
-    without_snapshots = slowdown_at(own.capacity_bytes_per_s + usage.snapshot_bytes_per_s / busy)
     snapshotting = usage.snapshot_bytes_per_s > MEASURABLE * own.stored_bytes_per_s
     disk_time = max(usage.disk_busy, usage.awaiting_snapshots, RESOLUTION)
     disk_slowdown = slowdown_at((own.stored_bytes_per_s + usage.snapshot_bytes_per_s) / disk_time)
     cause = Cause.UNKNOWN
+    without_snapshots = slowdown  # Snapshots excuse nothing while the entries wait for something other than the disk.
     if disk_time > busy * DISK_EXPLAINS:
+        without_snapshots = slowdown_at(own.capacity_bytes_per_s + usage.snapshot_bytes_per_s / busy)
         if disk_slowdown >= SLOWER:
             cause = Cause.SLOW_DISK
         elif snapshotting and slowdown > SLOWER * SNAPSHOT_FACTOR_USUAL:

@@ -96,6 +96,12 @@ def test_the_entries_of_a_group_that_no_leader_measures_do_not_make_a_disk_look_
     assert speed.relative_speed(usage, Observation(), [LAGGARD], [peer, peer]).slowdown == 1
 
 
+@pytest.mark.parametrize(("disk_busy", "remaining"), [(1, 1), (0.1, 10)])
+def test_snapshots_excuse_only_the_time_that_entries_wait_for_the_disk(disk_busy, remaining):
+    usage = Usage(disk_busy=disk_busy, snapshot_bytes_per_s=90)
+    assert speed.relative_speed(usage, Observation(), [LAGGARD], [PEER, PEER]).without_snapshots == remaining
+
+
 def test_nodes_that_are_equally_slow_or_starved_are_not_slower():
     starved = Usage(disk_busy=1, cpu_running=0.1, cpu_waiting=0.8)
     peer = Performance(stored_bytes_per_s=10, capacity_bytes_per_s=10, cpu_running=0.1, cpu_waiting=0.8)
