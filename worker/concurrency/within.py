@@ -21,7 +21,7 @@ async def within(budget: Budget, work: Coroutine[Any, Any, T], why: Callable[[],
         nonlocal timer
         if budget.continues(len(blocks), why):
             timer = loop.call_later(budget.pause_s, check_progress)
-        else:
+        elif not limit.expired():
             limit.reschedule(loop.time())
 
     timer = loop.call_later(budget.pause_s, check_progress) if budget.renews or budget.recovery else None

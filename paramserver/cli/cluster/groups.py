@@ -103,6 +103,8 @@ def unanswered(answers: Sequence[Answer]) -> CommandError:
 
     causes = "; ".join(f"{one.address}: {one.cause}" for one in answers if isinstance(one, status.UnreachableNode))
     hint = "check that the servers are running and that the addresses in --servers are correct"
+    if " is starting: " in causes:
+        hint = "wait until the servers have read their logs, and try again"
     if "UNAUTHENTICATED" in causes:
         hint = (
             "set PARAMSERVER_ACCESS_TOKEN to a token of this cluster; an admin can create one with paramserver token "
