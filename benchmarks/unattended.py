@@ -79,7 +79,7 @@ class Job:
         saved = files.read(path)
         return {
             "step": saved.step,
-            "weights": digest([saved.weights.data.cast("B")]).hex(),
+            "weights": digest([saved.weights.tobytes()]).hex(),
             "optimizer": digest(array.tobytes() for array in (*saved.slots, saved.scalars)).hex(),
             "table": dict(saved.tables[0].digests),
         }
