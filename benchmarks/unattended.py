@@ -40,7 +40,7 @@ from paramserver.worker.errors import ParameterServerError
 
 Result = dict[str, Any]
 SERVERS = GROUPS = 5
-DEATH, WIPE, RETURN, EMPTY_RETURN = FAULTS = "death", "wipe", "return", "empty return"
+DEATH, WIPE, RETURN, EMPTY_RETURN = FAULT_KINDS = "death", "wipe", "return", "empty return"
 KEYS, ROWS_PER_STEP, DIM = 100_000, 1000, 16
 POLL_S, STATUS_TIMEOUT_S = 0.25, 10.0
 
@@ -216,7 +216,7 @@ def spread(times_s: list[float]) -> Result:
 
 def times_to_redundancy(faults: list[Result]) -> Result:
     healed = [one for one in faults if one["redundant_after_s"] is not None]
-    times_s = {kind: [one["redundant_after_s"] for one in healed if one["kind"] == kind] for kind in FAULTS}
+    times_s = {kind: [one["redundant_after_s"] for one in healed if one["kind"] == kind] for kind in FAULT_KINDS}
     return {kind: spread(found) for kind, found in times_s.items() if found}
 
 

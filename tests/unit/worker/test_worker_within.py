@@ -28,7 +28,7 @@ def test_a_late_event_loop_reports_only_the_timeout():
     unhandled = []
 
     async def block_the_loop():
-        time.sleep(0.03)
+        time.sleep(0.03)  # noqa: ASYNC251
         await asyncio.Event().wait()
 
     async def call():

@@ -19,7 +19,7 @@ from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
 
 DIES, IS_WIPED = "a server dies", "a server is wiped"
 RETURNS, RETURNS_EMPTY = "a server returns", "a server returns empty"
-FAULTS = (DIES, IS_WIPED, RETURNS, RETURNS_EMPTY)
+FAULT_KINDS = (DIES, IS_WIPED, RETURNS, RETURNS_EMPTY)
 DURING_REPAIR = " during a repair"
 TARGET_LOST = {DIES: "a repair's target dies", IS_WIPED: "a repair's target is wiped"}
 HEALING_S = 30 * HEAL_AFTER_S
@@ -66,7 +66,7 @@ class Faults:
         victims += 3 * [node for node in victims if node in self._targets()]
         nodes = {DIES: [] if self._unrepaired_deaths else victims, IS_WIPED: victims}
         nodes |= {RETURNS: self._dead, RETURNS_EMPTY: self._dead}
-        if not (possible := [kind for kind in (DIES, *FAULTS) if nodes[kind]]):
+        if not (possible := [kind for kind in (DIES, *FAULT_KINDS) if nodes[kind]]):
             return "", 0
         kind = self._random.choice(possible)
         return kind, self._random.choice(nodes[kind])

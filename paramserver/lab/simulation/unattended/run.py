@@ -11,14 +11,14 @@ from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.report import Report
 from paramserver.lab.simulation.unattended.aftermath import Aftermath
 from paramserver.lab.simulation.unattended.backups import SOURCES
-from paramserver.lab.simulation.unattended.faults import DURING_REPAIR, FAULTS, TARGET_LOST
+from paramserver.lab.simulation.unattended.faults import DURING_REPAIR, FAULT_KINDS, TARGET_LOST
 from paramserver.lab.simulation.unattended.history import MODES, History
 from paramserver.lab.simulation.unattended.month import Month
 from paramserver.lab.simulation.unattended.scenario import draw_scenario
 
 UNATTENDED_STATES = (
-    *FAULTS,
-    *(fault + DURING_REPAIR for fault in FAULTS),
+    *FAULT_KINDS,
+    *(fault + DURING_REPAIR for fault in FAULT_KINDS),
     *TARGET_LOST.values(),
     *("too few servers", "redundancy restored", "voters replaced", "voters dropped", "snapshots sent"),
     *("ticks during a repair", "backups during a repair", "backups during a tick"),
