@@ -19,7 +19,11 @@ typedef struct {
 INLINE const f32 *mean(const Update *u, const f32 *g, Py_ssize_t at, Py_ssize_t n, f32 *scratch, bool careful) {
     const f32 *weights = u->weights + at;
     float count = u->numbers[COUNT], decay = u->numbers[DECAY];
-    if (count != 1) {
+    if (count > 1 && count < 0x1p24f && bits_of(count) % NORMAL == 0) {
+        /* The reciprocal of a power of two is exact, so the product has the same bits as the slower quotient. */
+        EACH(i, n) scratch[i] = scaled_by(careful, g[i], 1 / count);
+        g = scratch;
+    } else if (count != 1) {
         EACH(i, n) scratch[i] = over(careful, g[i], count);
         g = scratch;
     }
@@ -32,12 +36,13 @@ INLINE const f32 *mean(const Update *u, const f32 *g, Py_ssize_t at, Py_ssize_t 
 
 INLINE bool has_tiny_state(const f32 *s, Py_ssize_t at, Py_ssize_t n) { return s && has_tiny(s + at, n, TINY_STATE); }
 
-/* A scan would wait for memory while the divider is idle. An earlier tile therefore requests its values in parts. */
+/* A tile would wait for memory while the divider is idle. An earlier tile therefore requests its values in parts. */
 enum { PART = 64, CACHE_LINE = 64 };
 INLINE void prefetch(const Update *u, Py_ssize_t at) {
     for (Py_ssize_t i = at; i < at + PART; i += CACHE_LINE / sizeof(f32)) {
         __builtin_prefetch(u->gradient.data + i * item_bytes(u->gradient.codec));
         __builtin_prefetch(u->weights + i);
+        __builtin_prefetch(u->out + i, 1);
         for (int slot = 0; slot < SLOTS_MAX && u->slots[slot]; slot++) __builtin_prefetch(u->slots[slot] + i);
     }
 }
@@ -58,8 +63,8 @@ INLINE void prefetch(const Update *u, Py_ssize_t at) {
             bool state = scan && (has_tiny_state(u.slots[0], at, n) || has_tiny_state(u.slots[1], at, n));             \
             found = inputs || state || (scan && at);                                                                   \
             g = inputs ? mean(&u, g, at, n, scratch, true) : mean(&u, g, at, n, scratch, false);                       \
-            for (Py_ssize_t done = 0, part; (part = Py_MIN(found ? PART : TILE, n - done)) > 0; done += part) {        \
-                if (found) prefetch(&u, at + done + 2 * TILE);                                                         \
+            for (Py_ssize_t done = 0, part; (part = Py_MIN(PART, n - done)) > 0; done += part) {                       \
+                prefetch(&u, at + done + 2 * TILE);                                                                    \
                 if (inputs) name##_tile(u, g + done, at + done, part, true, true);                                     \
                 else if (state) name##_tile(u, g + done, at + done, part, false, true);                                \
                 else name##_tile(u, g + done, at + done, part, false, false);                                          \
