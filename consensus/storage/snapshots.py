@@ -28,6 +28,7 @@ from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Payload, SnapshotMeta
 from paramserver.consensus.storage.allocation import allocatable_bytes
+from paramserver.consensus.storage.direct import SECTOR_BYTES
 from paramserver.consensus.storage.errors import SnapshotDamaged, StorageFailed, StorageFull, UnknownFormat
 from paramserver.consensus.storage.interface import File, FileSystem
 from paramserver.consensus.storage.patience import patient
@@ -94,6 +95,17 @@ def _parse(raw: bytes, path: str) -> _Frame:
     return _Frame(kind, group, number, offset, length, crc)
 
 
+def _take_end(buffers: list[Payload], size: int) -> bytes:
+    """Remove the last `size` bytes from the buffers, and return a copy of them."""
+    end = b""
+    while missing := size - len(end):
+        last = memoryview(buffers.pop())
+        end = bytes(last[-missing:]) + end
+        if len(last) > missing:
+            buffers.append(last[:-missing])
+    return end
+
+
 class SnapshotFile:
     """A `SnapshotFileWriter` that writes to a temporary file, which `commit` renames.
 
@@ -124,6 +136,9 @@ class SnapshotFile:
         self._temporary = self._path + (_RECEIVING if receiving else _TEMPORARY)
         self._receiving = receiving
         self._pending = bytearray()
+        """The content of the incomplete chunk."""
+        self._unwritten = b""
+        """The end of the last complete chunk, which did not fill a sector."""
         self._content_bytes = 0
         self._chunks = 0
         self._end = 0
@@ -141,17 +156,15 @@ class SnapshotFile:
         view = memoryview(chunk).cast("B")
         while len(view):
             room = self._chunk_bytes - len(self._pending)
-            if not self._pending and len(view) >= self._chunk_bytes:
-                self._write_chunk(view[: self._chunk_bytes])
+            if len(view) >= room:
+                self._write_chunk(view[:room])
             else:
-                self._pending += view[:room]
-                if len(self._pending) == self._chunk_bytes:
-                    self._flush()
+                self._pending += view
             view = view[room:]
 
     def commit(self) -> SnapshotMeta:
         if self._pending:
-            self._flush()
+            self._write_chunk(b"")
         meta = replace(self._meta, size_bytes=self._content_bytes)
         manifest = encode_meta(meta)
         header = _header(_MANIFEST, self._group, self._chunks, self._content_bytes, len(manifest), crc32c(manifest))
@@ -208,20 +221,24 @@ class SnapshotFile:
         self.leave()
         self._filesystem.sync_directory(self._folder)
 
-    def _flush(self) -> None:
-        self._write_chunk(self._pending)
-        self._pending = bytearray()
-
-    def _write_chunk(self, content: bytearray | memoryview) -> None:
-        view = memoryview(content)
-        self._put([_header(_CHUNK, self._group, self._chunks, self._content_bytes, len(view), crc32c(view)), view])
+    def _write_chunk(self, rest: Payload) -> None:
+        """Write a chunk that consists of the pending content and `rest`, without joining the two."""
+        start, self._pending = memoryview(self._pending), bytearray()
+        length = len(start) + len(rest)
+        header = _header(_CHUNK, self._group, self._chunks, self._content_bytes, length, crc32c(rest, crc32c(start)))
+        # Direct I/O needs whole sectors. A receiver writes everything, so that it can resume after each chunk.
+        direct = length == CHUNK_BYTES and not self._receiving
+        self._put([header, start, rest], multiple=SECTOR_BYTES if direct else 1)
         self._chunks += 1
-        self._content_bytes += len(view)
+        self._content_bytes += length
         if self._end - self._synced >= SYNC_BYTES:
             self._run(self._open_file().datasync)
             self._synced = self._end
 
-    def _put(self, buffers: list[Payload]) -> None:
+    def _put(self, buffers: list[Payload], *, multiple: int = 1) -> None:
+        """Write the buffers up to a file offset that is a multiple of `multiple`. The next call writes the rest."""
+        buffers = [self._unwritten, *buffers]
+        self._unwritten = _take_end(buffers, (self._end + sum(map(len, buffers))) % multiple)
         self._run(lambda: self._open_file().pwrite(buffers, self._end))
         self._end += sum(len(buffer) for buffer in buffers)
 
