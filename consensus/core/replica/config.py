@@ -63,8 +63,11 @@ class RaftConfig:
     lack them. Its other applied payloads are only on disk. A follower keeps no applied payloads in memory. With 0, a
     leader keeps none.
     """
-    append_bytes_max: int = 4 * MIB
-    """The payload limit of one append request. A larger entry is sent alone."""
+    append_bytes_max: int = 4 * MIB + 1024
+    """The payload limit of one append request. A larger entry is sent alone.
+
+    The default holds two entries of 2 MiB with their headers.
+    """
     probe_bytes_max: int = 64 * 1024
     """The payload limit of a probe, which is a request to a peer whose log is not known yet. It may be 0."""
     persist_bytes_max: int = 8 * MIB

@@ -27,8 +27,8 @@ from paramserver.consensus.core.interface import Entry, EntryKind, Payload, Snap
 from paramserver.consensus.core.replica.membership import Membership
 
 _term = attrgetter("term")
-ENTRIES_MAX = 4096
-"""The maximum number of entries handed out at once. Each entry costs tens of bytes in addition to its payload."""
+ENTRIES_MAX = 2048
+"""The maximum number of entries handed out at once. Their headers must fit into the 64 KiB that a frame has for them."""
 
 
 def payload_bytes(payload: Payload) -> int:
