@@ -246,6 +246,8 @@ class LogWriter(Protocol):
 
 APPLY_THREAD = "apply"
 """The name of the worker thread that runs the state machines."""
+PRIORITY_APPLY_THREAD = "priority-apply"
+"""The name of the thread that runs those of `RuntimeOptions.priority_groups` instead."""
 
 
 class WorkerThreads(Protocol):

@@ -34,7 +34,6 @@ from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.group.members import BOOTSTRAP_REPLICAS_MAX
 from paramserver.consensus.runtime.heartbeats import PAIR_GROUP, Heartbeats
 from paramserver.consensus.runtime.interface import (
-    APPLY_THREAD,
     Clock,
     CreateOutcome,
     DeleteOutcome,
@@ -157,7 +156,7 @@ class NodeRuntime:
         )
         self.recovered = self._services.recovered
         self._periods = Periods(options.judge_ms)
-        self._unsampled_ms = 0
+        self._unsampled_ms = self._unjudged_ms = 0
         self.followers = Followers(self._services, self._awake, self._periods)
         self.fitness = Fitness(
             self._services,
@@ -385,7 +384,7 @@ class NodeRuntime:
         handle = self._groups.get(group)
         if handle is not None:
             handle.stop()
-            thread = APPLY_THREAD
+            thread = handle.apply_thread
             del self._groups[group]
             self._dirty.pop(group, None)
             self._awake.pop(group, None)
@@ -591,9 +590,12 @@ class NodeRuntime:
         self._preference.tick(now_ms)
         self._unsampled_ms += elapsed_ms
         if self._unsampled_ms >= self._periods.sample_ms or self._pacing.active:
-            elapsed_ms, self._unsampled_ms = self._unsampled_ms, 0
-            sampled = self.followers.sample(elapsed_ms, now_ms)
-            self.fitness.update(elapsed_ms, now_ms)
+            sampled = self.followers.sample(self._unsampled_ms, now_ms)
+            self._unjudged_ms += self._unsampled_ms
+            self._unsampled_ms = 0
+            if self._unjudged_ms >= self._periods.sample_ms:  # Only pacing needs a sample at every tick.
+                self.fitness.update(self._unjudged_ms, now_ms)
+                self._unjudged_ms = 0
             if sampled:
                 self._pacing.update(now_ms)
         self.budget.tick(now_ms)

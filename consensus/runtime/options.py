@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.core.protocols import CORES, RAFT
 from paramserver.consensus.core.replica.config import RaftConfig
 
@@ -92,6 +93,8 @@ class RuntimeOptions:
     """The most space that the log and the snapshots may use, or 0 for as much as the volume grants."""
     small_command_bytes: int = 2048
     """Commands up to this size wait neither for followers nor for snapshots, and may be urgent on a full disk."""
+    priority_groups: frozenset[GroupId] = frozenset()
+    """The groups whose small entries pass other groups' entries on the network and in applying (C12 small-passes)."""
     note_bytes_max: int = 4096
     """The maximum size of a note or report, which are small messages between a leader and a follower (`piggyback.py`).
     Larger ones are dropped and counted.
@@ -215,7 +218,7 @@ class RuntimeOptions:
             value = getattr(self, name)
             may_be_none = name.startswith("keep_") or name.endswith(("_bytes_per_s", "_yield_ms"))
             least = 0 if may_be_none or name in ("drain_ms", "prefer_after_ms", "volume_bytes") else 1
-            if name not in ("protocol", "raft") and (
+            if name not in ("protocol", "raft", "priority_groups") and (
                 not isinstance(value, int) or isinstance(value, bool) or value < least
             ):
                 problems.append(f"{name} must be a whole number of at least {least}, not {value!r}")

@@ -15,7 +15,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime.disk import WatchedWriter
 from paramserver.consensus.runtime.disk_share import DiskShare
-from paramserver.consensus.runtime.interface import Clock, WorkerThreads
+from paramserver.consensus.runtime.interface import APPLY_THREAD, Clock, WorkerThreads
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.runtime.recovered_bytes import RecoveredBytes
 from paramserver.consensus.storage.interface import SnapshotStore
@@ -100,6 +100,8 @@ class Services:
     recovered: RecoveredBytes = field(default_factory=RecoveredBytes)
     avoided: set[NodeId] = field(default_factory=set)
     """The nodes that should not lead a group if another voter can. `NodeRuntime.avoid` updates this set in place."""
+    apply_thread: str = APPLY_THREAD
+    """The thread that runs the state machine. Each replica has its own copy of this object."""
 
     def run(self, thread: str, work: Callable[[], T], done: Callable[[T], None]) -> None:
         """Run `work` on a worker thread, and pass its result to `done` inside an `event_scope`.

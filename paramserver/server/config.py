@@ -19,7 +19,7 @@ from paramserver.consensus.storage.options import WalOptions
 from paramserver.net.tls import Tls
 from paramserver.net.zones import zone_problems
 from paramserver.server import defaults
-from paramserver.server.catalogue.bootstrap import GROUPS_MAX, NODES_MAX
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, GROUPS_MAX, NODES_MAX
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.shard.options import LeaderOptions
 
@@ -238,6 +238,7 @@ class NodeConfig:
             snapshot_log_multiple_min=1 if short_log else usual.snapshot_log_multiple_min,
             slowdown_max=self.slowdown_max,
             volume_bytes=self.volume_bytes,
+            priority_groups=frozenset({CATALOGUE_GROUP}),
             applying_bytes_max=4 * self.uncommitted_bytes_max,
         )
 

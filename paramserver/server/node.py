@@ -21,7 +21,7 @@ import grpc.aio
 
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime import NodeRuntime
-from paramserver.consensus.runtime.interface import APPLY_THREAD
+from paramserver.consensus.runtime.interface import APPLY_THREAD, PRIORITY_APPLY_THREAD
 from paramserver.consensus.runtime.policies.disk_budget import volume_bytes_min
 from paramserver.consensus.runtime.services import FILES_THREAD, LOADS_THREAD
 from paramserver.consensus.runtime.threads.doorbell import Doorbell
@@ -160,7 +160,7 @@ class Node:
         self._threads = NamedThreads(
             mailbox.post,
             at_start=_check_thread,
-            names=(APPLY_THREAD, SUM_THREAD, FILES_THREAD, LOADS_THREAD),
+            names=(APPLY_THREAD, PRIORITY_APPLY_THREAD, SUM_THREAD, FILES_THREAD, LOADS_THREAD),
             leave=partial(mailbox.post, wake=False),
             fatal=end_process,
         )

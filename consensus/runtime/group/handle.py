@@ -68,6 +68,7 @@ from paramserver.consensus.runtime.group.startup import ReplicaStartup
 from paramserver.consensus.runtime.group.status import GroupStatus
 from paramserver.consensus.runtime.interface import (
     APPLY_THREAD,
+    PRIORITY_APPLY_THREAD,
     Applied,
     GroupListener,
     OnConfiguration,
@@ -119,7 +120,8 @@ class GroupHandle:
         self.problem = problem
         """The reason why this replica cannot run, or an empty string."""
         part = ReplicaEventScope(services.event_scope(), mark=self._touch, stopped=lambda: self._stopped)
-        self._services = replace(services, event_scope=lambda: part)
+        self.apply_thread = PRIORITY_APPLY_THREAD if group in services.options.priority_groups else APPLY_THREAD
+        self._services = replace(services, event_scope=lambda: part, apply_thread=self.apply_thread)
         self._members = Members(configuration, self._locations, on_configuration)
         self._listener = listener
         self._mark = mark
@@ -151,7 +153,8 @@ class GroupHandle:
         self.queue = ProposalQueue(self._services, replica)
         self._reads = PendingReads()
         self._admin_requests = AdminRequests(replica, listener, services.options)
-        self._send = Outbox(self._services, group=group, locations=self._locations, listener=listener).send
+        self._outbox = Outbox(self._services, group=group, locations=self._locations, listener=listener)
+        self._send = self._outbox.send
         self._entry_loader = EntryLoader(self._services, group=group, send=self._send)
         self._notes = PiggybackedNotes(self._services, replica=replica, listener=listener, send=self._send)
         self._backlog = Backlog()
@@ -453,6 +456,8 @@ class GroupHandle:
             self._services.dropped["applying_too_much"] += 1
         else:
             core.step(message)
+            if isinstance(message, AppendResponse):
+                self._outbox.acknowledged(message)
             if envelope.note and isinstance(message, AppendResponse | HeartbeatResponse):
                 self._notes.handle_note(core, message, envelope.note)
 
@@ -662,7 +667,7 @@ class GroupHandle:
         to apply the postponed ones.
         """
         self._backlog.add(entries)
-        self._services.run(APPLY_THREAD, lambda: self._machine.apply(entries), self._applied)
+        self._services.run(self._services.apply_thread, lambda: self._machine.apply(entries), self._applied)
 
     def _applied(self, batch: AppliedBatch) -> None:
         core, snapshots = self._core, self._snapshots

@@ -16,7 +16,6 @@ from collections.abc import Callable
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Core, GroupId, SnapshotMeta
 from paramserver.consensus.runtime.disk import without_log
-from paramserver.consensus.runtime.interface import APPLY_THREAD
 from paramserver.consensus.runtime.machine import MachineHost, Unreadable
 from paramserver.consensus.runtime.services import Services
 from paramserver.consensus.runtime.snapshots.manager import SnapshotManager
@@ -100,7 +99,7 @@ class ReplicaStartup:
                 self._delete_unrecorded_snapshots(meta.snapshot_id)
             return unreadable
 
-        self._services.run(APPLY_THREAD, restore, lambda wrong: self._was_restored(meta, wrong))
+        self._services.run(self._services.apply_thread, restore, lambda wrong: self._was_restored(meta, wrong))
 
     def _delete_unrecorded_snapshots(self, recorded_snapshot_id: str) -> None:
         """Free the space of snapshots whose record never became durable, which a new snapshot may need.

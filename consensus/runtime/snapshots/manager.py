@@ -31,7 +31,6 @@ from paramserver.consensus.core.interface import (
     SnapshotMeta,
     SnapshotOffer,
 )
-from paramserver.consensus.runtime.interface import APPLY_THREAD
 from paramserver.consensus.runtime.machine import Backlog, MachineHost, Unreadable
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
 from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
@@ -310,7 +309,7 @@ class SnapshotManager:
             self._on_restored(meta.index)
             self._tidy()
 
-        self._services.run(APPLY_THREAD, lambda: self._machine.restore(store, meta), loaded)
+        self._services.run(self._services.apply_thread, lambda: self._machine.restore(store, meta), loaded)
 
     # --- deleting old snapshots ---------------------------------------------------------------------------------------
 

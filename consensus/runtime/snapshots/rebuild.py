@@ -25,7 +25,6 @@ from collections.abc import Callable
 
 from paramserver.consensus.core.errors import NotLeader, TransferRefused
 from paramserver.consensus.core.interface import Core, GroupId, ReplicaId, Role, SnapshotMeta, SnapshotOffer
-from paramserver.consensus.runtime.interface import APPLY_THREAD
 from paramserver.consensus.runtime.machine import MachineHost, Unreadable
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
 from paramserver.consensus.runtime.snapshots.writer import SnapshotWriter
@@ -94,7 +93,7 @@ class StateRebuild:
         if self.reason:
             return
         self._doubt(reason)
-        self._services.run(APPLY_THREAD, self._machine.hold, self._stopped_at)
+        self._services.run(self._services.apply_thread, self._machine.hold, self._stopped_at)
 
     def begin_without_state(self, reason: str, snapshot: SnapshotMeta) -> None:
         """Resume a rebuild after a restart that found the mark on disk. Applying must already be suspended."""
@@ -204,7 +203,9 @@ class StateRebuild:
             return
         self._loading = True
         self._services.run(
-            APPLY_THREAD, lambda: self._machine.restore(store, meta), lambda unreadable: self._loaded(meta, unreadable)
+            self._services.apply_thread,
+            lambda: self._machine.restore(store, meta),
+            lambda unreadable: self._loaded(meta, unreadable),
         )
 
     def _loaded(self, meta: SnapshotMeta, unreadable: Unreadable | None) -> None:

@@ -36,7 +36,6 @@ from enum import Enum
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Core, GroupId, SnapshotMeta
-from paramserver.consensus.runtime.interface import APPLY_THREAD
 from paramserver.consensus.runtime.machine import AppliedBatch, Capture, MachineHost
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
 from paramserver.consensus.runtime.snapshots.rate_limit import RateLimit
@@ -170,7 +169,9 @@ class SnapshotWriter:
         self._number += 1
         number = self._number
         self._services.run(
-            APPLY_THREAD, lambda: self._machine.capture(number), lambda capture: self._captured(number, capture)
+            self._services.apply_thread,
+            lambda: self._machine.capture(number),
+            lambda capture: self._captured(number, capture),
         )
         return True
 
@@ -189,7 +190,7 @@ class SnapshotWriter:
         self._next(self._work)
 
     def _release(self, number: int) -> None:
-        self._services.threads.run(APPLY_THREAD, lambda: self._machine.release(number), lambda _: None)
+        self._services.threads.run(self._services.apply_thread, lambda: self._machine.release(number), lambda _: None)
 
     def _next(self, work: _Work) -> None:
         """Write the next piece, unless the rate limit or pending log writes prevent it. A later tick then retries."""

@@ -3,8 +3,10 @@
 Invariants:
 
 * The appends of each consensus group are written in submission order (bug: hard_state_not_durable).
-* A flush has at most `flush_bytes_max` bytes of payload, unless it consists of a single larger append.
+* A flush has at most `flush_bytes_max` bytes of payload or a single larger append, plus the small appends that pass.
 * A group's hard state (term, vote and commit index) never waits behind other groups' payloads (W5 disk-reserve).
+* A small append passes other groups' large ones, and takes its group's earlier appends along (C12 small-passes). At
+  least every second flush continues with the oldest appends, so small ones cannot starve them.
 * An append that fails on a full disk keeps its position in the queue. It can be overtaken only by appends of other
   groups that contain no commands, because those may use the log's reserved space. The record of a local snapshot
   also overtakes its own group, because it frees the space that the group waits for.
@@ -31,12 +33,18 @@ from paramserver.consensus.storage.interface import GroupAppend
 
 Waiting: TypeAlias = tuple[GroupAppend, Callable[[], None]]
 """An append and the callback to call when it is durable."""
+SMALL_PER_FLUSH = 64
+"""An append is small if a flush could hold this many of its size."""
+
+
+def _size(append: GroupAppend) -> int:
+    return sum(map(size_of, append.entries))
 
 
 class FlushQueue:
     """The appends that are waiting to be written."""
 
-    __slots__ = ("_ahead", "_flush_bytes_max", "_queue", "_queued")
+    __slots__ = ("_ahead", "_flush_bytes_max", "_passed", "_queue", "_queued", "_with_small")
 
     def __init__(self, flush_bytes_max: int) -> None:
         self._flush_bytes_max = flush_bytes_max
@@ -45,6 +53,10 @@ class FlushQueue:
         """Appends with hard state that skip the queue. An append may skip only if its group has nothing in `_queue`."""
         self._queued: Counter[GroupId] = Counter()
         """The number of appends that each group has in `_queue`."""
+        self._with_small: dict[GroupId, Waiting] = {}
+        """The last small append with entries that each group has in `_queue`."""
+        self._passed = False
+        """Whether the previous flush left older appends waiting."""
 
     def __len__(self) -> int:
         return len(self._queue) + len(self._ahead)
@@ -55,20 +67,59 @@ class FlushQueue:
         else:
             self._queue.append((append, done))
             self._queued[append.group] += 1
+            if append.entries and _size(append) <= self._flush_bytes_max // SMALL_PER_FLUSH:
+                self._with_small[append.group] = self._queue[-1]
 
     def take(self) -> list[Waiting]:
         """Remove and return the appends for the next flush."""
         batch = list(self._ahead)
         self._ahead.clear()
         # An election waits for the hard state, and a full flush can take longer than the election may.
-        size, bytes_max = 0, self._flush_bytes_max // (16 if batch else 1)
+        bytes_max = self._flush_bytes_max // (16 if batch else 1)
+        needs_oldest = not batch
+        passed, self._passed = self._passed, False
+        if self._with_small and sum(_size(append) for append, _ in self._queue) > bytes_max:
+            batch += self._take_small(bytes_max, with_large=not passed)
+            if batch and not passed:
+                self._passed = True
+                return batch
+        size = 0
         while self._queue:
-            size += sum(map(size_of, self._queue[0][0].entries))
-            if batch and size > bytes_max:
+            size += _size(self._queue[0][0])
+            if size > bytes_max and not needs_oldest:
                 break
+            needs_oldest = False
             batch.append(self._queue.popleft())
-            self._queued[batch[-1][0].group] -= 1
+            self._left_queue(batch[-1])
         return batch
+
+    def _take_small(self, bytes_max: int, *, with_large: bool) -> list[Waiting]:
+        """Remove the small appends that follow no large one of their group.
+
+        If there are none and `with_large` is set, remove the appends up to each group's last small one instead.
+        """
+        taken = self._take_up_to_small(self._flush_bytes_max // SMALL_PER_FLUSH, bytes_max // 4)
+        return self._take_up_to_small(bytes_max, bytes_max) if with_large and not taken else taken
+
+    def _take_up_to_small(self, append_bytes_max: int, room: int) -> list[Waiting]:
+        taken, kept, behind = list[Waiting](), deque[Waiting](), set[GroupId]()
+        for waiting in self._queue:
+            group, size = waiting[0].group, _size(waiting[0])
+            if group in self._with_small and group not in behind and size <= min(append_bytes_max, room):
+                room -= size
+                taken.append(waiting)
+                self._left_queue(waiting)
+            else:
+                behind.add(group)
+                kept.append(waiting)
+        self._queue = kept
+        return taken
+
+    def _left_queue(self, waiting: Waiting) -> None:
+        group = waiting[0].group
+        self._queued[group] -= 1
+        if self._with_small.get(group) is waiting:
+            del self._with_small[group]
 
     def take_for_reserve(self) -> list[Waiting]:
         """Remove and return the appends that may be written on a full disk."""
@@ -80,7 +131,7 @@ class FlushQueue:
                 behind.add(append.group)
                 kept.append(waiting)
             else:
-                self._queued[append.group] -= 1
+                self._left_queue(waiting)
                 batch.append(waiting)
         self._queue = kept
         return batch

@@ -149,7 +149,7 @@ def test_deferred_sync_runs_after_time_limit() -> None:
 
 
 def test_flush_respects_byte_limit_and_oversized_append_is_written_alone() -> None:
-    """Appends of 60, 40, 60, 500 and 1 bytes queue up under a 100-byte flush limit. Only the first two share a
+    """Appends of 60, 40, 60, 500 and 9 bytes queue up under a 100-byte flush limit. Only the first two share a
     write.
     """
     log, loop = Log(), Loop()
@@ -157,7 +157,7 @@ def test_flush_respects_byte_limit_and_oversized_append_is_written_alone() -> No
     writer = ThreadLogWriter(log, loop.post, flush_bytes_max=100, idle_ms=NEVER_MS)
     writer.submit(append(0), lambda: None)
     assert log.written.wait(30)
-    for group, size in ((1, 60), (2, 40), (3, 60), (4, 500), (5, 1)):
+    for group, size in ((1, 60), (2, 40), (3, 60), (4, 500), (5, 9)):
         writer.submit(append(group, size), lambda: None)
     log.gate.set()
     loop.wait(5)
