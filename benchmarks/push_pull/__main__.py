@@ -13,6 +13,7 @@ checks that a suite works. The result names any peer that is not installed. To i
 from __future__ import annotations
 
 import argparse
+import math
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -34,13 +35,17 @@ SUITES: dict[str, Callable[[argparse.Namespace, Effort], Found]] = {
     "profile": profiled,
 }
 CODECS = ("fp32", "bf16", "fp16")
-QUICK = {"rounds": 1, "seconds": 0.2, "warm_up_mb": 8, "settle_s": 0.1}
+QUICK = {"rounds": 1, "steps": 2, "seconds": 0.2, "warm_up_mb": 8, "settle_s": 0.1}
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
     began_s = time.monotonic()
     effort = Effort(
-        rounds=options.rounds, seconds=options.seconds, warm_up_mb=options.warm_up_mb, settle_s=options.settle_s
+        rounds=options.rounds,
+        seconds=options.seconds,
+        warm_up_mb=options.warm_up_mb,
+        settle_s=options.settle_s,
+        steps_min=1 + math.ceil(options.steps / options.rounds),
     )
     disk_mb_per_s = disk.mb_per_s(disk.BATCH_BYTES if options.quick else disk.LOG_BYTES)
     result = SUITES[options.suite](options, effort)
@@ -90,6 +95,7 @@ def parsed(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--kills", type=int, metavar="N", help="for stalls: leaders killed under load [50]")
     parser.add_argument("--rounds", default=5, type=int, help="turns of each system [5]")
     parser.add_argument("--seconds", default=3.0, type=float, help="approximate duration of a turn [3]")
+    parser.add_argument("--steps", default=30, type=int, help="fewest timed steps of each system [30]")
     parser.add_argument("--warm-up-mb", default=WARM_UP_MB, type=int, help="MB that each rank pushes to warm up [1280]")
     parser.add_argument("--settle-s", default=SETTLE_S, type=float, help="longest wait for a system to be idle [0.6]")
     parser.add_argument("--profile", metavar="DIR", help="directory for the py-spy stacks of the suite `profile`")

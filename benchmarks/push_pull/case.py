@@ -20,6 +20,8 @@ class Case:
     workers: int
     codec: str = "fp32"
     optimizer: str = "sgd"
+    rows: int = 0
+    """The rows of a table that each rank also looks up and updates. Only paramserver supports them."""
 
     @property
     def model_bytes(self) -> int:

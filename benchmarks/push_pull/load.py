@@ -14,6 +14,7 @@ from benchmarks.push_pull.pacing import Pace
 
 MODEL = "load"
 TIMEOUT_S = 120.0
+ROW_VALUES, ROWS_MAX, ROW_BATCHES = 16, 4_000_000, 10
 
 
 def main() -> None:
@@ -26,6 +27,7 @@ def main() -> None:
     parser.add_argument("--log-codec", required=True)
     parser.add_argument("--transport", required=True)
     parser.add_argument("--optimizer", required=True, choices=("sgd", "adamw"))
+    parser.add_argument("--rows", type=int, default=0)
     parser.add_argument("--gate", type=Path, required=True)
     parser.add_argument("--record", type=Path, required=True)
     options = parser.parse_args()
@@ -35,6 +37,7 @@ def main() -> None:
         codec_options |= {"codec": options.codec, "weights_codec": options.codec}
     if options.log_codec != "fp32":
         codec_options["log_codec"] = options.log_codec
+    table = paramserver.table(ROW_VALUES, paramserver.adagrad(0.01), max_rows=ROWS_MAX)
     pace = Pace(options.gate, options.record)
     with paramserver.connect(options.servers, timeout=TIMEOUT_S, transport=options.transport) as client:
         model = client.model(
@@ -44,14 +47,22 @@ def main() -> None:
             ranks=options.ranks,
             rank=options.rank,
             initial=lambda: {name: np.zeros(shape, np.float32) for name, shape in shapes.items()},
+            tables={"table": table} if options.rows else {},
             **codec_options,
         )
         rng = np.random.default_rng(SEED + options.rank)
         gradient = model.buffer()
-        gradient["weights"][:] = rng.standard_normal(options.elements, dtype=np.float32)
+        rng.standard_normal(dtype=np.float32, out=gradient["weights"])
+        batches = rng.zipf(1.05, (ROW_BATCHES, options.rows)) % ROWS_MAX
+        row_gradients = rng.standard_normal((options.rows, ROW_VALUES), dtype=np.float32)
         weights = model.pull()
-        for _ in pace.steps():
-            model.push_pull(gradient, out=weights).result()
+        for step in pace.steps():
+            rows = None
+            if options.rows:
+                keys = batches[step % ROW_BATCHES]
+                model.tables["table"].lookup(keys)
+                rows = {"table": (keys, row_gradients)}
+            model.push_pull(gradient, rows=rows, out=weights).result()
 
 
 if __name__ == "__main__":

@@ -25,6 +25,9 @@ class OurOptions:
     log_codec: str = "fp32"
     transport: str = "auto"
     tls: bool = False
+    server_flags: tuple[str, ...] = ()
+    server_source: Path | None = None
+    """An exported commit from which the servers run, instead of this source tree."""
 
     @property
     def variant(self) -> str:
@@ -58,13 +61,15 @@ class Ours(System):
 
     def start(self) -> None:
         environment = dict(self.tree.environment)
+        if self.options.server_source is not None:
+            environment |= {"PYTHONPATH": str(self.options.server_source), "PYTHONSAFEPATH": "1"}
         client_tls: dict[str, str] = {}
         if self.options.tls:
             secured.create(self.certificates)
             environment |= secured.environment(self.certificates, secured.HOST)
             client_tls = secured.environment(self.certificates, secured.CLIENT)
             self.tree.environment |= client_tls
-        options = ServerOptions(flags=LEASE_FLAGS, environment=environment)
+        options = ServerOptions(flags=(*LEASE_FLAGS, *self.options.server_flags), environment=environment)
         self._cluster = Cluster(self.options.replicas, folder=self.folder / "cluster", options=options)
         with secured.using_certificate(client_tls):
             self._cluster.start()
@@ -77,7 +82,7 @@ class Ours(System):
         flags: list[object] = ["--servers", self.cluster.endpoints, "--rank", rank, "--ranks", case.workers]
         flags += ["--elements", case.elements, "--codec", case.codec]
         flags += ["--log-codec", options.log_codec, "--transport", options.transport]
-        flags += ["--optimizer", case.optimizer]
+        flags += ["--optimizer", case.optimizer, "--rows", case.rows]
         flags += ["--gate", self.gate_file, "--record", self.record_file(rank)]
         self.module(f"load {rank}", "benchmarks.push_pull.load", *flags)
 

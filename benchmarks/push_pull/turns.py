@@ -42,6 +42,8 @@ class Effort:
     seconds: float = 3.0
     warm_up_mb: int = WARM_UP_MB
     settle_s: float = SETTLE_S
+    steps_min: int = STEPS_MIN
+    """The fewest steps of a turn, including the first, which is not timed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,8 +87,10 @@ def warm_up(system: System, megabytes: int = WARM_UP_MB, settle_s: float = SETTL
     return statistics.median(step.end_s - step.begin_s for steps in second_half for step in steps)
 
 
-def take_turn(system: System, seconds: float, step_s: float, settle_s: float = SETTLE_S) -> Turn:
-    steps = 1 + min(STEPS_MAX, max(STEPS_MIN - 1, round(seconds / max(step_s, 1e-6))))
+def take_turn(
+    system: System, seconds: float, step_s: float, settle_s: float = SETTLE_S, steps_min: int = STEPS_MIN
+) -> Turn:
+    steps = 1 + min(STEPS_MAX, max(steps_min - 1, round(seconds / max(step_s, 1e-6))))
     pids = system.server_pids()
     servers_s = [cpu_s_of([pid]) for pid in pids]
     cpu_s, busy_s, began_s = system.tree.cpu_s(), machine_busy_s(), time.monotonic()
@@ -139,7 +143,8 @@ def interleaved(systems: Sequence[System], effort: Effort) -> list[Turns]:
         for entry in (*result[at:], *result[:at]):
             if not entry.failure:
                 with resumed(entry):
-                    entry.turns.append(take_turn(entry.system, effort.seconds, step_s[id(entry)], effort.settle_s))
+                    turn = take_turn(entry.system, effort.seconds, step_s[id(entry)], effort.settle_s, effort.steps_min)
+                    entry.turns.append(turn)
     return result
 
 

@@ -74,10 +74,14 @@ def await_standbys(launcher_log: Path) -> None:
     wait_for(lambda: launcher_log.read_text().count("has a standby") >= 2, "the standbys", 120)
 
 
+def table_sizes(tables: int) -> list[int]:
+    return np.geomspace(1e6, 10, tables).astype(int).tolist()
+
+
 def train(directory: Path, system: str, tables: int, batch: int, steps: int) -> None:
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    rank, sizes = int(os.environ["RANK"]), np.geomspace(1e6, 10, tables).astype(int).tolist()
+    rank, sizes = int(os.environ["RANK"]), table_sizes(tables)
     log = directory / f"{rank}.jsonl"
     net, optimizer = distributed(system, Recommender(system, sizes))
     ours = isinstance(optimizer, paramserver.torch.DistributedOptimizer)
