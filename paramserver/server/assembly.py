@@ -25,7 +25,7 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.moved import Told
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, TokenRole
-from paramserver.server.features import TABLE_UNDO
+from paramserver.server.features import COMPARED_CRCS, TABLE_UNDO
 from paramserver.server.hosting import HostedDirectory, Hosting, Peers
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
@@ -270,7 +270,12 @@ class Assembly:
         if group == CATALOGUE_GROUP:
             self.catalogue.reset()
             return self.catalogue, LeadershipListener(group, self.catalogue_leader, self.board)
-        machine = ShardMachine(group, self._storage.scratch, lambda: not self._network.nodes_without(TABLE_UNDO))
+        machine = ShardMachine(
+            group,
+            self._storage.scratch,
+            all_read_undo=lambda: not self._network.nodes_without(TABLE_UNDO),
+            all_compare_crcs=lambda: not self._network.nodes_without(COMPARED_CRCS),
+        )
         leader = self.shards[group] = ShardLeader(
             machine=machine,
             replica=replica,

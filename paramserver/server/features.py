@@ -69,6 +69,8 @@ TABLE_UNDO = "undo records"
 """Snapshots that keep what the last step of a table replaced, so that an unfinished step does not prevent a save."""
 VERDICTS = "verdicts"
 """The message `FitnessReport`. Nodes send it only to peers that have this feature, so it is never required."""
+COMPARED_CRCS = "compared CRCs"
+"""Comparing the CRCs of weights instead of digests. Nodes do so only while all have this, so it is never required."""
 CLOSED_CLUSTERS = "closed clusters"
 """Clusters that reject workers until they are opened. Nodes need this only while the cluster is closed."""
 STARTS_OPEN = "starts open"
@@ -84,6 +86,7 @@ COMMAND_FEATURES = (
     HISTORY,
     TABLE_UNDO,
     VERDICTS,
+    COMPARED_CRCS,
     CLOSED_CLUSTERS,
     *ASYNCHRONOUS,
 )

@@ -15,6 +15,7 @@ from paramserver.numerics.optimizers import adam, momentum, sgd
 from paramserver.numerics.types import Codec
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.rank_values import RankValues
+from paramserver.server.shard.machine.state import Shard
 
 
 def draw_spec(source: random.Random) -> ModelSpec:
@@ -49,11 +50,17 @@ def shard_digest(machine: StateMachine) -> bytes:
         for model, shard in sorted(machine.shards.items())
         for part in (
             repr((model, shard.info.create, shard.info.view, shard.info.open_epoch, shard.info.steps)).encode(),
-            *(known for block in shard.block_versions for _, known in block.digests),
+            *(_block_digest(shard, index) for index in range(shard.info.size)),
             *(b"" if one is None else one.payload for one in shard.staged),
             values_digest(shard.values),
         )
     )
+
+
+def _block_digest(shard: Shard, index: int) -> bytes:
+    """Replicas may have hashed different versions, so their recorded digests cannot be compared."""
+    block = shard.block_versions[index]
+    return shard.state_digest(index, block.version, block.weights) + block.previous_crc.to_bytes(4)
 
 
 def values_digest(values: RankValues) -> bytes:

@@ -21,6 +21,7 @@ from paramserver.server.catalogue.protos import from_lease
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.load import Load
 from paramserver.server.rpc.backup import BackupService
+from paramserver.server.rpc.block_digests import add_missing_digests
 from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.groups import Groups, Hosted, home_of
 from paramserver.server.rpc.reshape import ReshapeService
@@ -106,7 +107,10 @@ class AdminService:
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
     async def status(self, request: pb.StatusRequest, context: Context = None) -> pb.NodeStatus:
-        return self.status_now(request)
+        status = self.status_now(request)
+        if request.blocks:
+            await add_missing_digests(status, self._leaders())
+        return status
 
     def status_now(self, request: pb.StatusRequest) -> pb.NodeStatus:
         alarms = list(self._sources.alarms())

@@ -1,7 +1,8 @@
 """Compares the replicas' state digests continuously, to find a replica that has diverged (D1 compared-digests).
 
 A follower attaches a note to its responses to the leader. The note lists (model, block, version, digest) for the
-updates that the follower applied. The leader compares all digests of a version, including its own.
+updates that the follower applied. The leader compares all digests of a version, including its own. For most
+versions, the CRC of the weights takes the digest's place (`machine/hashing.py`). The two are compared separately.
 
 If a majority of the voters report the same digest, that digest counts as correct. A replica with a different digest is
 called "odd". If digests differ and none has a majority, the version is "in doubt". The leader then sends its digest to
@@ -16,7 +17,8 @@ records the drop. A malformed note or verdict never raises an exception.
 
 The formats are little-endian. A note is the bytes "D" and 1, followed by entries of u64 model, u32 block, u64 version
 and a 16-byte digest. A verdict is the bytes "V" and 1, one such entry, and a u64. That number is 1 plus the last
-version at which the receiver's digest matched, or 0 if it never matched.
+version at which the receiver's digest matched, or 0 if it never matched. The top bit of the block number marks a CRC,
+so that a server before 0.9.0 would ignore the entry as that of an unknown block.
 """
 
 from __future__ import annotations
@@ -24,18 +26,18 @@ from __future__ import annotations
 import struct
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeAlias
+from typing import NamedTuple
 
 from paramserver.common.checksum import DIGEST_BYTES
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import ReplicaId
 from paramserver.consensus.core.quorum import majority
+from paramserver.server.shard.machine.hashing import Coverage, crc_as_digest
 from paramserver.server.shard.machine.results import Updated
 from paramserver.server.shard.machine.state import BlockVersion, Shard
 from paramserver.server.shard.options import LeaderOptions
 
-Key: TypeAlias = tuple[int, int, int]
-"""(model, block, version)."""
+_CRC_MARK = 1 << 31
 _HEAD = b"D\x01"
 _ENTRY = struct.Struct(f"<QIQ{DIGEST_BYTES}s")
 _VERDICT_HEAD = b"V\x01"
@@ -46,6 +48,28 @@ ALARMS_MAX = 1024
 """The leader remembers each (replica, block) pair for which it has raised an alarm, so that it does not repeat the
 alarm. This is the maximum number of remembered pairs. At this limit, alarms may repeat.
 """
+
+
+class Key(NamedTuple):
+    """Identifies one comparison."""
+
+    model: int
+    block: int
+    version: int
+    coverage: Coverage = Coverage.STATE
+
+    def encoded(self) -> tuple[int, int, int]:
+        return self.model, self.block + self.coverage * _CRC_MARK, self.version
+
+    def settles(self, other: Key) -> bool:
+        """Return whether agreement on this key makes `other` irrelevant. Equal weights do not imply an equal state."""
+        covers = self.coverage is Coverage.STATE or other.coverage is Coverage.WEIGHTS
+        return covers and (other.model, other.block) == (self.model, self.block) and other.version <= self.version
+
+
+def _decoded_key(model: int, marked_block: int, version: int) -> Key:
+    coverage = Coverage.WEIGHTS if marked_block & _CRC_MARK else Coverage.STATE
+    return Key(model, marked_block & ~_CRC_MARK, version, coverage)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,10 +84,12 @@ class DigestVerdict:
     version: int
     right: bytes
     equal_at: int | None
+    coverage: Coverage = Coverage.STATE
 
     def encode(self) -> bytes:
         equal = 0 if self.equal_at is None else self.equal_at + 1
-        return _VERDICT_HEAD + _VERDICT.pack(self.model, self.block, self.version, self.right, equal)
+        key = Key(self.model, self.block, self.version, self.coverage)
+        return _VERDICT_HEAD + _VERDICT.pack(*key.encoded(), self.right, equal)
 
     def names(self) -> str:
         since = "never compared equal" if self.equal_at is None else f"equal last at version {self.equal_at}"
@@ -75,8 +101,9 @@ def decode_verdict(note: bytes) -> DigestVerdict | None:
     body = note[len(_VERDICT_HEAD) :]
     if not note.startswith(_VERDICT_HEAD) or len(body) != _VERDICT.size:
         return None
-    model, block, version, right, equal = _VERDICT.unpack(body)
-    return DigestVerdict(model, block, version, right, equal - 1 if equal else None)
+    *encoded, right, equal = _VERDICT.unpack(body)
+    model, block, version, coverage = _decoded_key(*encoded)
+    return DigestVerdict(model, block, version, right, equal - 1 if equal else None, coverage)
 
 
 class DigestExchange:
@@ -125,18 +152,23 @@ class DigestExchange:
     # --- a follower's part ------------------------------------------------------------------------------------------
 
     def applied(self, result: Updated, *, leading: bool) -> None:
-        key = (result.model, result.block, result.version)
+        key = Key(result.model, result.block, result.version, result.coverage)
+        digest = result.digest if result.coverage is Coverage.STATE else crc_as_digest(result.crc)
+        self.computed(key, digest, leading=leading)
+
+    def computed(self, key: Key, digest: bytes, *, leading: bool) -> None:
+        """Enter one of this replica's digests into the comparison."""
         if leading:
-            self._own(key, result.digest)
+            self._own(key, digest)
         else:
-            self.tell(key, result.digest)
+            self.tell(key, digest)
 
     def tell(self, key: Key, digest: bytes) -> None:
         """Queue a digest for one of the next notes to the leader."""
         if len(self._unsent) >= self._options.digests_backlog:
             self._unsent.popleft()
             self._count("digests_dropped")
-        self._unsent.append(_ENTRY.pack(*key, digest))
+        self._unsent.append(_ENTRY.pack(*key.encoded(), digest))
 
     def handle_question(self, note: bytes) -> None:
         """Queue this replica's digests for the versions that the leader's note asks about."""
@@ -170,7 +202,7 @@ class DigestExchange:
             self._compare_digests(key)
             seen = self._seen.get(key, {})
             if key in self._doubts and self._replica in seen:
-                ask = _HEAD + _ENTRY.pack(*key, seen[self._replica])
+                ask = _HEAD + _ENTRY.pack(*key.encoded(), seen[self._replica])
                 found += [(voter, ask) for voter in self._voters() if voter not in seen]
         return found + [(who[0], verdict.encode()) for who, verdict in tuple(self._odd_ones.items())[:QUESTIONS_MAX]]
 
@@ -195,18 +227,17 @@ class DigestExchange:
         if note and (not note.startswith(_HEAD) or len(body) % _ENTRY.size):
             self._count("notes_malformed")
             return []
-        return [((model, block, version), digest) for model, block, version, digest in _ENTRY.iter_unpack(body)]
+        return [(_decoded_key(*encoded), digest) for *encoded, digest in _ENTRY.iter_unpack(body)]
 
     def _block_version(self, key: Key) -> BlockVersion | None:
-        model, block, _ = key
-        shard = self._shards().get(model)
-        index = None if shard is None else shard.info.index_of(block)
+        shard = self._shards().get(key.model)
+        index = None if shard is None else shard.info.index_of(key.block)
         return None if shard is None or index is None else shard.block_versions[index]
 
     def _known(self, key: Key) -> bytes | None:
         """Return this replica's digest of a version, or None if that version is not among the last few."""
         now = self._block_version(key)
-        return None if now is None else now.digest_of(key[2])
+        return None if now is None else now.digest_of(key.version, key.coverage)
 
     def _own(self, key: Key, digest: bytes) -> None:
         if len(self._voters()) < 2 and key not in self._seen:
@@ -224,8 +255,9 @@ class DigestExchange:
         if now is None:
             self._count("digests_missed")
             return
-        own = now.digest_of(key[2]) if seen is None else seen.get(self._replica)
-        if own is None and key[2] <= now.version:
+        own = (seen or {}).get(self._replica) or now.digest_of(key.version, key.coverage)
+        # The current version may still get its digest, once the model is idle.
+        if own is None and key.version < now.version:
             self._count("digests_missed")
             return
         if own is not None:
@@ -274,7 +306,7 @@ class DigestExchange:
         if self._doubts:
             # A majority agrees on this version. Matching digests imply that all earlier versions of the block matched
             # too, so those versions are no longer in doubt either.
-            for older in [known for known in self._doubts if known[:2] == key[:2] and known[2] <= key[2]]:
+            for older in list(filter(key.settles, self._doubts)):
                 del self._doubts[older]
         for replica, digest in tuple(seen.items()):
             if digest != right:
@@ -283,10 +315,10 @@ class DigestExchange:
             self._seen.pop(key, None)
 
     def _is_odd(self, replica: ReplicaId, key: Key, right: bytes) -> None:
-        model, block, version = key
+        model, block, version, coverage = key
         self._count("verdicts")
         equal_at = self._last_equal.get((replica, model, block))
-        verdict = DigestVerdict(model, block, version, right, equal_at)
+        verdict = DigestVerdict(model, block, version, right, equal_at, coverage)
         if replica != self._replica and len(self._odd_ones) < ALARMS_MAX:
             self._odd_ones[replica, model, block] = verdict
         self._odd(replica, verdict)
@@ -303,7 +335,7 @@ class DigestExchange:
 
     def _compare(self, replica: ReplicaId, key: Key, theirs: bytes, own: bytes) -> None:
         """Raise an alarm if a replica's digest differs from this replica's. Either digest may be the wrong one."""
-        model, block, version = key
+        model, block, version, coverage = key
         if replica == self._replica:
             return
         self._count("digests_compared")
@@ -312,8 +344,10 @@ class DigestExchange:
             self._last_equal[who] = max(version, self._last_equal.get(who, 0))
             own_mark = (self._replica, model, block)
             self._last_equal[own_mark] = max(version, self._last_equal.get(own_mark, 0))
-            self._reported.discard(who)
-            self._odd_ones.pop(who, None)
+            verdict = self._odd_ones.get(who)
+            if verdict is None or coverage in (Coverage.STATE, verdict.coverage):
+                self._reported.discard(who)
+                self._odd_ones.pop(who, None)
             return
         self._count("digests_unequal")
         if who in self._reported:

@@ -21,8 +21,10 @@ from paramserver.consensus.core.interface import ReplicaId
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import WorkerThreads
 from paramserver.server.shard.effects import Effects
-from paramserver.server.shard.integrity.digests import DigestExchange, DigestVerdict, decode_verdict
+from paramserver.server.shard.integrity.digests import DigestExchange, DigestVerdict, Key, decode_verdict
+from paramserver.server.shard.integrity.idle_hashing import IdleHashing
 from paramserver.server.shard.integrity.scrubbing import Finding, Scrubber
+from paramserver.server.shard.machine.hashing import Coverage
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.results import Updated
 from paramserver.server.shard.options import LeaderOptions
@@ -76,6 +78,7 @@ class DivergenceMonitor:
             odd=self._found_odd,
         )
         self._scrubber = Scrubber(machine, threads, period_ms=host.options.scrub_period_ms, found=self._handle_findings)
+        self._idle = IdleHashing(machine, threads, self._handle_idle_digest)
 
     @property
     def problem(self) -> str:
@@ -95,6 +98,8 @@ class DivergenceMonitor:
         self._hold_while_in_doubt()
 
     def applied(self, result: Updated) -> None:
+        if result.coverage is Coverage.WEIGHTS:
+            self._idle.updated(result.model)
         self._digests.applied(result, leading=self._leading)
         self._hold_while_in_doubt()
 
@@ -119,6 +124,7 @@ class DivergenceMonitor:
         if self.distrusted:
             return
         self._scrubber.tick(now_ms)
+        self._idle.tick()
         if self._leading:
             for replica, question in self._digests.questions():
                 self._tell(replica, question)
@@ -139,7 +145,7 @@ class DivergenceMonitor:
                 self._sound_from[(model, shard.info.block_at(index))] = block.version
                 digest = block.digest_of(block.version)
                 if digest is not None and not self._leading:
-                    self._digests.tell((model, shard.info.block_at(index), block.version), digest)
+                    self._digests.tell(Key(model, shard.info.block_at(index), block.version), digest)
         if self.distrusted:
             self.distrusted = ""
             self._host.count("replicas_rebuilt")
@@ -174,13 +180,19 @@ class DivergenceMonitor:
             return
         block = shard.block_versions[index]
         sound_from = self._sound_from.get((verdict.model, verdict.block), -1)
-        known = block.digest_of(verdict.version)
+        known = block.digest_of(verdict.version, verdict.coverage)
         if known == verdict.right or verdict.version > block.version or verdict.version <= sound_from:
             self._host.count("verdicts_unfounded")
             return
         equal_at = -1 if verdict.equal_at is None else verdict.equal_at
         since = self._host.reads.served_since(verdict.model, verdict.block, equal_at)
         self._doubt_oneself(f"a majority of the replicas has a different digest for {verdict.names()}; {since}")
+
+    def _handle_idle_digest(self, key: Key, digest: bytes) -> None:
+        if not self.distrusted:
+            self._digests.computed(key, digest, leading=self._leading)
+            self._hold_while_in_doubt()
+            self._host.effects.flush()
 
     def _handle_findings(self, findings: list[Finding]) -> None:
         """Handle the results of a memory check.
@@ -189,7 +201,7 @@ class DivergenceMonitor:
         """
         for finding in findings:
             self._host.count("blocks_scrubbed")
-            model, block, version = finding.key
+            model, block, version, _ = finding.key
             if finding.wrong:
                 since = self._host.reads.served_since(model, block, version - 1)
                 self._doubt_oneself(f"model {model} block {block} version {version}: {finding.wrong}; {since}")

@@ -1,8 +1,8 @@
 """Periodically verifies blocks in memory, to find flipped bits even in blocks that are never updated.
 
-Checksums are recorded whenever a block is computed: the CRCs of its current and previous weights, and the digest of its
-complete state. Each check recomputes these checksums and compares them with the recorded ones. `divergence.py` acts on
-the findings.
+A block has the CRCs of its current and previous weights. Once it is idle, it also has the digest of its complete state
+(`idle_hashing.py`). Each check recomputes these checksums and compares them with the recorded ones. `divergence.py`
+acts on the findings.
 
 With regular ticks, every block is checked once per period. Each job on the apply thread checks only a few blocks.
 Checks that were missed during a long pause are not made up.
@@ -112,7 +112,7 @@ class Scrubber:
 def check_block(shard: Shard, index: int) -> Finding:
     """Compare a block in memory with the checksums from when it was computed."""
     create, block = shard.info.create, shard.block_versions[index]
-    key = (create.model, shard.info.block_at(index), block.version)
+    key = Key(create.model, shard.info.block_at(index), block.version)
     known = block.digest_of(block.version)
     for values, expected, name in (
         (block.weights, block.crc, "weights"),

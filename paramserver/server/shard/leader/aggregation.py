@@ -95,6 +95,7 @@ class GradientAggregator(PushResponder):
             self._count_requested_codec(older, -1)
             self._leader.end(older, Refusal(Reason.SUPERSEDED, "a newer stream of this rank was opened"))
         stream.state = StreamState.OPEN
+        self.shard.returns_digests |= stream.hello.want_sums
         self._count_requested_codec(stream, 1)
         lowest = min(self._order.versions)
         hello = self._frame(self.info.block_at(0), lowest, lowest, BlockStatus.STREAM_OPEN)
@@ -105,6 +106,7 @@ class GradientAggregator(PushResponder):
         if self.streams.get(stream.rank) is stream:
             del self.streams[stream.rank]
             self._count_requested_codec(stream, -1)
+            self.shard.returns_digests &= bool(self.streams)
             self._drop_incomplete()
 
     def _drop_incomplete(self) -> None:

@@ -92,7 +92,7 @@ class PushResponder:
         fields: dict[str, Any] = {"norm": state.norm, "identical": identical}
         if any(stream.hello.want_sums for stream in streams):
             digest = state.digest if isinstance(state, Updated) else state.digest_of(state.version)
-            fields |= {"digest": digest, "learning_rate": self.info.steps.rate_at(step)}
+            fields |= {"digest": digest or b"", "learning_rate": self.info.steps.rate_at(step)}
 
         def reply(encoded: EncodedBlock | None) -> None:
             if encoded is None and encodings is not None:

@@ -84,13 +84,19 @@ class ShardMachine:
     `spill`. If `spill` is None, those rows stay in memory.
 
     `all_read_undo()` returns whether every node can read a snapshot with the tables' undo records (T11 undo-survives).
+    `all_compare_crcs()` returns whether every node can compare CRCs instead of digests (`hashing.py`).
     """
 
     def __init__(
-        self, group: GroupId, spill: Path | None = None, all_read_undo: Callable[[], bool] = lambda: False
+        self,
+        group: GroupId,
+        spill: Path | None = None,
+        all_read_undo: Callable[[], bool] = lambda: False,
+        all_compare_crcs: Callable[[], bool] = lambda: False,
     ) -> None:
         self.group = group
         self._all_read_undo = all_read_undo
+        self._all_compare_crcs = all_compare_crcs
         self._spill = spill
         self.shards: Mapping[int, Shard] = {}
         self._sized = (0, 0)
@@ -268,6 +274,7 @@ class ShardMachine:
         version = found.block_versions[index].version
         if not found.block_versions[index].clocks and found.info.steps.awaits_rate_change(command.step):
             return _rejected(command, RejectReason.RATE_CHANGE_PENDING, version)
+        found.compares_crcs = self._all_compare_crcs()
         if command.kind is PushKind.GRADIENT:
             try:
                 now = found.update(index, command)
@@ -287,7 +294,8 @@ class ShardMachine:
             step=command.step,
             version=now.version,
             view=command.view,
-            digest=now.digests[-1][1],
+            digest=b"" if now.unhashed else now.digests[-1][1],
+            coverage=found.coverage(index, now.version),
             contributors=command.contributors if now.clocks else found.info.contributors,
             encodings=now.encodings,
             norm=now.norm,

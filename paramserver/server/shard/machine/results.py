@@ -15,6 +15,7 @@ from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.types import Flat
 from paramserver.server.shard.machine.encodings import Encodings
+from paramserver.server.shard.machine.hashing import Coverage
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs
 
@@ -67,10 +68,13 @@ class Updated:
     version: int
     view: int
     digest: bytes
+    """The digest of the block's state. It may be empty unless `coverage` is STATE."""
     contributors: int
     """A bit mask of the contributing ranks."""
     encodings: Encodings = field(compare=False, repr=False)
     norm: float = NO_NORM
+    coverage: Coverage = Coverage.STATE
+    """What the replicas compare at this version."""
 
     @property
     def weights(self) -> Flat:

@@ -165,6 +165,8 @@ def _load_values(reader: _Reader) -> RankValues:
 
 
 def _dump_block(seen: BlockVersion, own: ApplyOnlyState, kept: PinnedBlock | None) -> Iterator[Chunk]:
+    if seen.unhashed:  # Every release verifies a loaded block against its last digest.
+        seen = seen.with_digest(own.digest_with(seen.version, seen.weights))
     if seen.previous is None:
         previous = _NONE
     else:

@@ -5,9 +5,9 @@ replaced atomically, so any thread may read them. Other attributes belong to the
 
 Invariants:
 
-- A block keeps its current and previous weights (S6 two-versions), and its last 8 digests.
+- A block keeps its current and previous weights (S6 two-versions), and its last 8 CRCs and digests.
 - An array in `block_versions` is never modified, and is freed with its last reference (R6 immutable-buffers).
-- Cached encodings of the weights are not part of the state, so they may differ between replicas.
+- Digests (`hashing.py`) and cached encodings are not part of the state, so replicas may have different ones.
 
 "Slots" are a block's optimizer arrays, such as momentum, and "scalars" are its other optimizer state. A "pin" retains
 one version for a checkpoint. A "view" records which worker holds each rank.
@@ -41,6 +41,7 @@ from paramserver.server.shard.machine.commands import (
 from paramserver.server.shard.machine.copy_on_write import BorrowedBlock, CopyOnWriteCost, Lent
 from paramserver.server.shard.machine.encodings import Encodings
 from paramserver.server.shard.machine.errors import MalformedCommand
+from paramserver.server.shard.machine.hashing import Coverage, crc_as_digest, scheduled_coverage
 from paramserver.server.shard.machine.rank_values import NO_VALUES, RankValues
 from paramserver.server.shard.machine.step_state import NO_STEPS, Pin, RateFrom, StepState
 from paramserver.wire.block_runs import Runs, below, describe, runs_of, shard_blocks
@@ -180,6 +181,8 @@ class BlockVersion:
     """For an asynchronous model, how many pushes of each rank have been applied up to this version. The values are
     copies of the block's last scalars.
     """
+    earlier_crcs: tuple[int, ...] = field(default=(), compare=False)
+    """The CRCs of the weights of the preceding versions, newest first. Snapshots omit them."""
 
     def __post_init__(self) -> None:
         if self.encodings is None and self.weights is not None:
@@ -200,8 +203,19 @@ class BlockVersion:
         kept = self.at(version)
         return None if kept is None else Encodings(*kept)
 
-    def digest_of(self, version: int) -> bytes | None:
-        return next((known for number, known in self.digests if number == version), None)
+    def digest_of(self, version: int, coverage: Coverage = Coverage.STATE) -> bytes | None:
+        if coverage is Coverage.STATE:
+            return next((known for number, known in self.digests if number == version), None)
+        crcs, age = (self.crc, *self.earlier_crcs), self.version - version
+        return crc_as_digest(crcs[age]) if self.digests and 0 <= age < len(crcs) else None
+
+    @property
+    def unhashed(self) -> bool:
+        """Whether the block is open, and its current version has no digest."""
+        return bool(self.digests) and self.digests[-1][0] != self.version
+
+    def with_digest(self, digest: bytes) -> BlockVersion:
+        return replace(self, digests=(*self.digests[1 - DIGESTS_KEPT :], (self.version, digest)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,6 +231,11 @@ class ApplyOnlyState:
     parts: int = 0
     """Bit n is set once part n of the initial values has arrived. Part 0 is the weights, and part n is the n-th slot.
     """
+
+    def digest_with(self, version: int, weights: Flat | None) -> bytes:
+        """Return the digest of a dense block that has this optimizer state."""
+        arrays = () if weights is None else (weights, *self.slots)
+        return block_digest(version, (array.data.cast("B") for array in arrays), self.scalars)
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +267,19 @@ class Staged:
 class Shard:
     """One model's blocks in this group."""
 
-    __slots__ = ("_borrowed", "_optimizer", "block_versions", "info", "kept", "private", "staged", "values", "wanted")
+    __slots__ = (
+        "_borrowed",
+        "_optimizer",
+        "block_versions",
+        "compares_crcs",
+        "info",
+        "kept",
+        "private",
+        "returns_digests",
+        "staged",
+        "values",
+        "wanted",
+    )
 
     def __init__(self, info: ShardInfo) -> None:
         self.info = info
@@ -267,6 +298,10 @@ class Shard:
         the weights are still in the CPU cache. This set is not part of the replicated state, so the event loop may
         replace it.
         """
+        self.returns_digests = False
+        """Whether a rank needs the digest of every version (S20 checked-copies). The event loop sets this too."""
+        self.compares_crcs = False
+        """Whether every node can compare CRCs, as of the latest update. Otherwise, every version needs a digest."""
         self.values: RankValues = NO_VALUES
         """Small values that the ranks replicate in addition to gradients (see `rank_values.py`). Any thread may read
         them. Only the shard with the model's first block stores such values.
@@ -513,10 +548,15 @@ class Shard:
             self.stage(index, None)
         weights.flags.writeable = False
         version = before.version + 1
-        known = (*before.digests[1 - DIGESTS_KEPT :], (version, self.state_digest(index, version, weights)))
+        known = before.digests
+        if self.returns_digests or self.coverage(index, version) is Coverage.STATE:
+            known = (*known[1 - DIGESTS_KEPT :], (version, self.state_digest(index, version, weights)))
+        earlier_crcs = (before.crc, *before.earlier_crcs)[: DIGESTS_KEPT - 1]
         norm = self.norm_in(self.private[index].scalars)
         ticks = self.clocks_in(self.private[index].scalars) if before.clocks else ()
-        now = BlockVersion(version, weights, crc, before.weights, before.crc, known, encodings, norm, ticks)
+        now = BlockVersion(
+            version, weights, crc, before.weights, before.crc, known, encodings, norm, ticks, earlier_crcs
+        )
         if now.encodings is not None and not self.info.layout.holds_buffers(self.info.block_at(index)):
             for codec in self.wanted:
                 now.encodings.make(codec)
@@ -527,9 +567,20 @@ class Shard:
 
     def state_digest(self, index: int, version: int, weights: Flat | None) -> bytes:
         """Return the xxh3-128 digest of everything that this block's next update depends on."""
-        private = self.private[index]
-        arrays = () if weights is None else (weights, *private.slots)
-        return block_digest(version, (array.data.cast("B") for array in arrays), private.scalars)
+        return self.private[index].digest_with(version, weights)
+
+    def coverage(self, index: int, version: int) -> Coverage:
+        """Return what the replicas compare at this version. Tables keep their digest current at no extra cost."""
+        if self.compares_crcs and index < self.info.create.blocks:
+            return scheduled_coverage(self.info.block_at(index), version)
+        return Coverage.STATE
+
+    def hashed(self, index: int) -> BlockVersion:
+        """Return the block's current version. If the shard is open, give it a digest first."""
+        block = self.block_versions[index]
+        if block.unhashed:
+            self.block_versions[index] = block.with_digest(self.state_digest(index, block.version, block.weights))
+        return self.block_versions[index]
 
     def check_rest(self, index: int) -> Callable[[], str] | None:
         """Return an additional memory check for any thread to run, or None. The check returns a description of any

@@ -181,7 +181,8 @@ class Node:
         self.reports: list[tuple[int, bytes]] = []
         self.distrusted: list[str] = []
         self.holds: list[bool] = []
-        self.machine = ShardMachine(GROUP)
+        self.all_compare_crcs = False
+        self.machine = ShardMachine(GROUP, all_compare_crcs=lambda: self.all_compare_crcs)
         handle: Any = self
         self.leader = ShardLeader(
             machine=self.machine,

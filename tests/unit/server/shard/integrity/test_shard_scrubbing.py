@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from paramserver.numerics.optimizers import momentum
+from paramserver.server.shard.integrity.digests import Key
 from paramserver.server.shard.integrity.scrubbing import BLOCKS_A_TURN, ELAPSED_MS_MAX, Finding, Scrubber, check_block
 from tests.unit.server.shard.kit import MODEL, HeldThread, flip, machine_with, model_spec, opening_commands, same_bits
 from tests.unit.server.shard.replicas import Replicas
@@ -71,7 +72,7 @@ def test_scrubber_checks_every_block_per_period_in_small_jobs() -> None:
             thread.run_one()
             assert len(findings) - before <= BLOCKS_A_TURN
             assert len(thread.waiting) <= 1
-    assert [finding.key for finding in findings] == [(MODEL, block, 0) for block in range(50)]
+    assert [finding.key for finding in findings] == [Key(MODEL, block, 0) for block in range(50)]
     assert all(finding.digest is not None and not finding.wrong for finding in findings)
 
 
