@@ -56,6 +56,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "long: a sweep or a benchmark; make test-long runs it, make test does not")
     config.addinivalue_line("markers", "slow: make test-slow runs it; the default outside tests/quick.txt")
+    config.addinivalue_line("markers", "rotating(count, among=None): CI runs this many cases, and the rest are long")
+    config.addinivalue_line("markers", "each_value: CI runs each value of each parameter, but not each combination")
     config.pluginmanager.register(crashes)
     config.pluginmanager.register(gpu)
     config.pluginmanager.register(recording)
@@ -110,6 +112,11 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """Mark every test outside `QUICK` as slow, so that `make test-slow` runs whatever `make test` omits."""
     if not item.nodeid.startswith(tuple(path + end for path in QUICK for end in ("/", "::"))):
         item.add_marker(pytest.mark.slow)
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """This runs after the adapters have assigned their cases to devices, and before `-m` selects any."""
+    sampling.apply_marks(items)
 
 
 def pytest_collection_finish() -> None:
