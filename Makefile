@@ -77,10 +77,12 @@ test: install ## Run lint, the quick tests, and the README's cluster, client and
 test-slow: install $(call env,protoc) ## Run all other core tests, except the long ones
 	@tools/test.sh slow
 
-test-long: install $(call env,torch) $(call env,jax) $(call env,softgpu) ## Run the complete sweeps, of which CI runs samples
+test-long: install $(foreach one,torch jax flower newest-python softgpu,$(call env,$(one))) ## Run the complete sweeps, of which CI runs samples
 	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS); status=$$?; \
 		KERAS_BACKEND=torch $(call pytest,.venv-torch/bin/python,torch frameworks keras,$(PARALLEL) -m long) || status=1; \
-		$(ON_JAX) $(call pytest,.venv-jax/bin/python,jax,-m long) || status=1; \
+		$(ON_JAX) $(call pytest,.venv-jax/bin/python,jax keras,-m long) || status=1; \
+		$(call pytest,.venv-flower/bin/python,flower,-m long) || status=1; \
+		$(call pytest,.venv-newest-python/bin/python,$(RESUME_TESTS),-m 'long and (rotating or each_value) and not libraries') || status=1; \
 		$(call cupy-pytest,$(ON_SOFTGPU) python,cupy and long) || status=1; \
 		PARAMSERVER_TEST_CUDA=1 $(call pytest,.venv-torch/bin/python,cuda torch frameworks,-m 'cuda and long') && exit $$status
 

@@ -109,6 +109,7 @@ def start(strategy, grid=None, seed=0, arrays=None, rounds=ROUNDS, evaluate_fn=N
 
 
 @pytest.mark.parametrize("kind", STRATEGIES)
+@pytest.mark.rotating(4)
 def test_resumed_run_matches_plain_flower(client, kind):
     """After a crash at each of five points, the run repeats at most one round and gets Flower's weights and metrics."""
     for seed, crash_at in enumerate((1, 2, 3, 6, 7)):

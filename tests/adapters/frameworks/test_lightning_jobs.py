@@ -95,6 +95,7 @@ def test_ranks_take_different_samples(reference):
 
 
 @pytest.mark.parametrize("warm", sample([False, True], 1))
+@pytest.mark.rotating(1, among="killed trainers")
 def test_killed_workers_resume_with_bit_identical_results(servers, reference, tmp_path, warm):
     """A worker is killed during training, validation and testing. The weights and metrics equal a fault-free run."""
     kills = [

@@ -134,6 +134,7 @@ SETTINGS = {
 
 
 @pytest.mark.parametrize("settings", SETTINGS.values(), ids=SETTINGS)
+@pytest.mark.rotating(2)
 def test_a_run_resumes_exactly_from_any_point(servers, tmp_path, settings, monkeypatch):
     """A run is interrupted at ten points. It finishes with bit-identical results and no duplicate checkpoints."""
     new_process(monkeypatch)
@@ -176,7 +177,7 @@ def test_a_gradient_scaler_resumes_and_works_with_clipping(servers, tmp_path):
     assert expected["history"][-1]["val_loss"] < expected["history"][0]["val_loss"]
 
 
-@pytest.mark.cuda
+@pytest.mark.cuda(only=True)
 def test_a_finished_run_is_unchanged_by_fit_and_can_be_extended(servers, tmp_path):
     """Repeating fit() changes nothing. Raising the limit matches one longer run, and lowering it raises."""
     run = Run(servers, tmp_path)
@@ -228,6 +229,7 @@ def test_an_older_ckpt_path_must_belong_to_the_run(servers, tmp_path):
 
 
 @pytest.mark.parametrize(("file", "step"), [("epoch=0-step=5", 5), ("step=5", 5), ("step=7", 7)])
+@pytest.mark.rotating(1)
 def test_a_job_moves_from_plain_lightning_and_back(servers, tmp_path, file, step):
     """A run starts from a plain Lightning checkpoint and is interrupted twice. Its weights and saved optimizer state
     match plain Lightning.

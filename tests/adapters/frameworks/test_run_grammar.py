@@ -82,6 +82,7 @@ ORDINARY = [
 
 
 @pytest.mark.parametrize("case", [parameter(case) for case in ORDINARY])
+@pytest.mark.rotating(12)
 def test_an_ordinary_job_is_exact(client, case):
     assert outcome(case, client) == "exact"
 
@@ -166,6 +167,7 @@ def test_litdata_continues_its_second_epoch_through_its_state_dict(client, tmp_p
 @pytest.mark.parametrize(
     "case", [Case(augments=True), Case(sampler="numpy", workers="persistent", augments=True)], ids=differences
 )
+@pytest.mark.rotating(1)
 def test_track_resumes_an_ordinary_loader_exactly(client, case):
     name = uuid.uuid4().hex
     results = [with_track(name, client, crash, case) for crash in (2, 4, 7, None)]

@@ -114,6 +114,7 @@ JOBS = {
 
 
 @pytest.mark.parametrize("job", JOBS.values(), ids=JOBS)
+@pytest.mark.rotating(3)
 def test_a_job_that_fails_repeatedly_equals_plain_lightning(servers, name, tmp_path, job):
     """After four crashes, the job finishes with bit-identical results. A further start trains on no samples."""
     expected, _ = fit(**job)
@@ -127,6 +128,7 @@ def test_a_job_that_fails_repeatedly_equals_plain_lightning(servers, name, tmp_p
 
 
 @pytest.mark.parametrize("point", ["on_after_backward:0:3", "on_validation_batch_end:0:3"])
+@pytest.mark.rotating(1)
 def test_sigterm_stores_the_current_step(servers, name, tmp_path, point):
     """On SIGTERM, the job stores its current step and exits with 143. A restart is bit-identical to plain Lightning."""
     with pytest.raises(SystemExit, match="143"):
@@ -147,6 +149,7 @@ def test_the_best_checkpoint_is_remembered_although_the_logger_has_a_new_directo
 
 
 @pytest.mark.parametrize(("every", "step"), [(None, 3), (1, 4)], ids=["between epochs", "within an epoch"])
+@pytest.mark.rotating(1)
 def test_a_checkpoint_starts_a_run_and_is_ignored_after_a_restart(servers, name, tmp_path, every, step):
     """A job starts from `ckpt_path` and crashes. A restart with the same argument matches plain Lightning exactly."""
     fit(ModelCheckpoint(tmp_path, every_n_train_steps=every, save_top_k=-1), enable_checkpointing=True)
@@ -284,6 +287,7 @@ class CrashAfterValidation(L.Callback):
 
 
 @pytest.mark.parametrize(("mode", "settings"), [("min", {}), ("max", {"val_check_interval": 2})])
+@pytest.mark.rotating(1)
 def test_the_best_validation_is_kept_across_a_crash_and_can_be_forked(tmp_path, mode, settings):
     validations, options = Validations(), {"storage": tmp_path, "every": 100, "keep_best": "val_loss"}
 
@@ -321,6 +325,7 @@ class Halving(L.Callback):
 
 
 @pytest.mark.parametrize("swap", [lambda: WeightAveraging(use_buffers=False), Halving], ids=["average", "home-made"])
+@pytest.mark.rotating(1)
 def test_the_best_milestone_has_the_weights_that_were_validated(tmp_path, swap):
     seen = {}
 
@@ -351,6 +356,7 @@ def test_a_restart_uses_the_patience_of_the_script(tmp_path):
 
 
 @pytest.mark.parametrize("hooks", ["on_train_start", "on_train_epoch_start", "on_train_start setup"])
+@pytest.mark.rotating(1)
 def test_a_restored_attribute_that_replaces_the_value_of_a_hook_is_reported(servers, name, caplog, hooks):
     """A hook notes `max_steps`, and the run is extended within an epoch. The last script has moved that line."""
 

@@ -175,6 +175,7 @@ JOBS = {
 
 
 @pytest.mark.parametrize("settings", JOBS.values(), ids=JOBS)
+@pytest.mark.rotating(2)
 def test_a_trainer_that_crashes_repeatedly_matches_plain_transformers(servers, tmp_path, settings):
     compare_with_framework(with_trainer, str(tmp_path), uuid.uuid4().hex, servers, **settings)
 
@@ -287,6 +288,7 @@ class Evaluations(transformers.TrainerCallback):
 
 
 @pytest.mark.parametrize("higher", [False, True])
+@pytest.mark.rotating(1)
 def test_the_best_evaluation_is_kept_across_a_crash_and_can_be_forked(tmp_path, higher):
     settings = {"eval_strategy": "steps", "eval_steps": 2, "metric_for_best_model": "loss", "greater_is_better": higher}
     evaluations, storage = Evaluations(), tmp_path / "runs"

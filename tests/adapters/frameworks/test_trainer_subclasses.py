@@ -152,6 +152,7 @@ class Interrupt(transformers.TrainerCallback):
 
 
 @pytest.mark.parametrize("make", [sft, dpo, seq2seq, own])
+@pytest.mark.rotating(2)
 def test_an_interrupted_run_of_one_rank_matches_the_unchanged_class(servers, tmp_path, make):
     """A run is interrupted between two log entries. Its log and saved argument type match the original trainer."""
     stock = make(unchanged, tmp_path / "stock")

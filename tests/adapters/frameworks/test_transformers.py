@@ -73,6 +73,7 @@ def test_the_default_arguments_of_transformers_work(servers: str, tmp_path: Path
 
 
 @pytest.mark.parametrize(("optim", "first"), [("adamw_torch", 3), ("adafactor", 5)])
+@pytest.mark.rotating(1)
 def test_a_job_moves_from_the_stock_trainer_and_back(servers: str, tmp_path: Path, optim: str, first: int) -> None:
     """A run resumes from a stock checkpoint, and the stock Trainer resumes from ours. Both reach the same weights."""
 
@@ -271,6 +272,7 @@ def kill_and_run_the_example(directory: Path) -> None:
     runpy.run_path(str(ROOT / "examples/finetune_gpt2.py"), run_name="__main__")
 
 
+@pytest.mark.rotating(1, among="killed trainers")
 def test_killed_workers_change_nothing_and_the_example_runs(tmp_path: Path) -> None:
     """Each rank is killed once, and the weights, logs and checkpoints equal a fault-free run.
 

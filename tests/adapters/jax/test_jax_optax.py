@@ -92,6 +92,7 @@ def assert_close(actual, expected, rtol=1e-4):
     ],
     ids=["adamw", "sgd", "momentum", "adam"],
 )
+@pytest.mark.rotating(2)
 def test_server_side_chain_matches_optax_across_a_restart(client, transformation):
     assert_close(on_servers(client, transformation, 2, stops=(3, STEPS)), by_optax(transformation, 2))
 
@@ -208,6 +209,7 @@ def with_nnx(tx, until):
 
 
 @pytest.mark.parametrize("script", [with_train_state, with_nnx])
+@pytest.mark.rotating(1)
 def test_flax_matches_optax_and_resumes_bit_identically(client, script):
     """The guide's TrainState and NNX loops match plain optax. A restart at step 3 does not change the result."""
 

@@ -118,12 +118,14 @@ def assert_matches(actual: tuple[list[float], Any], expected: tuple[list[float],
 
 
 @pytest.mark.parametrize(("optimizer", "reference"), [SGD, ADAM], ids=["sgd", "adam"])
+@pytest.mark.rotating(1)
 def test_one_rank_matches_optax(cluster: Cluster, optimizer: Any, reference: Any) -> None:
     losses, params, _ = on_servers(cluster, f"one-{optimizer}", optimizer)
     assert_matches((losses, params), optax_reference(reference(), 1))
 
 
 @pytest.mark.parametrize(("optimizer", "reference"), [SGD, ADAM], ids=["sgd", "adam"])
+@pytest.mark.rotating(1)
 def test_two_ranks_match_optax_on_the_mean_gradient(cluster: Cluster, optimizer: Any, reference: Any) -> None:
     """After 200 steps, both ranks have identical weights, which match single-process optax."""
     with ThreadPoolExecutor(2) as threads:
@@ -143,6 +145,7 @@ def test_optax_style_update_matches_optax(cluster: Cluster) -> None:
     assert_matches((losses, params), optax_reference(ADAM[1](), 1))
 
 
+@pytest.mark.long
 def test_training_is_bit_identical_when_a_server_is_killed(cluster: Cluster) -> None:
     """A leader is killed at step 60 and restarted at step 140. The losses and weights equal a fault-free run."""
     baseline = on_servers(cluster, "calm", ADAM[0])
@@ -177,6 +180,7 @@ def launch_example(servers: str, model: str) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.long
 def test_example_survives_a_killed_worker(cluster: Cluster) -> None:
     """Rank 1 is killed at step 50 and restarted. The example converges to the same digest as a fault-free run."""
     with launch_example(cluster.endpoints, "example-calm") as job:
@@ -239,6 +243,7 @@ def test_parameter_groups_schedule_and_clipping_match_optax(cluster: Cluster) ->
 
 
 @pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.ssp(2)], ids=str)
+@pytest.mark.rotating(1)
 def test_asynchronous_ranks_match_one_shared_optax_optimizer(cluster: Cluster, mode: Any) -> None:
     """Two ranks push stale gradients in a fixed order. Each result matches one Adam that gets the same sequence."""
     shared, reference = {"w": jnp.arange(5, dtype=jnp.float32)}, optax.adam(0.1)

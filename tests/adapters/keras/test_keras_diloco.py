@@ -14,6 +14,9 @@ from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite, S
 from paramserver.lab.cluster import Cluster
 from tests.adapters.new_process import new_process
 
+if keras.backend.backend() == "torch":  # CI runs every test on JAX.
+    pytestmark = pytest.mark.rotating(3, among="Keras on PyTorch")
+
 X = 3 + np.random.default_rng(0).standard_normal((64, 5), np.float32)
 Y = X[:, :1] * 2
 FIT = {"batch_size": 8, "shuffle": False, "verbose": 0}
