@@ -45,6 +45,7 @@ class Rank:
 
 
 @pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.ssp(3)], ids=str)
+@pytest.mark.rotating(1)
 def test_stale_gradients_are_applied_in_turn_with_each_ranks_own_schedule(servers, mode, tmp_path):
     """Two ranks step in a fixed order and reload a checkpoint midway. Each result matches one shared AdamW."""
     name, shared = f"in turn {mode}", network()

@@ -69,6 +69,7 @@ LOADERS = {
 
 
 @pytest.mark.parametrize("make_loader", LOADERS.values(), ids=LOADERS)
+@pytest.mark.rotating(2)
 def test_loader_workers_resume_their_random_augmentation(servers, caplog, make_loader):
     """After two restarts, every step gets the same augmented batch as an uninterrupted, untracked loader."""
 
@@ -90,6 +91,7 @@ def test_out_of_order_loader_workers_cause_a_warning(servers, caplog):
 
 
 @pytest.mark.parametrize("make_loader", [sampled, lambda: StatefulDataLoader(Noisy(), 2, shuffle=True)])
+@pytest.mark.rotating(1)
 def test_a_finished_run_continues_with_more_epochs(servers, make_loader):
     job = Job(servers)
     resumed = batches_of(job, lambda *given: by_epochs(*given, 1), make_loader) | batches_of(

@@ -56,6 +56,7 @@ GRADIENT_CHANGES = {
 @pytest.mark.parametrize("late", [False, True])
 @pytest.mark.parametrize("change", GRADIENT_CHANGES.values(), ids=GRADIENT_CHANGES)
 @pytest.mark.cuda
+@pytest.mark.each_value
 def test_a_changed_gradient_raises_and_training_can_continue(servers, form, change, late):
     """A gradient is modified before step(), which raises and applies nothing. The next attempt matches plain SGD."""
     net, reference = Net(), Net()
@@ -210,6 +211,7 @@ def test_a_parameter_that_a_local_optimizer_trains_raises(servers):
 @both_forms
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.cuda
+@pytest.mark.rotating(1)
 def test_weights_loaded_after_wrapping_become_the_initial_weights(servers, form, ranks):
     """Loading the same weights again after a restart does not reset training. Loading different weights raises."""
     job = Job(servers, ranks)
@@ -250,6 +252,7 @@ def test_ranks_that_load_different_weights_raise(servers):
 
 
 @both_forms
+@pytest.mark.rotating(1)
 def test_elastic_worker_keeps_its_schedule_after_rank_0_leaves(servers, form):
     """Two workers join with `rank="any"`, and the first leaves. The second matches plain SGD with a decaying rate."""
     job, nets = Job(servers, 2), [Net(), Net(seed=1)]
@@ -311,6 +314,7 @@ def test_tensors_of_one_element_may_have_any_stride(servers, store_frozen):
 
 
 @pytest.mark.parametrize("types", [(torch.float32, torch.bfloat16), (torch.bfloat16, torch.float32)], ids=str)
+@pytest.mark.rotating(1)
 def test_a_module_that_is_converted_after_the_constructor_resumes(servers, types):
     """The module changes dtype after the optimizer is wrapped. A restart at step 2 gives bit-identical weights."""
 

@@ -217,6 +217,7 @@ class Machines:
 
 
 @pytest.mark.parametrize("case", sample([(3, 1, 40), (2, 2, 20), (4, 2, 100), (3, 1, 500), (2, 1, 500)], 2), ids=str)
+@pytest.mark.rotating(1)
 def test_no_sequence_of_kills_and_lost_machines_uses_a_wrong_copy_or_misses_a_complete_one(case, monkeypatch):
     count, workers, jobs = case
     monkeypatch.setattr(places, "_PIECE_BYTES", 4000)

@@ -143,6 +143,7 @@ def test_finished_run_logs_that_there_is_nothing_to_train(cluster: Cluster, capl
 
 
 @pytest.mark.parametrize("options", [{"fragments": 2}, {"delay": 2, "alpha": 0.5}, {"fragments": 3, "delay": 1}])
+@pytest.mark.rotating(2)
 def test_workers_stay_close_with_fragments_and_delay(cluster: Cluster, options: dict[str, Any]) -> None:
     """After 20 steps, the two workers' weights are closer to each other than to the initial weights."""
     name = "-".join(map(str, options.values()))
@@ -156,6 +157,7 @@ def test_workers_stay_close_with_fragments_and_delay(cluster: Cluster, options: 
 
 
 @pytest.mark.parametrize(("begun", "asked"), [(1, 2), (2, 1), (2, 3)])
+@pytest.mark.rotating(1)
 def test_changing_the_number_of_fragments_is_rejected(cluster: Cluster, begun: int, asked: int) -> None:
     """Joining with a different fragment count raises and creates no model. The original count still works."""
     net, name = net_of(), f"run{begun}{asked}"

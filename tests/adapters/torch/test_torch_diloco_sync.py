@@ -105,6 +105,7 @@ def test_run_created_without_buffers_resumes_with_a_warning(run, client, caplog)
 @pytest.mark.parametrize(
     ("options", "dtype"), pairs([{}, {"alpha": 0.5}, {"delay": 1, "fragments": 2}], [torch.bfloat16, torch.float16])
 )
+@pytest.mark.rotating(1)
 def test_half_precision_rounding_does_not_change_the_global_weights(run, client, dtype, options):
     """A half-precision worker takes steps without gradients. The stored float32 weights stay bit-identical."""
     options = run | options | {"outer": AVERAGE, "sync_every": 2}
@@ -182,6 +183,7 @@ def test_a_parameter_outside_the_module_is_rejected(run):
 
 @pytest.mark.parametrize("steps", [0, 3])
 @pytest.mark.parametrize("part", ["", "branch"])
+@pytest.mark.each_value
 def test_weights_loaded_after_diloco_starts_are_rejected(run, steps, part):
     """A step after load_state_dict() raises. Restoring the previous weights or calling reset() allows training
     again.
@@ -305,6 +307,7 @@ def test_a_late_worker_catches_up_with_all_fragments_at_once(run):
 
 
 @pytest.mark.parametrize("loop", ["steps", "while"])
+@pytest.mark.rotating(1)
 def test_every_worker_leaves_when_one_was_late_for_the_last_round(run, monkeypatch, loop):
     """One worker starts only when the other is about to block on the final round. Both loops still terminate."""
     monkeypatch.setattr("paramserver.worker.adapters.local_steps.run.PATIENCE_S", 0.01)

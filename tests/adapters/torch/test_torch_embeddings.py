@@ -223,6 +223,7 @@ def test_two_ranks_clip_the_mean_and_skip_an_overflow_in_a_table(client, dense):
 
 
 @pytest.mark.parametrize("dense", [True, False])
+@pytest.mark.rotating(1)
 def test_a_tracked_run_resumes_with_identical_results(client, dense):
     """A run with random keys and a scheduler stops in step 1. It resumes with identical losses and rows."""
 

@@ -110,6 +110,7 @@ def assert_close(actual, expected, atol=1e-5):
 
 @pytest.mark.parametrize(("kind", "layout"), [("ddp", PAIRS), ("fsdp", PAIRS), ("fsdp", UNEVEN)])
 @pytest.mark.cuda
+@pytest.mark.rotating(1)
 def test_groups_train_like_single_workers_and_send_the_model_once(processes, run, of_single_workers, kind, layout):
     """Two process groups reach the same weights as two single workers, and contribute the same number of bytes."""
     results = processes.run(train_diloco, layout=layout, kind=kind, **run)
@@ -371,6 +372,7 @@ def in_one_process(workers=2, skipped=None):
 
 @pytest.mark.parametrize(("kind", "layout"), [("ddp", PAIRS), ("fsdp", PAIRS), ("plain", PAIRS), ("fsdp", UNEVEN)])
 @pytest.mark.cuda
+@pytest.mark.rotating(1)
 def test_groups_as_ranks_match_one_process(processes, run, kind, layout):
     expected, norm = in_one_process()
     for result in processes.run(train_steps, layout=layout, kind=kind, **run):
@@ -444,6 +446,7 @@ def train_with_frozen_layer(kind, **options):
 
 @pytest.mark.parametrize(("kind", "store"), [("ddp", True), ("fsdp", True), ("fsdp", False)])
 @pytest.mark.cuda
+@pytest.mark.rotating(1)
 def test_frozen_parameters_are_not_broadcast_in_every_step(processes, run, kind, store):
     """The last step broadcasts only the three trained tensors. A manual change to a frozen layer still takes effect."""
     net, adamw = frozen_net()

@@ -120,6 +120,7 @@ def test_a_list_of_optimizers_acts_as_one(one_server, row):
 
 @pytest.mark.parametrize("where", sorted(ALWAYS))
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam])
+@pytest.mark.each_value
 def test_get_state_dict_does_not_take_a_step(one_server, kind, where):
     """PyTorch's `get_state_dict` returns the same state as for a plain optimizer, and adds no step to the run."""
     net, expected = Net(), Net()

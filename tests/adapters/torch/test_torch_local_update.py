@@ -58,6 +58,7 @@ def pulled(monkeypatch):
     ids=str,
 )
 @pytest.mark.cuda
+@pytest.mark.rotating(1)
 def test_the_weights_are_bit_identical_and_state_is_pulled_only_once(servers, pulled, caplog, options):
     assert_as_without_overlap(servers, plain, **options)
     assert pulled == {0}
@@ -214,6 +215,7 @@ def test_ranks_may_run_their_layers_in_different_orders(servers):
 @pytest.mark.parametrize("tracked", [False, True])
 @pytest.mark.parametrize("overflow_at", [0, 2])
 @pytest.mark.cuda
+@pytest.mark.rotating(1)
 def test_an_overflow_on_one_rank_skips_the_step(servers, tracked, overflow_at):
     """Rank 1 overflows once. Both ranks skip that step, and the weights equal a run without overlap."""
     scalers = {}

@@ -80,6 +80,7 @@ LOOPS = [counted, plain, tracked, rounds, plain_rounds]
 
 
 @pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.rotating(2)
 def test_a_second_fold_in_one_process_is_rejected(run, loop):
     loop(run)
     with pytest.raises(FailedPrecondition, match=r"this process has opened it before(.|\n)*name="):
@@ -87,6 +88,7 @@ def test_a_second_fold_in_one_process_is_rejected(run, loop):
 
 
 @pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.rotating(2)
 def test_a_trial_in_a_later_process_is_rejected_and_a_restart_is_not(run, loop, monkeypatch):
     """A new process with a different learning rate raises on every attempt. The original rate resumes the run."""
     new_process(monkeypatch)
@@ -100,6 +102,7 @@ def test_a_trial_in_a_later_process_is_rejected_and_a_restart_is_not(run, loop, 
 
 
 @pytest.mark.parametrize("loop", [counted, plain, tracked, rounds])
+@pytest.mark.rotating(2)
 def test_different_command_line_is_rejected_unless_resume_is_forced(run, loop, monkeypatch):
     """A run started with `--fold 0` is restarted with `--fold 1`. It raises, but resumes with PARAMSERVER_RESUME=1."""
     new_process(monkeypatch, "--fold", "0")

@@ -55,6 +55,7 @@ def launch(servers, monkeypatch):
 
 
 @pytest.mark.parametrize(("place", "kind"), [("servers", DataLoader), ("workers", StatefulDataLoader)])
+@pytest.mark.rotating(1)
 def test_the_same_global_batches_give_the_weights_of_plain_pytorch(launch, place, kind):
     """The job stops within epochs and at the end of one. It restarts once without a new change."""
 

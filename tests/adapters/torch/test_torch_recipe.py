@@ -73,6 +73,7 @@ def compare(servers, make, schedule=None, max_norm=None, **options):
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.cuda
+@pytest.mark.rotating(2)
 def test_groups_clipping_and_unused_parameters_match_pytorch(servers, name):
     norms = compare(servers, OPTIMIZERS[name], max_norm=0.5)
     assert max(norms) > 0.5, "the test must trigger clipping"
@@ -81,6 +82,7 @@ def test_groups_clipping_and_unused_parameters_match_pytorch(servers, name):
 @pytest.mark.parametrize("overlap", [True, False])
 @pytest.mark.parametrize("max_norm", [None, math.inf])
 @pytest.mark.cuda
+@pytest.mark.rotating(1)
 def test_adamw_without_clipping_matches_pytorch(servers, overlap, max_norm):
     compare(servers, OPTIMIZERS["adamw"], max_norm=max_norm, overlap=overlap)
 
@@ -178,6 +180,7 @@ def test_an_overflow_on_one_rank_skips_the_step_and_lowers_the_scale_on_all(serv
     "codecs", [{}, {"codec": "bf16", "weights_codec": "bf16", "log_codec": "bf16"}, {"codec": "topk"}]
 )
 @pytest.mark.cuda
+@pytest.mark.rotating(1)
 def test_all_ranks_get_exact_copies_of_rank_0s_buffers(servers, codecs):
     """BatchNorm statistics, large integers and -inf reach the other rank unchanged, even with lossy codecs."""
     job = Job(servers, 2)

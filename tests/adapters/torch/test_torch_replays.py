@@ -55,6 +55,7 @@ def train(job, before_epoch, place, shuffles, stops):
     ("code", "place", "shuffles"),
     [(peek, "servers", False), (peek, "workers", True), (scan, "servers", True), (shrink, "workers", False)],
 )
+@pytest.mark.rotating(2)
 def test_restart_is_exact_when_epoch_setup_code_runs_again(one_server, capsys, code, place, shuffles):
     """Each epoch first reads the loader or shrinks the weights. Three restarts leave the result bit-identical."""
     job = Job(one_server)
@@ -79,6 +80,7 @@ def test_untracked_best_score_causes_a_warning_in_the_first_run(one_server, capl
 
 
 @pytest.mark.parametrize("place", ["servers", "workers"])
+@pytest.mark.rotating(1)
 def test_an_unmarked_loop_tracks_a_data_position_and_the_optimizer_itself(one_server, place):
     """A plain range() loop tracks a batch counter and its own optimizer. It resumes bit-identically at step 2."""
 

@@ -21,6 +21,7 @@ from paramserver.worker.adapters.pytorch.embedding.modules import read_with
     ],
 )
 @pytest.mark.parametrize("dtype", [torch.int32, torch.int64])
+@pytest.mark.each_value
 def test_outputs_and_gradients_equal_those_of_pytorch(kind, shape, options, dtype):
     """Our embedding module and PyTorch's look up the same random rows. Outputs and gradients are exactly equal."""
     torch.manual_seed(0)

@@ -83,6 +83,7 @@ LOADER_SETTINGS = [
     ],
     ids=lambda value: value if isinstance(value, str) else "-".join(value) or "plain",
 )
+@pytest.mark.rotating(2)
 def test_a_job_that_fails_within_and_between_epochs_equals_plain_pytorch(servers, name, loop, settings):
     """A job crashes four times. It resumes from each stored step and finishes with bit-identical state."""
     outcomes = [train(name, servers, crash, loop, **settings) for crash in (2, 6, 10, 12, None, None)]
@@ -462,6 +463,7 @@ def test_closing_a_run_stops_the_workers_of_its_stateful_loader(servers, name):
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+@pytest.mark.rotating(1)
 def test_a_signal_for_all_processes_lets_the_loaders_workers_finish_the_step(servers, name, method):
     """SIGTERM reaches the trainer and its loader worker. The loader keeps working, and the job stores the step and
     exits.

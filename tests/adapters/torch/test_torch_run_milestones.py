@@ -134,6 +134,7 @@ def test_without_a_module_all_values_count_as_weights(tmp_path):
 
 
 @pytest.mark.parametrize(("loop", "step", "uploads"), [("steps", 7, 1), ("epochs", 7, 1), ("epochs", 10, 2)])
+@pytest.mark.rotating(2)
 def test_a_fork_continues_exactly_and_an_unchanged_state_is_uploaded_once(
     tmp_path, monkeypatch, caplog, loop, step, uploads
 ):

@@ -178,6 +178,7 @@ ODD = [
 
 @pytest.mark.parametrize("value", ODD, ids=lambda one: type(one).__name__)
 @pytest.mark.parametrize("kind", [Holder, argparse.Namespace])
+@pytest.mark.each_value
 def test_a_value_that_a_restart_cannot_create_is_named_and_stops_neither_job(tmp_path, caplog, value, kind):
     for steps in (2, 4):
         holder = kind(late=None, count=0, device=torch.device("cpu"))

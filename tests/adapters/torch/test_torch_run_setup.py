@@ -55,6 +55,7 @@ SETUPS = {
 
 @pytest.mark.parametrize("setup", SETUPS.values(), ids=SETUPS)
 @pytest.mark.parametrize("first", [0, 10])
+@pytest.mark.each_value
 def test_a_guarded_setup_runs_again_while_a_decaying_number_continues(tmp_path, caplog, setup, first):
     def change(net, step):
         net.scale *= 0.9
@@ -196,6 +197,7 @@ def rates(storage, name, steps, schedule, foreach=None, **fork):
 @pytest.mark.parametrize(
     ("old", "new"), [*(("cosine", one) for one in SCHEDULES), ("one cycle",) * 2, ("none", "one cycle")]
 )
+@pytest.mark.rotating(2)
 def test_a_fork_without_the_stored_scheduler_has_the_rates_of_the_script(tmp_path, old, new):
     rates(tmp_path, "base", 4, old)
     fork = {"start_from": "base", "without": None if old == "none" else "scheduler"}

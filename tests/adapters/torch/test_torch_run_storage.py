@@ -328,6 +328,7 @@ def hanging(method, stall_s=0.05):
 
 
 @pytest.mark.parametrize(("method", "every"), [("write", 2), ("write", None), ("create", 2), ("remove", 2)])
+@pytest.mark.each_value
 def test_training_continues_with_a_warning_while_the_storage_hangs(tmp_path, caplog, monkeypatch, method, every):
     monkeypatch.setattr(pacing, "TIME_SHARE", 1e9)
 

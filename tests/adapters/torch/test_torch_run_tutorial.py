@@ -21,6 +21,7 @@ WAIT_FOR_KILL = """
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.rotating(1, among="tutorials")
 def test_the_kill_of_the_tutorial_does_not_change_the_result(tmp_path: Path) -> None:
     """A worker is killed at step 20. The job resumes, and its losses and checksums equal those of a fault-free run."""
     (tmp_path / "train.py").write_text(script(PAGE, WAIT_FOR_KILL))

@@ -35,6 +35,7 @@ def run(optimizer: torch.optim.Optimizer, net: torch.nn.Module, make: Make) -> l
 
 
 @pytest.mark.parametrize("name", FACTORIES)
+@pytest.mark.rotating(3)
 def test_scheduled_rates_match_pytorch(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The local rates and the rates sent to the servers match plain PyTorch at every step."""
     theirs = net_of()
@@ -65,6 +66,7 @@ def test_scheduled_rates_match_pytorch(name: str, monkeypatch: pytest.MonkeyPatc
     ],
     ids=["one cycle", "cyclic"],
 )
+@pytest.mark.each_value
 def test_momentum_schedule_is_rejected_before_anything_is_sent(make: Any, scheduler: Make) -> None:
     """The mock servers have fixed momentum, so the step raises and recommends `cycle_momentum=False`."""
     cluster, net = FakeCluster(), net_of()

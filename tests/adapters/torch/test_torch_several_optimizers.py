@@ -97,6 +97,7 @@ def by_steps(optimizers, loader):
         (["generator", "critic"], by_steps, 2),
     ],
 )
+@pytest.mark.rotating(1)
 def test_gan_is_bit_identical_after_a_kill_at_each_optimizer_step(servers, caplog, tracked, loop, critic_steps):
     """A GAN crashes after every critic and generator step of two iterations. Its weights and losses are unchanged."""
     expected, losses, jobs = set(), set(), (Job(servers), Job(servers))

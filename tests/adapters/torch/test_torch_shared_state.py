@@ -60,6 +60,7 @@ def kills_during_uploads(monkeypatch):
         pytest.param("servers", False, (1,), marks=pytest.mark.long),
     ],
 )
+@pytest.mark.each_value
 def test_result_is_bit_identical_after_a_kill_at_every_stage(servers, expected, place, marks, ranks):
     """One or both ranks crash at each stage of a step and its uploads. The weights and the average are unchanged."""
     points = [(0, "stepped"), (1, "state"), (2, "begun"), (3, "averaged"), (4, "state"), (5, "stepped")]
@@ -73,6 +74,7 @@ def test_result_is_bit_identical_after_a_kill_at_every_stage(servers, expected, 
 
 @pytest.mark.parametrize("marks", [True, False], ids=["steps()", "range()"])
 @everywhere
+@pytest.mark.each_value
 def test_a_finished_run_is_extended_from_the_servers_or_a_checkpoint(servers, expected, tmp_path, place, marks):
     """A three-step run is extended to six steps, directly and from a checkpoint. Both results are bit-identical to
     one run, and deletion removes all its models.
@@ -112,6 +114,7 @@ def test_checkpoint_between_two_uploads_uses_the_last_complete_step(servers, exp
 
 
 @everywhere
+@pytest.mark.rotating(1)
 def test_checkpoint_saved_during_training_resumes_exactly(servers, tmp_path, place):
     """A checkpoint is saved while steps continue. A copy that starts from it reaches the same weights and average."""
     run, saving, last = Run(servers, ranks=1, **PLACES[place]), [], {}

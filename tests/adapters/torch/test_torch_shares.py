@@ -332,5 +332,6 @@ def changed(kind="single", **options):
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+@pytest.mark.rotating(1)
 def test_a_group_applies_a_change(processes, run, kind):
     processes.run(changed, kind=kind, **run)

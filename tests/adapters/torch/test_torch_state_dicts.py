@@ -70,6 +70,7 @@ def ported(job, until, saved=None, when="after", make=ADAMW, **options):
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.rotating(2)
 def test_a_job_moves_to_the_servers_and_back(one_server, kind):
     """Two steps each in PyTorch, on the servers and in PyTorch again match six plain steps."""
     make = KINDS[kind]
@@ -87,6 +88,7 @@ def test_a_job_moves_to_the_servers_and_back(one_server, kind):
         ("after", {"update_on": "workers"}),
     ],
 )
+@pytest.mark.rotating(2)
 def test_a_script_may_load_a_checkpoint_at_every_start(one_server, when, options):
     """A script loads an old checkpoint on each of three starts. The result matches six uninterrupted steps."""
     job, first = Job(one_server, 2), plain(range(2))[1]

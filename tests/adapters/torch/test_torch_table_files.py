@@ -54,6 +54,7 @@ def contents(path, **options):
 
 @pytest.mark.parametrize("file", WRITERS)
 @pytest.mark.parametrize("form", FRAMES)
+@pytest.mark.each_value
 def test_the_forms_of_pandas_are_read(tmp_path, form, file):
     WRITERS[file](FRAMES[form], path := tmp_path / file)
     assert contents(path) == dict(zip(KEYS.tolist(), ROWS.tolist(), strict=True))
@@ -86,6 +87,7 @@ def test_a_range_index_a_missing_header_and_a_series_give_the_keys(tmp_path):
         (FRAMES["lists"].assign(item_id=KEYS), "cannot tell which column has the keys"),
     ],
 )
+@pytest.mark.each_value
 def test_a_bad_file_is_rejected_with_its_cause(tmp_path, file, frame, cause):
     WRITERS[file](frame, tmp_path / file)
     with pytest.raises(CheckpointError, match=cause):
@@ -104,6 +106,7 @@ def test_a_bad_file_is_rejected_with_its_cause(tmp_path, file, frame, cause):
         ("movie", lambda frame: frame.assign(code=list("abc")), "'code'"),
     ],
 )
+@pytest.mark.each_value
 def test_the_user_chooses_among_several_candidates(tmp_path, file, values, name, altered, other):
     WRITERS[file](altered(values.rename(columns=str).assign(**{name: [11, 25, 32]})), path := tmp_path / file)
     for read in (imported, imported_keys):

@@ -265,6 +265,7 @@ def test_a_change_keeps_frozen_tables_and_gives_one_table_expiry(client):
 @pytest.mark.parametrize(
     ("kind", "place"), [("Adam", "servers"), ("Adam", "workers"), ("Adagrad", "workers"), ("NAdam", "workers")]
 )
+@pytest.mark.rotating(2)
 def test_a_fresh_dense_layer_trains_as_with_a_new_pytorch_optimizer(client, monkeypatch, kind, place):
     """The second start has the change, and the third repeats nothing."""
 
@@ -302,6 +303,7 @@ class Noisy(torch.utils.data.Dataset):
 
 
 @pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.rotating(1)
 def test_a_prefetching_tracked_loader_resumes_exactly(client, workers):
     def run(name, stop=None):
         net, loader = Net("user", "item"), StatefulDataLoader(Noisy(), 2, shuffle=True, num_workers=workers)

@@ -143,6 +143,7 @@ def test_script_killed_in_every_step_is_bit_identical(servers, form, place):
 
 
 @pytest.mark.parametrize("persistent", [False, True])
+@pytest.mark.rotating(1)
 def test_a_loader_with_worker_processes_continues_with_the_same_batch(servers, persistent):
     """A shuffling loader with a worker process is restarted twice. All nine steps get their original batches."""
 

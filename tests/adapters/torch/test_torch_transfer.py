@@ -109,6 +109,7 @@ def large(monkeypatch):
 @pytest.mark.parametrize("everything", [False, True])
 @pytest.mark.parametrize("options", [{}, {"store_frozen": False}, {"overlap": False}, {"mode": paramserver.asp()}])
 @pytest.mark.cuda
+@pytest.mark.rotating(2)
 def test_a_step_transfers_only_the_trained_parameters(servers, traffic, everything, options):
     """A partly frozen network trains for four steps. Only the trainable bytes are sent and received, and the result
     matches PyTorch.
@@ -387,6 +388,7 @@ BUFFERS, HALF = 4 * 65, 2 * 9 * 1024
     ],
 )
 @pytest.mark.cuda
+@pytest.mark.rotating(1)
 def test_half_precision_halves_the_traffic_with_bit_identical_results(servers, traffic, dtype, options):
     """Two ranks train a half-precision network with 16-bit and with float32 transfers. The weights are identical,
     and the 16-bit run receives half the parameter bytes.

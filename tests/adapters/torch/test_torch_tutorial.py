@@ -20,6 +20,7 @@ WAIT_FOR_KILL = """
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.rotating(1, among="tutorials")
 def test_the_kills_of_the_tutorial_do_not_change_the_result(tmp_path: Path) -> None:
     """A server is killed at step 10 and a worker at step 20. The printed losses and digests equal a fault-free run."""
     (tmp_path / "train.py").write_text(script(PAGE, WAIT_FOR_KILL))

@@ -322,6 +322,7 @@ def test_non_finite_buffers_and_moments_replace_no_version_but_a_mask_may_be_inf
 
 @pytest.mark.parametrize("file", ["share-0", "manifest"])
 @pytest.mark.parametrize("how", ["is missing", "is corrupted", "is truncated"])
+@pytest.mark.each_value
 def test_a_damaged_file_is_named_and_an_older_version_resumes(one_server, name, store, command, file, how):
     seen = fit(name, one_server, 2, storage=store)[1]
     data = (path := next(store.glob(f"*/2-*/{file}"))).read_bytes()
@@ -561,6 +562,7 @@ def test_no_sequence_of_actions_and_accidents_breaks_a_promise_on_s3(s3, monkeyp
 
 
 @pytest.mark.parametrize("path", ["saved.pt", "directory"])
+@pytest.mark.rotating(1)
 def test_a_version_is_saved_to_a_mount_that_cannot_rename(one_server, name, store, monkeypatch, path):
     def rename(source, target, real=os.rename):
         if str(target).startswith(str(store)):

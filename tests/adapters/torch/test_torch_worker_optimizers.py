@@ -43,6 +43,7 @@ MAKERS |= {"Muon": MUON, "Lion": only(Lion), "LAMB": only(Lamb), "amsgrad": only
 @pytest.mark.parametrize(
     "name", sample(dict.fromkeys(["Adafactor", "Muon", "ASGD", "NAdam", "SGD", "Lion", *MAKERS]), 6)
 )
+@pytest.mark.rotating(2)
 def test_every_optimizer_matches_ddp_through_a_restart(servers, name):
     run = Run(servers, MAKERS[name], kills=[(1, 2, "stepped")], update_on="workers", block_bytes=8192)
     for result in run.train(4):
