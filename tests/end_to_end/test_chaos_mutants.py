@@ -14,6 +14,7 @@ other seeds may never expose it.
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("broken", BROKEN, ids=lambda broken: broken.mutation)
+@pytest.mark.rotating(1)
 def test_chaos_run_detects_injected_bug(broken: Broken) -> None:
     """The servers run with one mutation. Within six attempts, a chaos run must fail with the expected problem."""
     problems: list[str] = []

@@ -1,4 +1,4 @@
-"""Checks the mutation catalogue and runs a sixth of the mutations. `make mutants` runs all of them."""
+"""Checks the mutation catalogue and runs a sixth of the mutations, ten of them in CI. `make mutants` runs all."""
 
 import sys
 
@@ -41,6 +41,7 @@ def test_named_tests_exist() -> None:
 
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("mutation", SLICE, ids=lambda mutation: mutation.name)
+@pytest.mark.rotating(10)
 def test_mutation_is_caught(mutation: Mutation) -> None:
     """With the bug installed, at least one test in the mutation's `CAUGHT_BY` list fails."""
     verdict = judge(mutation)

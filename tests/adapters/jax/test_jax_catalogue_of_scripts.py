@@ -1,15 +1,14 @@
-"""Both commands judge the catalogue's JAX scripts rightly. CI runs one command on one script."""
-
-import itertools
+"""Both commands judge the catalogue's JAX scripts rightly. CI runs `rehearse` on one script."""
 
 import pytest
 
 from tests.sampling import rotating
-from tests.verdicts.catalogue import COMMANDS, check, names
+from tests.verdicts.catalogue import check, names
 
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.mark.parametrize("case", rotating(list(itertools.product(names("jax"), COMMANDS)), 1), ids="-".join)
-def test_a_script_is_judged_rightly(case, tmp_path):
-    check(*case, tmp_path)
+@pytest.mark.parametrize("command", ["rehearse", pytest.param("chaos run", marks=pytest.mark.long)])
+@pytest.mark.parametrize("name", rotating(names("jax"), 1))
+def test_a_script_is_judged_rightly(name, command, tmp_path):
+    check(name, command, tmp_path)
