@@ -136,6 +136,7 @@ def digests(out: str) -> dict[str, str]:
     return dict(re.findall(words, out, re.MULTILINE))
 
 
+@pytest.mark.rotating(2, among="examples with kills")
 def test_launch_example_is_bit_identical_after_worker_kill(cluster: Cluster, tmp_path: Path) -> None:
     """Rank 1 is killed after step 50, and the launcher restarts it. The digests match an undisturbed run."""
     gate = StepGate(tmp_path)
@@ -176,6 +177,7 @@ def test_launch_example_is_bit_identical_after_worker_kill(cluster: Cluster, tmp
         ("embed_accumulate.py", r"step 150, b = (1\.0|0\.99)"),
     ],
 )
+@pytest.mark.rotating(1)
 def test_finished_example_explains_how_to_start_over(name: str, words: str, cluster: Cluster, tmp_path: Path) -> None:
     """A second run has nothing to train and prints a delete command. After that command, the example trains again."""
     command = [sys.executable, str(ROOT / "examples" / name), cluster.endpoints]
@@ -218,6 +220,7 @@ def listed_rounds(cluster: Cluster) -> str:
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.rotating(2, among="examples with kills")
 def test_diloco_example_replays_bit_identically_after_member_kill(cluster: Cluster, tmp_path: Path) -> None:
     """One of two members is killed. Replaying the listed rounds offline gives the same result (E7 listed-rounds)."""
     # Extend the grace period. Otherwise a stalled member could miss all of these few rounds.

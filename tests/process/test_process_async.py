@@ -73,6 +73,7 @@ def push_to_first_group(cluster, client, name, rank, step):
 
 
 @pytest.mark.parametrize("mode", [paramserver.asp(), paramserver.ssp(2)], ids=str)
+@pytest.mark.rotating(1)
 def test_every_push_counts_once_while_a_leader_and_a_worker_are_killed(cluster, client, mode, tmp_path):
     """Four ranks push 60 times each through both kills. Every block ends with exactly 60 pushes per rank."""
     name, steps = f"counting {mode}", 60

@@ -59,6 +59,7 @@ def count_up(model, steps):
 
 
 @pytest.mark.parametrize(("mode", "dense"), [(paramserver.asp(), False), (paramserver.ssp(1), True)], ids=str)
+@pytest.mark.rotating(1)
 def test_every_push_counts_once_through_a_failover_and_an_abandoned_step(cluster, client, mode, dense):
     """A leader is killed, and rank 2 restarts with a push in flight. Every row ends with 25 pushes per rank."""
     name, steps = f"counting {mode}", 25

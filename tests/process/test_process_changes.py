@@ -237,6 +237,7 @@ def test_a_model_without_a_record_loses_nothing_on_a_guess(client, tmp_path, cap
 
 @pytest.mark.parametrize("local_update", [False, True])
 @pytest.mark.parametrize("kind", OPTIMIZERS)
+@pytest.mark.each_value
 def test_fresh_and_kept_layers_are_bit_identical_to_unchanged_models(client, kind, local_update):
     """The layers share blocks, and one of them crosses a block's end."""
     sizes, optimizer = {"low": 5, "mid": 1500, "top": 7}, OPTIMIZERS[kind].examples()[-1]

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from paramserver.common.checksum import digest
 from paramserver.lab import records
 from paramserver.lab.chaos import reference
@@ -13,6 +15,7 @@ from tests.process.training import MODEL, PATIENT_S, RANKS, SEED, Training
 STEPS = 16
 
 
+@pytest.mark.long
 def test_cnn_is_bit_identical_after_leader_and_worker_kills(tmp_path: Path) -> None:
     """The restarted worker repeats its batches, augmentation and convolutions exactly (S7 restarted-rank). All three
     replicas match the reference.

@@ -30,6 +30,7 @@ def versions_read(client, name):
 
 
 @pytest.mark.parametrize("mode", MODES.values(), ids=MODES)
+@pytest.mark.rotating(1)
 def test_default_read_is_current_with_quorum_and_stale_without(mode, monkeypatch):
     """Reads return the newest version although one replica is isolated. Once only it remains, they return version 0."""
     monkeypatch.setattr(puller, "SILENCE_S", 60.0)  # A busy machine must not look like a lost quorum.

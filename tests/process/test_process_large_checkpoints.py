@@ -28,6 +28,7 @@ def large(monkeypatch):
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
+@pytest.mark.rotating(1)
 def test_large_checkpoint_is_streamed_and_resumes_exactly(client, tmp_path, suffix, large, monkeypatch):
     """Saving and reading use less memory than the largest tensor. Streamed and in-memory loads resume identically."""
     random = np.random.default_rng(0)

@@ -190,6 +190,7 @@ def test_the_job_stops_when_two_servers_have_no_restarts_left(launch: Start) -> 
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
+@pytest.mark.rotating(1)
 def test_a_signal_stops_the_servers_cleanly(launch: Start, tmp_path: Path, number: signal.Signals) -> None:
     """The launcher receives a signal. All three servers log a clean stop, and the exit code is 128 plus the signal."""
     job = launch("--", *IDLE)

@@ -15,13 +15,14 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.paramserver_pb2_grpc import AdminStub
 from paramserver.wire.awaited import awaited
 from paramserver.worker.cluster import awaited_ranks
+from tests.process.small import SMALL
 
 WEIGHTS = {"w": np.zeros(1 << 14, np.float32)}
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    with Cluster() as running:
+    with Cluster(options=SMALL) as running:
         yield running
 
 

@@ -146,6 +146,7 @@ def test_a_subscriber_reads_the_round_that_all_fragments_have_completed(client):
 
 
 @pytest.mark.parametrize("suffix", [".npz", ".safetensors"])
+@pytest.mark.rotating(1)
 def test_a_run_is_saved_loaded_and_deleted_under_one_name(client, tmp_path, suffix):
     """A loaded copy of a two-fragment run continues identically. Loading it over a three-fragment run fails."""
     name, path = f"saved{suffix}", tmp_path / f"run{suffix}"

@@ -169,6 +169,7 @@ def test_a_save_continues_on_another_replica_when_its_server_dies(clusters, clie
 
 
 @pytest.mark.parametrize("mode", [paramserver.bsp(), paramserver.asp()], ids=["bsp", "asp"])
+@pytest.mark.rotating(1)
 def test_small_tables_are_spread_over_the_groups_and_survive_a_backup(clusters, clients, tmp_path, mode):
     """Six small tables start in different groups. Their rows are unchanged after a load and after a restore."""
     tables = {

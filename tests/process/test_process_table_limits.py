@@ -44,6 +44,7 @@ def step(model, keys=KEYS, gradient=1.0, **options):
 
 
 @pytest.mark.parametrize("options", [{}, {"mode": paramserver.asp()}], ids=["synchronous", "asynchronous"])
+@pytest.mark.rotating(1)
 def test_full_table_warns_once_and_grows_when_reopened_larger(client, caplog, options):
     """A table keeps 100 of 300 keys. Reopening it with a higher `max_rows` admits the rest, and it never shrinks."""
     name = f"full-{len(options)}"

@@ -31,6 +31,7 @@ def command(*args: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("args", ["status", "model delete m", "node remove 1", "group show 1"])
+@pytest.mark.rotating(2)
 def test_server_list_spanning_two_clusters_is_rejected(clusters: dict[str, Cluster], args: str) -> None:
     """`--servers` lists one server from each cluster. The command exits with 2 and prints both cluster IDs."""
     first, second = clusters[A].addresses[1], clusters[B].addresses[1]

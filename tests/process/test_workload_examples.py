@@ -50,11 +50,13 @@ def test_the_gallery_lists_every_example():
     assert set(gallery.BY_NAME) == {path.stem for path in EXAMPLES.glob("*/*.py")}
 
 
+@pytest.mark.rotating(2, among="examples with kills")
 def test_federated_clients_learn_all_digits(run):
     result, _ = run("federated", 4, "round 0/", "--rounds", "30", "--server", "adam", kill_worker=True)
     assert result["federated"] > 85
 
 
+@pytest.mark.rotating(2, among="examples with kills")
 def test_the_ensemble_beats_its_members(run):
     result, _ = run("ensemble", 3, "step 0/", "--steps", "80", kill_worker=True)
     assert min(result["voting"], result["weighted"], result["stacking"]) >= result["members"] > 85
@@ -67,6 +69,7 @@ def test_maddpg_beats_a_random_policy(run, tmp_path):
     assert (tmp_path / "maddpg.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.rotating(2, among="examples with kills")
 def test_map_reduce_counts_every_line_once(run):
     result, output = run("mapreduce_stats", 3, "step 1/")
     assert (result["lines"], result["differences from one process"]) == (80_000, 0)
