@@ -29,8 +29,9 @@ def pytest_configure(config):
 def pytest_collection_modifyitems(items):
     """Let the cases of a test that runs on both devices alternate between the CPU and the simulated GPU.
 
-    CI thus runs every case once, and every test on both devices. The repetitions are long. A real GPU runs all cases.
+    CI thus runs every case once, and every test on both devices. The repetitions are long. A real GPU gets all cases.
     A costly test with a single case can be marked `cuda(only=True)`, so that CI omits it on the CPU.
+    The marks of tests/sampling.py then select among the cases of each device.
     """
     if devices.CUDA and not devices.SIMULATED:
         return
