@@ -57,6 +57,4 @@ def test_leaders_are_spread_and_return_to_restarted_node(tmp_path: Path) -> None
         spread = {str(group): node for group, node in SPREAD.items()}
         cluster.wait_for(lambda: status_if(cluster, lambda led: led == spread), "the JSON status to show the leaders")
         as_rows = {(group, str(node)) for group, node in spread.items()}
-        cluster.wait_for(
-            lambda: leader_rows(status_output(cluster, "--all")) == as_rows, "the status table to show the leaders"
-        )
+        cluster.wait_for(lambda: leader_rows(status_output(cluster)) == as_rows, "the status table to show the leaders")

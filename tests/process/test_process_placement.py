@@ -100,7 +100,7 @@ def test_blocks_and_leaders_are_balanced_and_shown_in_status(cluster: Cluster) -
         assert result.returncode == 0
         load = json.loads(result.stdout)["load"]
         assert [group["blocks"] for group in load["groups"]] == [BLOCKS // GROUPS] * GROUPS
-        text = cluster.command("status", "--all", "--timeout", "30").stdout
+        text = cluster.command("status", "--timeout", "30").stdout
         assert "blocks led" in text
         assert "east" in text
 

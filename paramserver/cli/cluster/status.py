@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     )
     from paramserver.server.observe.verdict import Verdict
 
-DESCRIPTION = "Show the cluster's health, models, runs and tables, followed by its nodes. --all adds groups and load."
+DESCRIPTION = "Show the cluster's health, models, runs and tables, followed by its nodes, groups and load."
 EPILOG = "example:\n  paramserver status --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103\n"
 FLAGS = (
     flags.SERVERS,
-    Flag("--all", "also print the groups, replicas, load and internal models"),
+    Flag("--all", "also print the groups, replicas and load on a terminal; a pipe or file always receives them"),
     Flag("--blocks", "also print the version and digest of every block on every replica"),
     Flag("--json", "print one JSON object"),
     Flag("--timeout", "how long to wait for each node", flags.number(0.05, 600), 2.0, "SECONDS"),
@@ -59,7 +59,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         print(json.dumps(as_json(answers, view) | {"runs": stored}))
     elif status.reached(answers):
         width = terminal_width()
-        brief = not values["all"] and not values["blocks"]
+        brief = sys.stdout.isatty() and not values["all"] and not values["blocks"]
         shown = lines(answers, blocks=values["blocks"], view=view, width=width, stored=stored, brief=brief)
         if sys.stdout.isatty():  # in a pipe or file, keep each message on one line for grep
             shown = [part for line in shown for part in wrapped(line, width)]

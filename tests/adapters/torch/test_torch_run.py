@@ -385,7 +385,7 @@ def test_a_run_is_shown_exported_backed_up_and_deleted(name, tmp_path, capsys):
     with Cluster(1) as cluster:
         train(name, cluster.endpoints, crash=8)
         assert "step 7 is stored" in command("model", "show", name)
-        assert f"{name}@7" in command("status", "--all")
+        assert f"{name}@7" in command("status")
         command("backup", "create", tmp_path / "backup")
         command("model", "delete", name, "--yes")
         assert json.loads(command("model", "list", "--json"))["models"] == []

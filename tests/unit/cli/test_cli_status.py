@@ -191,7 +191,7 @@ def test_models_and_runs_precede_the_groups_and_internal_models_follow_them() ->
 def test_the_verdict_stays_visible_on_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """With 12 data groups, the summary fits 24 lines, also in a pipe. On a terminal, --all repeats the verdict."""
+    """With twelve data groups, the summary fits 24 lines, and --all repeats the verdict. A pipe gets every replica."""
     monkeypatch.setattr(health, "poll_nodes", lambda *_, **__: (healthy_nodes(groups=13), None))
     monkeypatch.setenv("LINES", "24")
     monkeypatch.setenv("COLUMNS", "100")
@@ -200,8 +200,7 @@ def test_the_verdict_stays_visible_on_a_terminal(
         assert entry.dispatch(["status", "--servers", "a:1", *flags]) == 0
         return capsys.readouterr().out.splitlines()
 
-    assert len(shown()) < 24
-    piped = shown("--all")
+    piped = shown()
     assert sum("follower" in line for line in piped) == 26
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert len(shown()) < 24
