@@ -28,7 +28,7 @@ from paramserver.consensus.core.replica.membership import Membership
 
 _term = attrgetter("term")
 ENTRIES_MAX = 2048
-"""The maximum number of entries handed out at once. Their headers must fit into the 64 KiB that a frame has for them."""
+"""The maximum number of entries handed out at once. A frame has 64 KiB for their headers."""
 
 
 def payload_bytes(payload: Payload) -> int:
