@@ -52,12 +52,14 @@ class DirectoryCopy:
 
 def copy_directory(load: WipeableLoad, node: NodeId, tick: int) -> DirectoryCopy:
     hosts = load.cluster.nodes
+    # `machines` also keeps the state machines of deleted replicas.
+    machines = {group: hosts[node].machines[group].inner for group in hosts[node].handles}
     return DirectoryCopy(
         name=f"node-{node}-at-{load.cluster.scheduler.now_us}-us",
         node=node,
         tick=tick,
-        groups=frozenset(hosts[node].handles),
-        complete_groups=frozenset(group for group, one in hosts[node].machines.items() if _has_step(one.inner)),
+        groups=frozenset(machines),
+        complete_groups=frozenset(group for group, machine in machines.items() if _has_step(machine)),
         files=dict(_files(hosts[node].filesystem, DIRECTORY)),
         uuids={one: bytes.fromhex(read_identity(host.filesystem, DIRECTORY)["uuid"]) for one, host in hosts.items()},
         terms=terms(dict.fromkeys(hosts, ""), "", len(load.groups) - 1),
