@@ -141,6 +141,9 @@ class Judge:
             self._slower.add(-elapsed_ms)
         elif speed.without_snapshots is None:  # Nodes write their snapshots at different times.
             self._slower.add_evidence(speed, elapsed_ms)
+        elif speed.cause is Cause.SLOW_DISK and speed.without_snapshots >= SLOWER:
+            # A slow disk on a small volume writes snapshots nearly all the time.
+            self._slower.add_evidence(replace(speed, slowdown=speed.without_snapshots), elapsed_ms)
 
     def _note_too_slow(self, evidence: Evidence, elapsed_ms: int) -> None:
         speed, limit = evidence.speed, self._slowdown_max
