@@ -182,7 +182,7 @@ protos: install $(call env,protoc) ## Regenerate the stubs from proto/
 bench: install ## Run the short benchmarks that need no other system, and print JSON
 	@for name in codecs commit failover kernels push_pull; do echo "== $$name"; $(BIN)/python -m benchmarks.$$name $(ARGS) || exit 1; done
 
-bench-push-pull: install-peers ## Compare push and pull with other systems (4 minutes)
+bench-push-pull: install-peers ## Compare push and pull with other systems (5 minutes)
 	@tools/bench_push_pull.sh $(ARGS)
 
 bench-failover: install ## Measure how long training stalls after a leader is lost (3 minutes)

@@ -98,6 +98,7 @@ nav:
           - benchmarks.md
           - benchmarks/faults.md
           - benchmarks/push-pull.md
+          - benchmarks/server-cpu.md
           - benchmarks/real-size.md
           - benchmarks/deployed.md
           - benchmarks/commit.md

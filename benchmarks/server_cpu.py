@@ -30,9 +30,8 @@ from benchmarks.push_pull.system import System
 from benchmarks.push_pull.turns import Effort, Turns, interleaved
 
 Result = dict[str, Any]
-PAIRS, WORKERS, SERVERS = 5, 2, 3
+PAIRS, WORKERS = 5, 2
 FLAGS = ("--groups", "12")
-LIMITS = ("floor", "torch-rpc")
 
 
 class Recommender(Ours):
@@ -55,9 +54,10 @@ class Workload(NamedTuple):
 
 
 WORKLOADS = {
-    # A group writes a snapshot after about 32 steps, or 13 with 475 MiB. The turns together cover whole such periods.
-    "160": Workload("160 MiB", 160, 7, peers=LIMITS),
-    "475": Workload("475 MiB", 475, 3, peers=LIMITS),
+    # A group writes a snapshot after about 32 steps, or 13 with 475 MiB. The turns together cover such a period.
+    "160": Workload("160 MiB", 160, 7, peers=("floor", "torch-rpc")),
+    # With our malloc settings, the heap of torch RPC's server would outgrow the memory.
+    "475": Workload("475 MiB", 475, 3, peers=("floor", "torch-rpc-plain")),
     "16": Workload("16 MiB", 16, 13),
     "block": Workload("One block of 1 MiB", 1, 64),
     "table": Workload("50,000 rows per worker", 1, 13, rows=50_000),
@@ -102,12 +102,6 @@ def cpu_ratio(ours: Result, other: Result) -> float:
     return round(fmean(ours["cpu_ms"]) / fmean(other["cpu_ms"]), 2)
 
 
-def exchanged_bytes_per_cpu_s(result: Result) -> float:
-    """Return the gradients and weights that the servers exchange with the workers per second of CPU time."""
-    case = Case(model_mb=WORKLOADS["160"].model_mb, workers=WORKERS)
-    return 1e3 * case.step_bytes / fmean(result["workloads"]["160"]["current"]["cpu_ms"])
-
-
 def table(result: Result) -> str:
     against, limits = [], []
     for name, workload in WORKLOADS.items():
@@ -117,7 +111,7 @@ def table(result: Result) -> str:
             both = [f"{ours[key]:,.0f} / {earlier[key]:,.0f}" for key in ("step_ms", "step_ms_worst", "server_peak_mb")]
             ratio = f"{cpu_ratio(ours, earlier):.2f} ({worst:.2f})"
             against.append((workload.label, ours["steps"], round(fmean(ours["cpu_ms"])), ratio, *both))
-            for peer in filter(found.__contains__, LIMITS):
+            for peer in filter(found.__contains__, workload.peers):
                 step_ratio = round(ours["step_ms"] / found[peer]["step_ms"], 2)
                 limits.append((workload.label, peer, cpu_ratio(ours, found[peer]), step_ratio))
     head = ("Workload", "Steps", "CPU time, ms", "Ratio (worst pair)", "Mean step, ms", "Worst step, ms", "Memory, MB")

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks import export, gallery, real_size, report
+from benchmarks import export, gallery, real_size, report, server_cpu, small_requests
 from benchmarks.commit import report as commit
 from benchmarks.common.results import stored
 from benchmarks.deployed import long_job
@@ -55,6 +55,10 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "failover": faults.failover,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
     "real-size": lambda: real_size.table(stored("real_size")),
+    "real-size-more": lambda: real_size.table(stored("real_size-more")),
+    "server-cpu": lambda: server_cpu.table(stored("server_cpu")),
+    "small-requests": lambda: small_requests.table(stored("small_requests")),
+    "exchange-rate": lambda: push_pull.exchange_rate(stored("exchange_rate")),
     "commit": lambda: commit.table(stored("commit")),
     "deployed": lambda: deployed.table(stored("deployed")),
     "long-job": lambda: long_job.table(stored("long_job")),

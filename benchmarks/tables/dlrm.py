@@ -104,6 +104,8 @@ def main() -> None:
     os.environ["OMP_NUM_THREADS"] = "1"
     found = json.loads(options.out.read_text()) if options.out and options.out.exists() else {}
     chosen = ["--systems", *options.systems, f"--turns {options.turns}"] if options.systems else []
+    if set(parts) - {*options.only, *found}:
+        chosen += ["--only", *(part for part in parts if part in options.only or part in found)]
     found |= {"command": " ".join(["python -m benchmarks.tables.dlrm", *chosen]), "machine": machine.machine()}
     found |= {"versions": machine.versions(), "peers": {one: metadata.version(one) for one in ("torch", "torchrec")}}
     for part in options.only:

@@ -20,8 +20,8 @@ LOG_BYTES = 52 * MIB
 """The size of the recent log entries that one replica keeps in memory."""
 HEADERS = 1.07
 AMPLE_BYTES = 1 << 60
-SERVER_BYTES_PER_S = 1.6e9
-"""The rate at which one server's CPU is assumed to exchange gradients and weights. It is not a measurement."""
+SERVER_BYTES_PER_S = 1.2e9
+"""The rate at which one core of a server exchanges gradients and weights (docs/benchmarks/server-cpu.md)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
