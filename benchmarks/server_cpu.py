@@ -116,7 +116,9 @@ def table(result: Result) -> str:
                 limits.append((workload.label, peer, cpu_ratio(ours, found[peer]), step_ratio))
     head = ("Workload", "Steps", "CPU time, ms", "Ratio (worst pair)", "Mean step, ms", "Worst step, ms", "Memory, MB")
     limits_head = ("Workload", "Compared with", "Ratio of CPU time", "Ratio of the step")
-    return sourced([*grid(head, against), "", *grid(limits_head, limits)], result)
+    lines = [*grid(head, against), "", *grid(limits_head, limits)]
+    # The manual names releases, and only the changelog has their commits.
+    return sourced(lines, result | {"command": "python -m benchmarks.server_cpu COMMIT"})
 
 
 def main() -> None:
