@@ -155,6 +155,7 @@ class NodeRuntime:
             sending=Slots(options.transfers_max),
         )
         self.recovered = self._services.recovered
+        self.disk_share = self._services.share
         self._periods = Periods(options.judge_ms)
         self._unsampled_ms = self._unjudged_ms = 0
         self.followers = Followers(self._services, self._awake, self._periods)

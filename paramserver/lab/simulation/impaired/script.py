@@ -34,7 +34,10 @@ Waiting: TypeAlias = Generator[None, None, T]
 
 MINUTE_S = 60
 MEASURE_S = 15
-"""The job's speed is measured over this time, which includes a round of snapshots."""
+"""The job's speed is measured over at least this time. On a small volume, that includes a round of snapshots."""
+SNAPSHOT_SHARE_MAX = 0.2
+"""On an ample volume, rounds of snapshots are rare, and one of them can fill `MEASURE_S`. A measurement then continues,
+for up to a minute, until snapshots are at most this share of what the healthy servers have written."""
 SEVERE = 1.5 * SLOWDOWN_MAX
 """A server that is this many times slower must be left behind. Nearer to the limit, either outcome is right."""
 MILD = SLOWDOWN_MAX / 1.5
@@ -186,11 +189,25 @@ class Script:
     def _speed(self) -> Waiting[float]:
         """Return the job's steps per second, from the end of one step to the end of another."""
         yield from self._steps(1, MINUTE_S, "the job made no step")
-        first = len(self._job.ends_us) - 1
+        first, written, end_s = len(self._job.ends_us) - 1, self._written_bytes(), self._now_s + MINUTE_S
         yield from self._wait(MEASURE_S)
+        while self._scenario.space is Space.AMPLE and self._now_s < end_s:
+            since = self._written_bytes() - written
+            if since["snapshots"] <= SNAPSHOT_SHARE_MAX * since.total():
+                break
+            yield from self._wait(1)
         yield from self._steps(1, MINUTE_S, "the job made no step")
         ends_us = self._job.ends_us[first:]
         return (len(ends_us) - 1) * SECOND_US / (ends_us[-1] - ends_us[0])
+
+    def _written_bytes(self) -> Counter[str]:
+        """Return what the healthy servers have written to their logs and to their snapshots."""
+        written = Counter[str]()
+        for host in self._cluster.nodes.values():
+            if host.running and host is not self._victim:
+                share = host.runtime.disk_share
+                written.update(log=share.logged_bytes, snapshots=share.snapshot_bytes)
+        return written
 
     def _speed_without_victim(self) -> Waiting[float]:
         yield from self._until(self._others_keep_up, 2 * MINUTE_S, "the other servers did not catch up")
