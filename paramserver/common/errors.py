@@ -24,7 +24,8 @@ A limit is needed because the text may quote a client's input, and gRPC allows o
 """
 
 
-DISK_FULL_RETRY_MS = 1000
+DISK_FULL_RETRY_MS = 200
+"""On a small volume, the log is often full only until a snapshot is complete. A longer delay would stall the job."""
 CLOSED_CAUSE = "the cluster is closed until `paramserver backup restore` or `paramserver cluster open` opens it"
 """The message names the remedy, because older clients report no hint for a call that they retry."""
 
