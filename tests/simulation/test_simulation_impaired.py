@@ -47,6 +47,10 @@ PAST_FAILURES = {
     "snapshots piled up during a long transfer": 2130,
     "the peers of a slow link forgot their speed too early": 2204,
     "snapshots excused a slow link": 2270,
+    "a round of snapshots filled the measurement": 2367,
+    "a server that stored nothing looked fast": 2402,
+    "workers waited too long for a briefly full log": 2439,
+    "a CPU quota was blamed on the disk during snapshots": 2511,
 }
 
 

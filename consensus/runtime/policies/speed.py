@@ -155,7 +155,9 @@ def _storing(
     without_snapshots = slowdown  # Snapshots excuse nothing while the entries wait for something other than the disk.
     if disk_time > busy * DISK_EXPLAINS:
         without_snapshots = slowdown_at(own.capacity_bytes_per_s + usage.snapshot_bytes_per_s / busy)
-        if disk_slowdown >= SLOWER:
+        if usage.cpu_waiting >= MEASURABLE and _relative_stretch(usage, peers) > DELAY_EXPLAINS:
+            cause = Cause.UNKNOWN  # Its writes wait for a core too, so their duration says nothing about the disk.
+        elif disk_slowdown >= SLOWER:
             cause = Cause.SLOW_DISK
         elif snapshotting and slowdown > SLOWER * SNAPSHOT_FACTOR_USUAL:
             cause = Cause.SMALL_VOLUME
@@ -174,8 +176,7 @@ def _starvation(usage: Usage, peers: Sequence[Performance]) -> Speed | None:
     if usage.cpu_waiting < STARVED or not measured:
         return None
     # On an overloaded machine, a busier node waits longer without being slower. It waits as long per unit of work.
-    per_work = _stretch(usage.cpu_running, usage.cpu_waiting)
-    per_work /= median_high(_stretch(one.cpu_running, one.cpu_waiting) for one in measured)
+    per_work = _relative_stretch(usage, peers)
     per_time = _time_left(median_high(one.cpu_waiting for one in measured)) / _time_left(usage.cpu_waiting)
     return Speed(min(per_work, per_time), Cause.CPU, significant=True)
 
@@ -185,6 +186,12 @@ def _pauses(usage: Usage, peers: Sequence[Performance]) -> Speed | None:
         return None  # A loop that waits for a core misses its ticks too.
     slowdown = _time_left(median_high(one.paused for one in peers)) / _time_left(usage.paused)
     return Speed(slowdown, Cause.PAUSES, significant=True)
+
+
+def _relative_stretch(usage: Usage, peers: Sequence[Performance]) -> float:
+    """Return how many times longer than on its peers a node's work takes, because it waits for a core."""
+    usual = [_stretch(one.cpu_running, one.cpu_waiting) for one in peers if one.cpu_running]
+    return _stretch(usage.cpu_running, usage.cpu_waiting) / median_high(usual or [1.0])
 
 
 def _stretch(running: float, waiting: float) -> float:

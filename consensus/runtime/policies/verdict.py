@@ -156,6 +156,8 @@ class Judge:
                 elapsed_ms += min(evidence.paused_ms, self._periods.report_ms)
             obvious = (speed.without_snapshots or speed.slowdown) > 2 * limit
             self._slow.add_evidence(speed, 3 * elapsed_ms if obvious else elapsed_ms)
+        elif evidence.stuck:
+            return  # A node that stores nothing looks idle between its transfers, which does not show that it is fast.
         elif speed is not None and speed.slowdown <= limit * (RECOVERED if self._slow.confirmed else 1):
             self._slow.add(-2 * elapsed_ms)
         elif not evidence.lagging and (speed is None or not speed.significant):

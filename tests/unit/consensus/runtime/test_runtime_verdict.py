@@ -45,6 +45,7 @@ CASES = {
     "a relapse": ([(10, slow(7)), (136, GOOD), (10, slow(7)), (200, GOOD)], State.FOLLOWING),
     "no load for a minute": ([(10, slow(7)), (61, IDLE)], State.FOLLOWING),
     "no evidence while it lags": ([(10, slow(7)), (600, Evidence(lagging=True))], State.UNFIT),
+    "looks idle while it stores nothing": ([(10, slow(7)), (60, replace(GOOD, lagging=True, stuck=True))], State.UNFIT),
     "full for a moment": ([(0.5, FULL), (5, IDLE), (0.5, FULL)], State.FIT),
     "full": ([(1, FULL), (4, IDLE)], State.UNFIT),
     "has space again": ([(1, FULL), (6, IDLE)], State.FIT),
