@@ -51,6 +51,7 @@ PAST_FAILURES = {
     "a server that stored nothing looked fast": 2402,
     "workers waited too long for a briefly full log": 2439,
     "a CPU quota was blamed on the disk during snapshots": 2511,
+    "a slower disk that served other leaders was stuck": 2597,
 }
 
 

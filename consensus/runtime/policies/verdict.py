@@ -192,7 +192,7 @@ class Judge:
         if not evidence.has_replicas:
             return Verdict(State.EMPTY)
         slower = (self._slower.cause, self._slower.slowdown) if self._slower.confirmed else ()
-        if evidence.stuck:
+        if evidence.stuck and not self._is_merely_slower():
             return Verdict(State.STUCK)
         if evidence.far_behind or (evidence.lagging and not self.verdict.keeps_up):
             return Verdict(State.CATCHING_UP, *slower)
@@ -201,3 +201,11 @@ class Judge:
         if self._probation_ms:
             return Verdict(State.FOLLOWING, self._slow.cause, self._slow.slowdown)
         return Verdict(State.SLOWER if slower or evidence.limiting else State.FIT, *slower)
+
+    def _is_merely_slower(self) -> bool:
+        """Return whether the node is slower within the limit, and for a known cause.
+
+        One leader's entries can then wait for seconds behind snapshots and the entries of other leaders.
+        """
+        slower = self._slower
+        return slower.confirmed and slower.cause is not Cause.UNKNOWN and slower.slowdown <= self._slowdown_max

@@ -24,6 +24,8 @@ CASES = {
     "no replicas": ([(1, Evidence(has_replicas=False))], State.EMPTY),
     "restarted and behind": ([(1, Evidence(lagging=True))], State.CATCHING_UP),
     "stores nothing": ([(1, Evidence(lagging=True, stuck=True))], State.STUCK),
+    "slower, and busy with other leaders": ([(6, slow(2)), (1, replace(slow(2), stuck=True))], State.SLOWER),
+    "slower, and then stores nothing": ([(6, slow(2)), (1, replace(slow(9), stuck=True))], State.STUCK),
     "within the limit": ([(600, slow(2.5))], State.SLOWER),
     "just beyond the limit, briefly": ([(29, slow(4))], State.SLOWER),
     "just beyond the limit": ([(30, slow(4))], State.UNFIT),
@@ -75,6 +77,7 @@ LAGGARD = Observation(admitted_bytes_per_s=10, stored_bytes_per_s=10, busy=1, ot
     [
         (Usage(disk_busy=1), Cause.SLOW_DISK),
         (Usage(disk_busy=1, cpu_running=0.05, cpu_waiting=0.9), Cause.CPU),
+        (Usage(disk_busy=1, cpu_running=0.05, cpu_waiting=0.4), Cause.UNKNOWN),
         (Usage(disk_busy=0.1, paused=0.9), Cause.PAUSES),
         (Usage(disk_busy=0.2, awaiting_snapshots=0.9, snapshot_bytes_per_s=90), Cause.SMALL_VOLUME),
         (Usage(disk_busy=0.1), Cause.UNKNOWN),
