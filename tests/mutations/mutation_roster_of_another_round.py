@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.shard.machine.state import ShardInfo
+from paramserver.server.shard.machine.info import ShardInfo
 
 NAME = "roster_of_another_round"
 HAZARD = "38: a round is applied before the metadata group has decided its members (E2)"

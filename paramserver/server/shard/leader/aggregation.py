@@ -32,9 +32,10 @@ from paramserver.server.shard.leader.responses import PushResponder, view_change
 from paramserver.server.shard.leader.streams import RankStream, StreamState
 from paramserver.server.shard.leader.sum_kinds import sum_of
 from paramserver.server.shard.leader.sum_proposals import SumProposals
+from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.masks import mask_of
 from paramserver.server.shard.machine.results import Duplicate, Rejected, RejectReason, Updated
-from paramserver.server.shard.machine.state import Shard, ShardInfo
+from paramserver.server.shard.machine.state import Shard
 from paramserver.wire.frames import BlockStatus, Hello, PushFrame, PushKind
 
 NEEDS_CONFIRMED_LEADER = frozenset({Reason.FAR_AHEAD, Reason.OUT_OF_ORDER})

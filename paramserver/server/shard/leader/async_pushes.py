@@ -23,8 +23,9 @@ from paramserver.server.shard.leader.proposer import SUM_THREAD, AggregatorHost
 from paramserver.server.shard.leader.streams import RankStream, StreamState
 from paramserver.server.shard.leader.sum_kinds import sum_of
 from paramserver.server.shard.machine.encodings import EncodedBlock
+from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.results import Duplicate, Rejected, Updated
-from paramserver.server.shard.machine.state import BlockVersion, Shard, ShardInfo
+from paramserver.server.shard.machine.state import BlockVersion, Shard
 from paramserver.wire.frames import BlockStatus, PushFrame, PushKind
 
 

@@ -12,9 +12,10 @@ from typing import TypeAlias
 from paramserver.model.plan import decode_plan
 from paramserver.model.spec import Mode
 from paramserver.server.shard.leader.streams import RankStream
+from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.masks import mask_of
 from paramserver.server.shard.machine.rank_values import AddGathered, order_of
-from paramserver.server.shard.machine.state import Shard, ShardInfo
+from paramserver.server.shard.machine.state import Shard
 from paramserver.wire.frames import PushFrame
 
 Order: TypeAlias = tuple[int, int]

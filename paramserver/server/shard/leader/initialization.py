@@ -22,8 +22,9 @@ from paramserver.server.shard.leader.open_sum import SumCommand
 from paramserver.server.shard.leader.proposer import SUM_THREAD, ShardProposer
 from paramserver.server.shard.leader.streams import InitialStream, StreamState
 from paramserver.server.shard.machine.commands import InitialBlock, encode_initial, new_buffer, scalars_trailer
+from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.results import Rejected, RejectReason, Stored
-from paramserver.server.shard.machine.state import Shard, ShardInfo
+from paramserver.server.shard.machine.state import Shard
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockFrame, BlockStatus, PushFrame, PushKind
 
 

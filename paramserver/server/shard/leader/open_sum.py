@@ -48,7 +48,7 @@ from paramserver.server.shard.machine.commands import (
     new_buffer,
 )
 from paramserver.server.shard.machine.encodings import EncodedBlock
-from paramserver.server.shard.machine.state import ShardInfo
+from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.wire.frames import PushFrame, PushKind
 
 

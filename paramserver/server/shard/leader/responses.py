@@ -15,8 +15,9 @@ from paramserver.server.shard.leader.open_sum import HeaderlessSum
 from paramserver.server.shard.leader.proposer import SUM_THREAD, AggregatorHost
 from paramserver.server.shard.leader.streams import RankStream, StreamState
 from paramserver.server.shard.machine.encodings import EncodedBlock
+from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.results import Updated
-from paramserver.server.shard.machine.state import BlockVersion, Shard, ShardInfo
+from paramserver.server.shard.machine.state import BlockVersion, Shard
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame
 
 

@@ -22,7 +22,7 @@ from paramserver.numerics.norms import NO_NORM, SKIPPED, exact_sum
 from paramserver.numerics.tables.batches import merged, norms
 from paramserver.server.shard.leader.open_sum import HeaderlessSum, SumCommand, SumFailure, check_crc
 from paramserver.server.shard.machine.commands import HEADER_BYTES, Buffer, GroupedFields, UpdateBlock
-from paramserver.server.shard.machine.state import ShardInfo
+from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.tables.commands import UpdateRows, header
 from paramserver.server.shard.machine.tables.shard import buckets_of
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, PushFrame, PushKind

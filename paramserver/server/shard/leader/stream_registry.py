@@ -14,7 +14,7 @@ from paramserver.server.shard.leader.initialization import Initialization, alrea
 from paramserver.server.shard.leader.proposer import AggregatorHost
 from paramserver.server.shard.leader.responses import view_changed
 from paramserver.server.shard.leader.streams import InitialStream, RankStream, Sink, Stream, StreamState
-from paramserver.server.shard.machine.state import ShardInfo
+from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.reads.blocks import not_open, stale_epoch, unknown_model
 from paramserver.wire.frames import Hello
 

@@ -6,7 +6,7 @@ from typing import Protocol
 
 from paramserver.server.shard.leader.open_sum import HeaderlessSum, OpenSum, SumFailure
 from paramserver.server.shard.leader.row_sum import RowSum
-from paramserver.server.shard.machine.state import ShardInfo
+from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.wire.frames import PushFrame
 
 

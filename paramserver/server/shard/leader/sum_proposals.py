@@ -18,7 +18,7 @@ from paramserver.server.shard.leader.proposer import AggregatorHost
 from paramserver.server.shard.leader.releases import Releases
 from paramserver.server.shard.leader.staging import ReleasedSums
 from paramserver.server.shard.machine.commands import CreateShard
-from paramserver.server.shard.machine.state import ShardInfo
+from paramserver.server.shard.machine.info import ShardInfo
 
 
 class SumProposals:

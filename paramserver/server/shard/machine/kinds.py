@@ -11,7 +11,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from paramserver.server.shard.machine import commands
-from paramserver.server.shard.machine.state import Shard, ShardInfo
+from paramserver.server.shard.machine.info import ShardInfo
+from paramserver.server.shard.machine.state import Shard
 from paramserver.server.shard.machine.tables.commands import ROWS, decode_rows
 from paramserver.server.shard.machine.tables.shard import TableShard
 

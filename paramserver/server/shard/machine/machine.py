@@ -51,6 +51,7 @@ from paramserver.server.shard.machine.commands import (
 from paramserver.server.shard.machine.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.machine.deleted_models import NOTHING_DELETED, Deleted
 from paramserver.server.shard.machine.errors import MalformedCommand
+from paramserver.server.shard.machine.info import first_info
 from paramserver.server.shard.machine.kinds import decode, new_shard
 from paramserver.server.shard.machine.masks import as_logged
 from paramserver.server.shard.machine.rank_values import AddGathered, PutState, ValuesRejected
@@ -64,7 +65,7 @@ from paramserver.server.shard.machine.results import (
     Stored,
     Updated,
 )
-from paramserver.server.shard.machine.state import Shard, Staged, first_info
+from paramserver.server.shard.machine.state import Shard, Staged
 from paramserver.server.shard.machine.step_state import RATE_CHANGES_MAX, Pin, RateFrom, StepBarrier
 from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, PushKind

@@ -45,6 +45,7 @@ from paramserver.server.shard.machine.commands import UpdateBlock, create_from_p
 from paramserver.server.shard.machine.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.machine.deleted_models import NOTHING_DELETED, Deleted
 from paramserver.server.shard.machine.errors import MalformedCommand, ShardSnapshotCorrupt
+from paramserver.server.shard.machine.info import first_info
 from paramserver.server.shard.machine.kinds import new_shard
 from paramserver.server.shard.machine.rank_values import GatherState, RankValues
 from paramserver.server.shard.machine.state import (
@@ -54,7 +55,6 @@ from paramserver.server.shard.machine.state import (
     PinnedBlock,
     Shard,
     Staged,
-    first_info,
 )
 from paramserver.server.shard.machine.step_state import Pin, RateFrom, StepBarrier, StepState
 from paramserver.v1 import paramserver_pb2 as pb

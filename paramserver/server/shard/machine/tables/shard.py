@@ -34,7 +34,8 @@ from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.machine.commands import EditRows, Edits, LoadRows, UpdateBlock
 from paramserver.server.shard.machine.errors import MalformedCommand
-from paramserver.server.shard.machine.state import BlockVersion, Shard, ShardInfo
+from paramserver.server.shard.machine.info import ShardInfo
+from paramserver.server.shard.machine.state import BlockVersion, Shard
 from paramserver.server.shard.machine.step_state import StepState
 from paramserver.server.shard.machine.tables.alarms import warnings_of
 from paramserver.server.shard.machine.tables.commands import UpdateRows, decode_rows, encode_rows
