@@ -1,0 +1,31 @@
+"""Runs `paramserver server` with faulty memory: one bit of block 0 flips just before step `STEP` is applied."""
+
+import runpy
+import sys
+
+import numpy as np
+
+from paramserver.server.shard.machine.state import Shard
+
+STEP = 3
+MANTISSA_BIT = 1 << 22
+
+
+def install(part):
+    """`part` is "weights", or "slots" for the optimizer's state."""
+    update, pending = Shard.update, {(0, STEP)}
+
+    def flip_and_update(shard, index, command):
+        if (command.block, command.step) in pending:
+            pending.clear()
+            values = shard.block_versions[index].weights if part == "weights" else shard.private[index].slots[0]
+            values.flags.writeable = True
+            values.view(np.uint32)[0] ^= MANTISSA_BIT
+        return update(shard, index, command)
+
+    Shard.update = flip_and_update
+
+
+if __name__ == "__main__":
+    install(sys.argv.pop(1))
+    runpy.run_module("paramserver", run_name="__main__")
