@@ -52,6 +52,7 @@ PAST_FAILURES = {
     "workers waited too long for a briefly full log": 2439,
     "a CPU quota was blamed on the disk during snapshots": 2511,
     "a slower disk that served other leaders was stuck": 2597,
+    "simulated writes stayed slow after a CPU quota had ended": 2830,
 }
 
 

@@ -57,6 +57,17 @@ class Processor:
         """The work that the node has been given and has had no CPU time for."""
         self._period()
 
+    def end_quota(self) -> None:
+        """End the quota once the writes that it has slowed are complete, because their times are already fixed."""
+        throttled = self.quota_cores < 1 and self._host.running
+        if throttled and (wait_us := self._host.disk.wait_us()):
+            self._scheduler.after(wait_us, self._lift_quota)
+        else:
+            self._lift_quota()
+
+    def _lift_quota(self) -> None:
+        self.quota_cores = 1.0
+
     def _period(self) -> None:
         host = self._host
         self._scheduler.after(CPU_PERIOD_US, self._period)
@@ -125,7 +136,7 @@ class Machines:
         victim.disk_lag_us = victim.filesystem.other_bytes = 0
         victim.filesystem.quota_bytes = healthy.quota_bytes
         victim.resume()
-        self._processors[victim.node].quota_cores = 1.0
+        self._processors[victim.node].end_quota()
         self._cluster.network.bandwidth.bytes_per_s[victim.node] = bytes_per_s(scenario.link_mb_per_s[victim.node])
         self._cluster.network.heal(scenario.lost_links)
 
