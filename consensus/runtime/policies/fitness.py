@@ -179,10 +179,10 @@ class Fitness:
         as_follower = [report.observation for report in reports]
         self._performances.append(speed.performance_of(self.usage, as_leader, as_follower))
         self._performance = speed.best_of(self._performances)
+        peers = [report.performance for report in reports]
         if any(handle.loading for handle in self._groups.values()):
-            self._speed = None  # Loading a snapshot delays all of a node's groups, however fast the node is.
+            self._speed = speed.speed_while_loading(self._speed, self.usage, peers)
         elif not speed.only_sends(self.usage, as_leader, as_follower):
-            peers = [report.performance for report in reports]
             self._speed = speed.relative_speed(self.usage, as_leader, as_follower, peers)
 
     def _own_evidence(self, now_ms: int) -> Evidence:

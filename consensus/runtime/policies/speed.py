@@ -104,15 +104,23 @@ def relative_speed(
     """Return the speed of a node relative to its peers, or None if it has had too little to do."""
     if not peers:
         return None
-    delays = [_starvation(usage, peers), _pauses(usage, peers)]
     storing = _storing(usage, as_leader, as_follower, peers)
     # Waiting for a core also makes writes look slow, so that cause comes first.
-    if delay := max(filter(None, delays), key=lambda one: one.slowdown, default=None):
+    if delay := _delay(usage, peers):
         if storing is None or not storing.significant or storing.slowdown < delay.slowdown:
             return delay
         if delay.slowdown > DELAY_EXPLAINS:
             return Speed(storing.slowdown, delay.cause, significant=True)
     return storing
+
+
+def speed_while_loading(before: Speed | None, usage: Usage, peers: Sequence[Performance]) -> Speed | None:
+    """Return the speed of a node that is loading a snapshot, which delays all its groups, however fast the node is.
+
+    Only waits and pauses that began `before` still count. A node that hardly runs loads one snapshot after another.
+    """
+    was_delayed = before is not None and before.cause in (Cause.CPU, Cause.PAUSES)
+    return _delay(usage, peers) if was_delayed and peers else None
 
 
 def backlog_ratio(observation: Observation) -> float:
@@ -169,6 +177,11 @@ def _with_unseen_backlog(observation: Observation, usage: Usage) -> Observation:
     if not observation.needs_snapshot:
         return observation
     return replace(observation, busy=max(observation.busy, min(1.0, usage.disk_busy + usage.paused)))
+
+
+def _delay(usage: Usage, peers: Sequence[Performance]) -> Speed | None:
+    delays = [_starvation(usage, peers), _pauses(usage, peers)]
+    return max(filter(None, delays), key=lambda one: one.slowdown, default=None)
 
 
 def _starvation(usage: Usage, peers: Sequence[Performance]) -> Speed | None:

@@ -122,7 +122,7 @@ class Judge:
         if self._full.confirmed and evidence.speed is not None and evidence.speed.cause is Cause.UNKNOWN:
             evidence = replace(evidence, speed=None)  # The full disk explains why the node stores so little.
         self._stalled.add(elapsed_ms if evidence.disk_stalled else -elapsed_ms)
-        self._note_slower(evidence.speed, elapsed_ms)
+        self._note_slower(evidence.speed, elapsed_ms + self._lost_ms(evidence))
         self._note_too_slow(evidence, elapsed_ms)
         self._left_behind = self._slow.confirmed and (self._left_behind or evidence.lagging)
         self._count_good_time(elapsed_ms)
@@ -135,6 +135,12 @@ class Judge:
         recovery_ms = periods.window_ms if evidence.has_room or not self._full.confirmed else periods.probation_ms
         recovered_ms = elapsed_ms * periods.report_ms / (recovery_ms * self._full.back_off)
         self._full.add(elapsed_ms if evidence.disk_full else -recovered_ms)
+
+    def _lost_ms(self, evidence: Evidence) -> int:
+        """Return the paused time that counts. Otherwise, the less a node ran, the later it would be found."""
+        if evidence.speed is None or evidence.speed.cause not in (Cause.PAUSES, Cause.CPU):
+            return 0
+        return min(evidence.paused_ms, self._periods.report_ms)  # One long pause is still no fault.
 
     def _note_slower(self, speed: Speed | None, elapsed_ms: int) -> None:
         if speed is None or not speed.significant or speed.slowdown < SLOWER:
@@ -151,9 +157,7 @@ class Judge:
             # Only a volume below the minimum size makes a node's snapshots its own fault.
             speed = replace(speed, slowdown=speed.without_snapshots)
         if speed is not None and speed.significant and speed.slowdown > limit:
-            if speed.cause in (Cause.PAUSES, Cause.CPU):
-                # Otherwise, the less a node ran, the later it would be found. One long pause is still no fault.
-                elapsed_ms += min(evidence.paused_ms, self._periods.report_ms)
+            elapsed_ms += self._lost_ms(evidence)
             obvious = (speed.without_snapshots or speed.slowdown) > 2 * limit
             self._slow.add_evidence(speed, 3 * elapsed_ms if obvious else elapsed_ms)
         elif evidence.stuck:

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paramserver.consensus.runtime import RuntimeOptions
+from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.policies import speed
 from paramserver.consensus.runtime.policies.periods import Periods
 from paramserver.consensus.runtime.policies.speed import Speed
@@ -36,6 +37,7 @@ CASES = {
     "distant, but keeps up": ([(30, slow(50, Cause.UNKNOWN))], State.FOLLOWING),
     "slow for no known cause": ([(30, slow(50, Cause.UNKNOWN, lagging=True))], State.UNFIT),
     "runs for a tenth of the time": ([(1, replace(slow(10, Cause.PAUSES), paused_ms=900))], State.UNFIT),
+    "has hardly run for five seconds": ([(0.5, replace(slow(10, Cause.PAUSES), paused_ms=900))], State.SLOWER),
     "one long pause": (
         [(0.1, replace(slow(99, Cause.PAUSES), paused_ms=60_000)), (5, slow(99, Cause.PAUSES)), (5, GOOD)],
         State.FIT,
@@ -212,3 +214,22 @@ def test_a_node_whose_every_tick_is_late_still_finds_its_cpu_quota():
     starved.tick = lambda: tick() if cluster.clock.now % 500 == 0 else None
     cluster.until(lambda: verdicts_on(cluster, 3) == {State.UNFIT}, ms=30_000)
     assert starved.fitness.verdict.cause is Cause.CPU
+
+
+@pytest.mark.parametrize(("paused_before", "state"), [(True, State.UNFIT), (False, State.FIT)])
+def test_loading_snapshots_excuses_only_the_pauses_that_began_with_it(monkeypatch, paused_before, state):
+    cluster = Cluster()
+    cluster.leader()
+    fitness = cluster.followers()[0].runtime.fitness
+    cluster.until(lambda: fitness.verdict.state is State.FIT)
+
+    def pause(times):
+        for _ in range(times):
+            fitness.note_pause(900)
+            cluster.run(100)
+
+    pause(4 if paused_before else 0)
+    assert fitness.verdict.state is State.FIT
+    monkeypatch.setattr(GroupHandle, "loading", True)
+    pause(30)
+    assert fitness.verdict.state is state
