@@ -73,9 +73,10 @@ class Preference:
         if now_ms < self._next_retreat_ms:
             return
         self._next_retreat_ms = now_ms + self._services.options.raft.election_timeout_ms
+        cause = verdict.describe() if verdict.state is State.UNFIT else "it is or recently was too slow to lead"
         for handle in list(self._groups.values()):
             if handle.leads and not handle.transferring and (successor := self._successor(handle, verdict)):
-                handle.transfer(successor, lambda _: None, cause=verdict.describe())
+                handle.transfer(successor, lambda _: None, cause=cause)
 
     def _successor(self, handle: GroupHandle, own: Verdict) -> ReplicaId:
         """Return the voter that should lead instead of this node, or 0 if none would do better."""

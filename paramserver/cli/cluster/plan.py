@@ -34,7 +34,7 @@ def count(text: str) -> int:
     except ValueError:
         value = 0.0
     if not 1 <= value <= 2**36:
-        raise ValueError("expected a count from 1 to 68B, such as 125M or 1.5B")
+        raise ValueError("expected a count from 1 to 68B, such as 125M or 1.5B; 500 MB of float32 values are 125M")
     return round(value)
 
 

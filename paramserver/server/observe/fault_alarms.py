@@ -70,8 +70,8 @@ class FaultAlarms:
         if verdict.cause is Cause.STALLED_DISK:
             return f"the disk of node {node} is stalled: it completes no writes; check or replace it"
         return (
-            f"node {node} was left behind and does not lead: {verdict.describe()} ({verdict.slowdown:.0f} times); "
-            f"{REMEDIES[verdict.cause]}"
+            f"node {node} was left behind and does not lead: {verdict.describe()} "
+            f"({verdict.slowdown:.0f} times slower); {REMEDIES[verdict.cause]}"
         )
 
     def _ending(self, node: NodeId, verdict: Verdict) -> str:

@@ -22,7 +22,7 @@ def test_an_alarm_is_logged_once_when_it_begins_and_once_when_it_ends(caplog):
     assert logged(Verdict(State.STUCK), Verdict(State.SLOWER, Cause.SLOW_DISK, 2)) == alarms.lines() == []
     unfit = Verdict(State.UNFIT, Cause.UNKNOWN, 5), Verdict(State.UNFIT, Cause.CPU, 7)
     assert logged(*unfit) == ["node 3 was left behind and does not lead"]
-    assert "its CPU is throttled or overloaded (7 times)" in alarms.lines()[0]
+    assert "its CPU is throttled or overloaded (7 times slower)" in alarms.lines()[0]
     assert logged(Verdict(State.FOLLOWING), Verdict(State.FIT)) == ["the alarm that node 3 was left behind has ended"]
     assert alarms.lines() == []
 

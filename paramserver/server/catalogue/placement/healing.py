@@ -183,7 +183,7 @@ def _repair(
             if placement.moves or not absence.has_lasted(heal_after_s):
                 raise
     if not absence.has_lasted(heal_after_s):
-        return "its replicas move only after --heal-after"
+        return f"its replicas move only after --heal-after ({heal_after_s:g} s)"
     return _move_away(placement, survey, absences, node, heal_after_s)
 
 
@@ -214,7 +214,7 @@ def _move_away(
         if not observed.serving or not observed.settled:
             reasons.append(f"group {group} is electing a leader or changing its members")
         elif absences[number].fault is Fault.SILENT and number in survey.connected.get(observed.leader_node, ()):
-            return f"node {observed.leader_node} still reaches it, which suggests a partition"
+            return f"node {observed.leader_node} still reaches it, so it may be pausing, overloaded or partitioned"
         elif best := balance.best_move(group, (number,)):
             balance.count(group, number, best[2])
             moves.append(planning.wanted_move(observed, voter, number, node.node_uuid, best[2]))
