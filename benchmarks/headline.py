@@ -26,7 +26,7 @@ def _throughput() -> Row:
     rates = {push_pull.label(row): f"{row['mb_per_s']:,.0f}" for row in rows if row["workers"] == ours["workers"]}
     in_memory = f"torch RPC {rates['torch-rpc']} and gloo {rates['gloo']}"
     return (
-        f"[Push and pull](docs/benchmarks/push-pull.md) {ours['model_mb']} MB with {ours['workers']} workers",
+        f"[Push and pull](docs/benchmarks/push-pull.md) {ours['model_mb']} MiB with {ours['workers']} workers",
         f"{ours['mb_per_s']:,.0f} MB/s on {ours['replicas']} durable replicas ({ours['steps']} steps)",
         f"{rates['floor']} for the same writes without a protocol; in memory, {in_memory}",
     )
@@ -55,7 +55,7 @@ def _real_size() -> Row:
     return (
         f"[A step with {steady['mib']} MiB](docs/benchmarks/real-size.md) on emulated disks of 125 MB/s",
         f"{steady['mean_s']} s (mean of {steady['steps']}, worst {steady['longest_s']})",
-        f"{slower['mean_s']} s if one of the three has 60 MB/s (mean of {slower['steps']})",
+        f"{slower['mean_s']} s instead of {steady['first_30_mean_s']} if one has 60 MB/s (first 30 steps)",
     )
 
 
