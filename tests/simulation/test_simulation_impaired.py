@@ -53,6 +53,7 @@ PAST_FAILURES = {
     "a CPU quota was blamed on the disk during snapshots": 2511,
     "a slower disk that served other leaders was stuck": 2597,
     "simulated writes stayed slow after a CPU quota had ended": 2830,
+    "lightly loaded peers overstated their speed": 3007,
 }
 
 

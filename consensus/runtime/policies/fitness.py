@@ -177,7 +177,7 @@ class Fitness:
         reports = self._reports()
         as_leader = self._followers.observation(self._services.node, now_ms)
         as_follower = [report.observation for report in reports]
-        self._performances.append(speed.performance_of(self.usage, as_leader, as_follower))
+        self._performances.append(speed.proven(speed.performance_of(self.usage, as_leader, as_follower), self.usage))
         self._performance = speed.best_of(self._performances)
         peers = [report.performance for report in reports]
         if any(handle.loading for handle in self._groups.values()):

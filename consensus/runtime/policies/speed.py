@@ -70,6 +70,16 @@ def performance_of(usage: Usage, as_leader: Observation, as_follower: Sequence[O
     )
 
 
+def proven(performance: Performance, usage: Usage) -> Performance:
+    """Limit the capacity that a node reports to the rate that its own log has certainly reached.
+
+    An entry counts when it is stored, although its time may belong to an earlier interval. Under a light load, that can
+    double the capacity, and a healthy peer that is catching up would look slow in comparison.
+    """
+    certain = max(0.0, usage.log_bytes_per_s - usage.one_entry_bytes_per_s) / max(usage.disk_busy, RESOLUTION)
+    return replace(performance, capacity_bytes_per_s=min(performance.capacity_bytes_per_s, certain))
+
+
 def best_of(performances: Sequence[Performance]) -> Performance:
     """Return the latest performance, with the highest capacity that the node has recently shown under load.
 

@@ -25,6 +25,8 @@ class Usage:
     awaiting_snapshots: float = 0.0
     """The log's entries waited for a snapshot to make progress."""
     log_bytes_per_s: float = 0.0
+    one_entry_bytes_per_s: float = 0.0
+    """What a typical entry adds to that rate."""
     snapshot_bytes_per_s: float = 0.0
     cpu_running: float = 0.0
     cpu_waiting: float = 0.0
@@ -70,6 +72,7 @@ class UsageMeter:
             disk_busy=share_of(self._disk_busy_ms.close(writer.backlog_ms)),
             awaiting_snapshots=share_of(self._awaiting_snapshots_ms.close(share.held_ms)),
             log_bytes_per_s=self._log_bytes.close(writer.durable_entry_bytes) * 1000 / window_ms,
+            one_entry_bytes_per_s=writer.typical_entry_bytes * 1000 / window_ms,
             snapshot_bytes_per_s=self._snapshot_bytes.close(share.snapshot_bytes) * 1000 / window_ms,
             cpu_running=share_of(self._running_ms.close(running_ms)),
             cpu_waiting=share_of(self._waiting_ms.close(waiting_ms)),

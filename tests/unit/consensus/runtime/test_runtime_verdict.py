@@ -108,6 +108,12 @@ def test_snapshots_excuse_only_the_time_that_entries_wait_for_the_disk(disk_busy
     assert speed.relative_speed(usage, Observation(), [LAGGARD], [PEER, PEER]).without_snapshots == remaining
 
 
+@pytest.mark.parametrize(("entries", "capacity"), [(1, 0), (2, 50), (100, 99)])
+def test_a_node_does_not_report_a_capacity_that_rests_on_one_entry(entries, capacity):
+    usage = Usage(disk_busy=0.1, log_bytes_per_s=10, one_entry_bytes_per_s=10 / entries)
+    assert speed.proven(PEER, usage).capacity_bytes_per_s == pytest.approx(capacity)
+
+
 def test_nodes_that_are_equally_slow_or_starved_are_not_slower():
     starved = Usage(disk_busy=1, cpu_running=0.1, cpu_waiting=0.8)
     peer = Performance(stored_bytes_per_s=10, capacity_bytes_per_s=10, cpu_running=0.1, cpu_waiting=0.8)
