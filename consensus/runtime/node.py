@@ -148,6 +148,7 @@ class NodeRuntime:
             store=snapshots,
             threads=threads,
             send=self._queue,
+            has_backlog=transport.has_backlog,
             event_scope=self.event_scope,
             dropped=self.dropped,
             log_busy=lambda: self._writer.busy,

@@ -87,6 +87,8 @@ class Services:
     store: SnapshotStore
     threads: WorkerThreads
     send: Callable[[NodeId, Channel, Envelope], None]
+    has_backlog: Callable[[NodeId], bool]
+    """See `Transport.has_backlog`."""
     event_scope: Callable[[], AbstractContextManager[bool]]
     """See `NodeRuntime.event_scope`. Entering the scope returns False if the node has stopped."""
     dropped: Counter[str]

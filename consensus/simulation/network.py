@@ -151,6 +151,11 @@ class Network:
                 elif self.passes(source, target):
                     self._arrive(self._delay(source, target), source, target, 0, channel, (envelope,))
 
+    def has_backlog(self, source: NodeId, target: NodeId) -> bool:
+        """Return whether bulk messages are still on their way. Only links with a rate have queues."""
+        arrival_us = self._last_arrival_us.get(((source, target), Channel.BULK), 0)
+        return bool(self.bandwidth.bytes_per_s) and arrival_us > self._scheduler.now_us
+
     def _report(self, source: NodeId, target: NodeId, envelopes: Sequence[Envelope]) -> None:
         """Send a fitness report with the link's longest usual delay.
 
@@ -228,6 +233,9 @@ class SimulatedTransport:
     def send(self, node: NodeId, channel: Channel, envelopes: Sequence[Envelope]) -> None:
         self._watch(envelopes)
         self._network.send(self._node, node, channel, tuple(envelopes))
+
+    def has_backlog(self, node: NodeId) -> bool:
+        return self._network.has_backlog(self._node, node)
 
 
 def describe(envelope: Envelope) -> str:

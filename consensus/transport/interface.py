@@ -182,3 +182,6 @@ class Transport(Protocol):
     def bind(self, receiver: Receiver) -> None: ...
 
     def send(self, node: NodeId, channel: Channel, envelopes: Sequence[Envelope]) -> None: ...
+
+    def has_backlog(self, node: NodeId) -> bool:
+        """Return whether earlier messages on the bulk channel still wait to be sent to that node."""

@@ -124,6 +124,10 @@ class NodeTransport:
             return
         link.send(channel, envelopes)
 
+    def has_backlog(self, node: NodeId) -> bool:
+        link = self._links.get(node)
+        return link is not None and len(link.queue_for(Channel.BULK)) > 0
+
     # --- start and end ----------------------------------------------------------------------------------------------
 
     def listen(self) -> None:

@@ -54,6 +54,7 @@ PAST_FAILURES = {
     "a slower disk that served other leaders was stuck": 2597,
     "simulated writes stayed slow after a CPU quota had ended": 2830,
     "lightly loaded peers overstated their speed": 3007,
+    "resent chunks of snapshots congested a slow link": 3117,
 }
 
 

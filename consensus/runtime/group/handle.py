@@ -404,6 +404,7 @@ class GroupHandle:
             newest=snapshot,
             configuration=lambda: self._members.configuration,
             send=self._send,
+            node_of=self.node_of,
             fit=self._tell_fit,
             restored=self._restored,
             resume=self._apply,

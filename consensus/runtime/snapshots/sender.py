@@ -108,6 +108,7 @@ class SnapshotSender:
         core: Core,
         newest: Callable[[], SnapshotMeta | None],
         send: Callable[[SnapshotChunk], None],
+        has_backlog: Callable[[ReplicaId], bool],
         want_new: Callable[[SnapshotReason], None],
         refresh: Callable[[ReplicaId], bool],
         idle: Callable[[], None],
@@ -118,6 +119,7 @@ class SnapshotSender:
         self._core = core
         self._newest = newest
         self._send = send
+        self._has_backlog = has_backlog
         self._want_new = want_new
         self._refresh = refresh
         self._idle = idle
@@ -359,6 +361,8 @@ class SnapshotSender:
             self._end(transfer, ok=False)
         elif now_ms - transfer.sent_ms < options.transfer_resend_ms:
             self._read(transfer)
+        elif self._has_backlog(transfer.replica):
+            transfer.sent_ms = now_ms  # The chunks may not have left yet, and copies would only congest a slow link.
         elif transfer.acked >= transfer.meta.size_bytes and not transfer.window:
             self._ask(transfer)
         else:

@@ -26,6 +26,7 @@ class MemoryNetwork:
         self.held: set[tuple[NodeId, Channel]] = set()
         """The (node, channel) pairs that have stopped reading. Envelopes for them wait in order."""
         self._waiting: deque[tuple[NodeId, NodeId, Channel, tuple[Envelope, ...]]] = deque()
+        self.backlogged: set[NodeId] = set()
         self.delivered = 0
         self.lost = 0
 
@@ -101,3 +102,6 @@ class MemoryTransport:
 
     def send(self, node: NodeId, channel: Channel, envelopes: Sequence[Envelope]) -> None:
         self._network.send(self._node, node, channel, envelopes)
+
+    def has_backlog(self, node: NodeId) -> bool:
+        return node in self._network.backlogged

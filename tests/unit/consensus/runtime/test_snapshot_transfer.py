@@ -41,6 +41,16 @@ def test_transfer_resumes_after_reconnection() -> None:
     assert leader.handle.status().snapshots_sent == 2
 
 
+def test_chunks_are_not_resent_while_the_link_has_a_backlog() -> None:
+    cluster, _, third, wire = start_partial_transfer()
+    cluster.network.backlogged.add(third)
+    wire.stop_at = 1 << 60
+    cluster.run(4 * NARROW.transfer_resend_ms)
+    assert len(wire.chunks) == 3
+    cluster.network.backlogged.clear()
+    cluster.until(lambda: agree(cluster), ms=4 * NARROW.transfer_resend_ms)
+
+
 def test_a_long_transfer_keeps_only_its_own_snapshot_and_the_newest() -> None:
     cluster, leader, _, wire = start_partial_transfer()
     snapshots = leader.handle._snapshots
