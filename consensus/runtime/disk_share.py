@@ -35,6 +35,8 @@ class DiskShare:
         self.log_per_snapshot_byte = LOG_PER_SNAPSHOT_BYTE_MAX
         """The budget lowers this value on a small volume."""
         self.logged_bytes = self.snapshot_bytes = 0
+        self.received_bytes = 0
+        """The total size of the peers' snapshot chunks that have been written."""
         self.held_ms = 0
         """The total time for which appends have waited here."""
         self.waiting: deque[tuple[GroupAppend, Callable[[], None], int]] = deque()

@@ -168,7 +168,8 @@ def _storing(
     slowdown = slowdown_at(own.capacity_bytes_per_s)
     snapshotting = usage.snapshot_bytes_per_s > MEASURABLE * own.stored_bytes_per_s
     disk_time = max(usage.disk_busy, usage.awaiting_snapshots, RESOLUTION)
-    disk_slowdown = slowdown_at((own.stored_bytes_per_s + usage.snapshot_bytes_per_s) / disk_time)
+    written = max(own.stored_bytes_per_s, usage.log_bytes_per_s + usage.received_bytes_per_s)
+    disk_slowdown = slowdown_at((written + usage.snapshot_bytes_per_s) / disk_time)
     cause = Cause.UNKNOWN
     without_snapshots = slowdown  # Snapshots excuse nothing while the entries wait for something other than the disk.
     if disk_time > busy * DISK_EXPLAINS:

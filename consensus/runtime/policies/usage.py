@@ -28,6 +28,8 @@ class Usage:
     one_entry_bytes_per_s: float = 0.0
     """What a typical entry adds to that rate."""
     snapshot_bytes_per_s: float = 0.0
+    received_bytes_per_s: float = 0.0
+    """The snapshots from peers, including those whose transfers the leaders have abandoned."""
     cpu_running: float = 0.0
     cpu_waiting: float = 0.0
     paused: float = 0.0
@@ -53,7 +55,7 @@ class UsageMeter:
         self.paused_ms = RecentTotal()
         self._running_ms, self._waiting_ms = map(_Growth, cpu_times())
         self._disk_busy_ms, self._awaiting_snapshots_ms = _Growth(), _Growth()
-        self._log_bytes, self._snapshot_bytes = _Growth(), _Growth()
+        self._log_bytes, self._snapshot_bytes, self._received_bytes = _Growth(), _Growth(), _Growth()
         self._entry_bytes, self._squared_entry_bytes = _Growth(), _Growth()
 
     def close_interval(self, window_ms: float) -> Usage:
@@ -74,6 +76,7 @@ class UsageMeter:
             log_bytes_per_s=self._log_bytes.close(writer.durable_entry_bytes) * 1000 / window_ms,
             one_entry_bytes_per_s=writer.typical_entry_bytes * 1000 / window_ms,
             snapshot_bytes_per_s=self._snapshot_bytes.close(share.snapshot_bytes) * 1000 / window_ms,
+            received_bytes_per_s=self._received_bytes.close(share.received_bytes) * 1000 / window_ms,
             cpu_running=share_of(self._running_ms.close(running_ms)),
             cpu_waiting=share_of(self._waiting_ms.close(waiting_ms)),
             paused=share_of(self.paused_ms.close()),

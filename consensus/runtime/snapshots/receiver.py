@@ -197,6 +197,8 @@ class SnapshotReceiver:
 
     def _was_written(self, receipt: _Receipt, message: SnapshotChunk, term: int, failed: str) -> None:
         receipt.waiting -= 1
+        if not failed:
+            self._services.share.received_bytes += len(message.data)
         if receipt is not self._receipt:
             return
         if failed:

@@ -82,6 +82,7 @@ LAGGARD = Observation(admitted_bytes_per_s=10, stored_bytes_per_s=10, busy=1, ot
         (Usage(disk_busy=1, cpu_running=0.05, cpu_waiting=0.4), Cause.UNKNOWN),
         (Usage(disk_busy=0.1, paused=0.9), Cause.PAUSES),
         (Usage(disk_busy=0.2, awaiting_snapshots=0.9, snapshot_bytes_per_s=90), Cause.SMALL_VOLUME),
+        (Usage(disk_busy=1, received_bytes_per_s=100), Cause.UNKNOWN),
         (Usage(disk_busy=0.1), Cause.UNKNOWN),
     ],
 )
