@@ -55,7 +55,6 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "failover": faults.failover,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
     "real-size": lambda: real_size.table(stored("real_size")),
-    "real-size-more": lambda: real_size.table(stored("real_size-more")),
     "server-cpu": lambda: server_cpu.table(stored("server_cpu")),
     "small-requests": lambda: small_requests.table(stored("small_requests")),
     "exchange-rate": lambda: push_pull.exchange_rate(stored("exchange_rate")),
