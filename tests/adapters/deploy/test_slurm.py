@@ -21,7 +21,9 @@ CONFIGURATION = """\
 ClusterName=test
 SlurmctldHost={host}(127.0.0.1)
 SlurmUser=root
-AuthInfo=socket={directory}/munge.socket
+# A requeued job waits until its old credentials have expired, which takes two minutes by default.
+AuthInfo=socket={directory}/munge.socket,cred_expire=20
+SchedulerParameters=sched_interval=2
 StateSaveLocation={directory}/state
 SlurmdSpoolDir={directory}/spool-%n
 SlurmctldPidFile={directory}/slurmctld.pid
@@ -79,6 +81,14 @@ class Job:
     def output(self) -> str:
         path = self._slurm.directory / f"slurm-{self.id}.out"
         return path.read_text() if path.exists() else ""
+
+    def await_state(self, state: str) -> None:
+        try:
+            wait_for(
+                lambda: self._slurm.run("squeue", "-h", "-j", self.id, "-o", "%T").strip() == state, state, 120, 0.5
+            )
+        finally:
+            print(self._slurm.run("squeue", "-o", "%i %T %r"))  # A failure then shows Slurm's reason.
 
     def ended(self) -> str:
         """Wait for the end, and return the final state."""
@@ -143,10 +153,10 @@ def test_a_run_continues_after_a_warning_a_requeue_a_preemption_and_a_kill(slurm
     slurm.run("scontrol", "update", f"JobId={job.id}", "TimeLimit=60")
 
     def start_again(step: int) -> None:
-        """Wait until the job is requeued, and skip Slurm's delay of two minutes."""
-        wait_for(lambda: slurm.run("squeue", "-h", "-j", job.id, "-o", "%T") == "PENDING\n", "the requeue", 120, 0.5)
+        """Wait until Slurm has requeued the job and has started it again."""
+        job.await_state("PENDING")
         assert f"received SIGTERM; step {step} is stored" in job.output()
-        slurm.run("scontrol", "update", f"JobId={job.id}", "StartTime=now")
+        job.await_state("RUNNING")
 
     slurm.run("scontrol", "requeue", job.id)
     start_again(7)
