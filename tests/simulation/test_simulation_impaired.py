@@ -51,10 +51,11 @@ PAST_FAILURES = {
     "a server that stored nothing looked fast": 2402,
     "workers waited too long for a briefly full log": 2439,
     "a CPU quota was blamed on the disk during snapshots": 2511,
-    "a slower disk that served other leaders was stuck": 2597,
+    "a slower disk was stuck while it wrote snapshots": 2597,
     "simulated writes stayed slow after a CPU quota had ended": 2830,
     "lightly loaded peers overstated their speed": 3007,
     "resent chunks of snapshots congested a slow link": 3117,
+    "a throttled server was stuck while it wrote snapshots": 3688,
 }
 
 

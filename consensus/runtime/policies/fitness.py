@@ -202,6 +202,8 @@ class Fitness:
             lagging=any(map(self._is_lagging, observations)),
             far_behind=any(map(self._is_far_behind, observations)),
             stuck=any(one.stuck for one in observations),
+            writing_snapshots=self.usage.awaiting_snapshots >= speed.SIGNIFICANT
+            and self.usage.snapshot_bytes_per_s > 0,
             limiting=any(one.limiting for one in observations),
             speed=self._speed,
             paused_ms=self._paused_ms,

@@ -49,6 +49,8 @@ class Evidence:
     far_behind: bool = False
     """Whether it needs a snapshot, or lacks entries that are older than `lag_ms_max`."""
     stuck: bool = False
+    writing_snapshots: bool = False
+    """Whether its log waits for snapshots that make progress. It can then store nothing of one leader for seconds."""
     limiting: bool = False
     """Whether commands have recently waited for it."""
     speed: Speed | None = None
@@ -196,7 +198,7 @@ class Judge:
         if not evidence.has_replicas:
             return Verdict(State.EMPTY)
         slower = (self._slower.cause, self._slower.slowdown) if self._slower.confirmed else ()
-        if evidence.stuck and not self._is_merely_slower():
+        if evidence.stuck and not evidence.writing_snapshots:
             return Verdict(State.STUCK)
         if evidence.far_behind or (evidence.lagging and not self.verdict.keeps_up):
             return Verdict(State.CATCHING_UP, *slower)
@@ -205,11 +207,3 @@ class Judge:
         if self._probation_ms:
             return Verdict(State.FOLLOWING, self._slow.cause, self._slow.slowdown)
         return Verdict(State.SLOWER if slower or evidence.limiting else State.FIT, *slower)
-
-    def _is_merely_slower(self) -> bool:
-        """Return whether the node is slower within the limit, and for a known cause.
-
-        One leader's entries can then wait for seconds behind snapshots and the entries of other leaders.
-        """
-        slower = self._slower
-        return slower.confirmed and slower.cause is not Cause.UNKNOWN and slower.slowdown <= self._slowdown_max
