@@ -174,7 +174,7 @@ def _storing(
     without_snapshots = slowdown  # Snapshots excuse nothing while the entries wait for something other than the disk.
     if disk_time > busy * DISK_EXPLAINS:
         without_snapshots = slowdown_at(own.capacity_bytes_per_s + usage.snapshot_bytes_per_s / busy)
-        if usage.cpu_waiting >= MEASURABLE and _relative_stretch(usage, peers) > DELAY_EXPLAINS:
+        if usage.cpu_waiting >= SIGNIFICANT and _relative_stretch(usage, peers) > DELAY_EXPLAINS:
             cause = Cause.UNKNOWN  # Its writes wait for a core too, so their duration says nothing about the disk.
         elif disk_slowdown >= SLOWER:
             cause = Cause.SLOW_DISK

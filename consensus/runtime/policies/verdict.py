@@ -95,7 +95,9 @@ class _SlowSuspicion(_Suspicion):
         # Old evidence fades, so that a new cause can replace an old one.
         kept = max(0.0, 1 - weight_ms / self._limit_ms)
         self._causes = {cause: weight * kept for cause, weight in self._causes.items()}
-        self._causes[speed.cause] = self._causes.get(speed.cause, 0.0) + weight_ms
+        # Evidence without a cause does not refute one. For example, a log is idle while its node receives snapshots.
+        cause = self.cause if self.confirmed and speed.cause is Cause.UNKNOWN else speed.cause
+        self._causes[cause] = self._causes.get(cause, 0.0) + weight_ms
         self.cause, self.slowdown = max(self._causes, key=self._causes.__getitem__), speed.slowdown
         self.add(weight_ms)
 

@@ -73,6 +73,14 @@ def test_the_state_follows_from_the_evidence(case):
     assert judge.verdict.state is expected
 
 
+@pytest.mark.parametrize(("later", "named"), [(Cause.UNKNOWN, Cause.SLOW_DISK), (Cause.CPU, Cause.CPU)])
+def test_only_another_cause_replaces_the_cause_of_a_lasting_fault(later, named):
+    judge = Judge(Periods(30_000), slowdown_max=3)
+    for cause in [Cause.SLOW_DISK] * 10 + [later] * 60:
+        judge.update(slow(7, cause, lagging=True), 1000)
+    assert judge.verdict.cause is named
+
+
 PEER = Performance(stored_bytes_per_s=10, capacity_bytes_per_s=100, cpu_running=0.3, cpu_waiting=0.02)
 LAGGARD = Observation(admitted_bytes_per_s=10, stored_bytes_per_s=10, busy=1, others_busy=0.1)
 
