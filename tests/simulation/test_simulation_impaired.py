@@ -56,6 +56,7 @@ PAST_FAILURES = {
     "lightly loaded peers overstated their speed": 3007,
     "resent chunks of snapshots congested a slow link": 3117,
     "a throttled server was stuck while it wrote snapshots": 3688,
+    "short dips hid a slow link in long steps": 3744,
 }
 
 

@@ -166,7 +166,11 @@ class Judge:
             self._slow.add_evidence(speed, 3 * elapsed_ms if obvious else elapsed_ms)
         elif evidence.stuck:
             return  # A node that stores nothing looks idle between its transfers, which does not show that it is fast.
-        elif speed is not None and speed.slowdown <= limit * (RECOVERED if self._slow.confirmed else 1):
+        elif speed is not None and speed.slowdown <= limit and not self._slow.confirmed:
+            # In a long step, the slowdown swings around its mean. A value just within the limit proves little.
+            margin = min(1.0, (limit - speed.slowdown) / (limit - 1)) if speed.significant else 1.0
+            self._slow.add(-2 * margin * elapsed_ms)
+        elif speed is not None and speed.slowdown <= limit * RECOVERED:
             self._slow.add(-2 * elapsed_ms)
         elif not evidence.lagging and (speed is None or not speed.significant):
             # Without any load, a repaired node could never prove itself, so its fault slowly expires.

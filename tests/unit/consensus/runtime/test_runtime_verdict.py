@@ -33,6 +33,8 @@ CASES = {
     "within the limit": ([(600, slow(2.5))], State.SLOWER),
     "just beyond the limit, briefly": ([(29, slow(4))], State.SLOWER),
     "just beyond the limit": ([(30, slow(4))], State.UNFIT),
+    "swings around a mean beyond the limit": ([(7, slow(4.5)), (4, slow(2.7))] * 6, State.UNFIT),
+    "swings around a mean within the limit": ([(3, slow(3.5)), (8, slow(2.3))] * 60, State.SLOWER),
     "twice the limit": ([(10, slow(7))], State.UNFIT),
     "twice the limit during a snapshot": ([(20, slow(7, without_snapshots=1))], State.FIT),
     "snapshots on too small a volume": ([(30, replace(slow(7, without_snapshots=1), has_room=False))], State.UNFIT),
