@@ -57,6 +57,7 @@ PAST_FAILURES = {
     "resent chunks of snapshots congested a slow link": 3117,
     "a throttled server was stuck while it wrote snapshots": 3688,
     "short dips hid a slow link in long steps": 3744,
+    "a slower disk was stuck while it served other leaders": 3774,
 }
 
 

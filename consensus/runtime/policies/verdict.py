@@ -50,7 +50,7 @@ class Evidence:
     """Whether it needs a snapshot, or lacks entries that are older than `lag_ms_max`."""
     stuck: bool = False
     writing_snapshots: bool = False
-    """Whether its log waits for snapshots that make progress. It can then store nothing of one leader for seconds."""
+    """Whether its log waits for snapshots that make progress."""
     limiting: bool = False
     """Whether commands have recently waited for it."""
     speed: Speed | None = None
@@ -162,8 +162,7 @@ class Judge:
             speed = replace(speed, slowdown=speed.without_snapshots)
         if speed is not None and speed.significant and speed.slowdown > limit:
             elapsed_ms += self._lost_ms(evidence)
-            obvious = (speed.without_snapshots or speed.slowdown) > 2 * limit
-            self._slow.add_evidence(speed, 3 * elapsed_ms if obvious else elapsed_ms)
+            self._slow.add_evidence(speed, 3 * elapsed_ms if self._is_obvious(speed) else elapsed_ms)
         elif evidence.stuck:
             return  # A node that stores nothing looks idle between its transfers, which does not show that it is fast.
         elif speed is not None and speed.slowdown <= limit and not self._slow.confirmed:
@@ -204,7 +203,7 @@ class Judge:
         if not evidence.has_replicas:
             return Verdict(State.EMPTY)
         slower = (self._slower.cause, self._slower.slowdown) if self._slower.confirmed else ()
-        if evidence.stuck and not evidence.writing_snapshots:
+        if evidence.stuck and not self._is_occupied(evidence):
             return Verdict(State.STUCK)
         if evidence.far_behind or (evidence.lagging and not self.verdict.keeps_up):
             return Verdict(State.CATCHING_UP, *slower)
@@ -213,3 +212,13 @@ class Judge:
         if self._probation_ms:
             return Verdict(State.FOLLOWING, self._slow.cause, self._slow.slowdown)
         return Verdict(State.SLOWER if slower or evidence.limiting else State.FIT, *slower)
+
+    def _is_occupied(self, evidence: Evidence) -> bool:
+        """Return whether one leader's entries merely wait behind the node's snapshots, or behind other entries."""
+        if evidence.writing_snapshots:
+            return True
+        speed = evidence.speed
+        return speed is not None and speed.cause in (Cause.SLOW_DISK, Cause.CPU) and not self._is_obvious(speed)
+
+    def _is_obvious(self, speed: Speed) -> bool:
+        return (speed.without_snapshots or speed.slowdown) > 2 * self._slowdown_max

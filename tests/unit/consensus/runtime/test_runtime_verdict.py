@@ -26,9 +26,10 @@ CASES = {
     "restarted and behind": ([(1, Evidence(lagging=True))], State.CATCHING_UP),
     "stores nothing": ([(1, Evidence(lagging=True, stuck=True))], State.STUCK),
     "busy with its snapshots": (
-        [(6, slow(2)), (1, replace(slow(2), stuck=True, writing_snapshots=True))],
+        [(6, slow(2)), (1, replace(slow(9), stuck=True, writing_snapshots=True))],
         State.SLOWER,
     ),
+    "busy with other leaders": ([(6, slow(3)), (1, replace(slow(3), stuck=True))], State.SLOWER),
     "slower, and then stores nothing": ([(6, slow(2)), (1, replace(slow(9), stuck=True))], State.STUCK),
     "within the limit": ([(600, slow(2.5))], State.SLOWER),
     "just beyond the limit, briefly": ([(29, slow(4))], State.SLOWER),
