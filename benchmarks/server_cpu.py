@@ -114,7 +114,7 @@ def table(result: Result) -> str:
             for peer in filter(found.__contains__, workload.peers):
                 step_ratio = round(ours["step_ms"] / found[peer]["step_ms"], 2)
                 limits.append((workload.label, peer, cpu_ratio(ours, found[peer]), step_ratio))
-    head = ("Workload", "Steps", "CPU time, ms", "Ratio (worst pair)", "Mean step, ms", "Worst step, ms", "Memory, MB")
+    head = ("Workload", "Steps", "CPU time, ms", "CPU ratio (worst)", "Mean step, ms", "Worst step, ms", "Memory, MB")
     limits_head = ("Workload", "Compared with", "Ratio of CPU time", "Ratio of the step")
     lines = [*grid(head, against), "", *grid(limits_head, limits)]
     # The manual names releases, and only the changelog has their commits.
