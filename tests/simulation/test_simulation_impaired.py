@@ -58,6 +58,7 @@ PAST_FAILURES = {
     "a throttled server was stuck while it wrote snapshots": 3688,
     "short dips hid a slow link in long steps": 3744,
     "a slower disk was stuck while it served other leaders": 3774,
+    "a disk that first looked stalled raised two alarms": 4423,
 }
 
 

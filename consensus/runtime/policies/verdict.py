@@ -125,7 +125,7 @@ class Judge:
         self._note_full(evidence, elapsed_ms)
         if self._full.confirmed and evidence.speed is not None and evidence.speed.cause is Cause.UNKNOWN:
             evidence = replace(evidence, speed=None)  # The full disk explains why the node stores so little.
-        self._stalled.add(elapsed_ms if evidence.disk_stalled else -elapsed_ms)
+        self._note_stalled(evidence, elapsed_ms)
         self._note_slower(evidence.speed, elapsed_ms + self._lost_ms(evidence))
         self._note_too_slow(evidence, elapsed_ms)
         self._left_behind = self._slow.confirmed and (self._left_behind or evidence.lagging)
@@ -139,6 +139,16 @@ class Judge:
         recovery_ms = periods.window_ms if evidence.has_room or not self._full.confirmed else periods.probation_ms
         recovered_ms = elapsed_ms * periods.report_ms / (recovery_ms * self._full.back_off)
         self._full.add(elapsed_ms if evidence.disk_full else -recovered_ms)
+
+    def _note_stalled(self, evidence: Evidence, elapsed_ms: int) -> None:
+        speed = evidence.speed
+        too_slow = speed is not None and speed.significant and speed.slowdown > self._slowdown_max
+        # A far slower disk can look stalled first. Its alarm must not end just before it is found too slow.
+        undecided = self._stalled.confirmed and too_slow and not self._slow.confirmed
+        if evidence.disk_stalled:
+            self._stalled.add(elapsed_ms)
+        elif not undecided:
+            self._stalled.add(-elapsed_ms)
 
     def _lost_ms(self, evidence: Evidence) -> int:
         """Return the paused time that counts. Otherwise, the less a node ran, the later it would be found."""

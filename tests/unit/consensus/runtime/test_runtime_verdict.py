@@ -61,6 +61,8 @@ CASES = {
     "has space again": ([(1, FULL), (6, IDLE)], State.FIT),
     "slow only while full": ([(60, replace(slow(100, Cause.UNKNOWN), disk_full=True)), (6, GOOD)], State.FIT),
     "still too small": ([(1, FULL), (60, Evidence(has_room=False))], State.UNFIT),
+    "stalled, and then far slower": ([(3, Evidence(disk_stalled=True)), (5, slow(11))], State.UNFIT),
+    "stalled, and then well": ([(3, Evidence(disk_stalled=True)), (3, GOOD)], State.FIT),
     "one slow write": ([(2, Evidence(disk_stalled=True))], State.FIT),
     "stalled": ([(3, Evidence(disk_stalled=True))], State.UNFIT),
 }
