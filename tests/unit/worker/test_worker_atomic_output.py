@@ -17,6 +17,7 @@ from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.worker import errors
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.api.model.model import Model
+from paramserver.worker.concurrency import futures
 from paramserver.worker.pull import destination
 from paramserver.worker.types.tensors import Tensors
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
@@ -104,10 +105,16 @@ def test_ctrl_c_during_the_final_copy_waits_for_it_to_finish(client: Client, mon
     """
     monkeypatch.setattr("paramserver.worker.api.model.pull.BRIEF_ELEMENTS", 0)
     floats, copying = destination.floats, threading.Event()
+    outcome, waiting = futures.outcome, threading.Event()
+
+    def await_outcome(*args: Any) -> Any:
+        waiting.set()
+        return outcome(*args)
 
     def slowly(values: Any, out: Any) -> Any:
         if not copying.is_set():
             copying.set()
+            assert waiting.wait(60)  # On a busy machine, the copy can begin before the caller waits for it.
             _thread.interrupt_main()
             threading.Event().wait(0.7)  # longer than the main thread takes to notice
         return floats(values, out)
@@ -117,6 +124,7 @@ def test_ctrl_c_during_the_final_copy_waits_for_it_to_finish(client: Client, mon
     model.push(gradients(0)).result()
     expected = bits(model.pull())
     monkeypatch.setattr(destination, "floats", slowly)
+    monkeypatch.setattr(futures, "outcome", await_outcome)
     with pytest.raises(KeyboardInterrupt):
         model.pull(out=weights)
     assert bits(weights) == expected
