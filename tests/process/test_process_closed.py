@@ -86,8 +86,10 @@ def test_workers_that_restart_before_the_restore_end_bit_identically(tmp_path, c
 
         lose_everything(cluster, [cluster.data_folder(1)])
         training = waiting_training(cluster)
-        code, text = command(cluster, "health")
-        assert (code, "the cluster is closed, and workers wait: run paramserver backup restore" in text) == (0, True)
+        # The metadata group alone rejects the workers, so the data group may not have a leader yet.
+        code, text = command(cluster, "health", "--wait", PATIENT_S, "--timeout", 60)
+        assert code == 0, text
+        assert "the cluster is closed, and workers wait: run paramserver backup restore" in text
         assert command(cluster, "health", "--strict")[0] == 1
         assert samples(cluster, 1)["paramserver_cluster_closed", ()] == 1
         code, text = command(cluster, "backup", "create", tmp_path / "empty")
