@@ -1,4 +1,4 @@
-"""The documented rolling upgrade from release 344465b, while old and new workers train."""
+"""The documented rolling upgrade from the first and the latest release, while old and new workers train."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
-RELEASE = Path(__file__).resolve().parents[1] / "compat/release-344465b.tar.xz"
+COMPAT = Path(__file__).resolve().parents[1] / "compat"
 STEPS = 28
 STAGE = 4
 """The number of steps between a server's stop and start, and between its start and the next stop."""
@@ -46,9 +46,10 @@ with paramserver.connect(servers) as client:
 
 
 @pytest.mark.timeout(300)
-def test_fault_33_rolling_upgrade_with_old_and_new_workers(tmp_path: Path) -> None:
+@pytest.mark.parametrize("commit", ["344465b", "fcea335f"])
+def test_fault_33_rolling_upgrade_with_old_and_new_workers(commit: str, tmp_path: Path) -> None:
     """The servers are upgraded in turn while one old and one new worker train. Both match the NumPy reference."""
-    unpack(RELEASE, tmp_path / "release")
+    unpack(COMPAT / f"release-{commit}.tar.xz", tmp_path / "release")
     older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
     options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
     with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
