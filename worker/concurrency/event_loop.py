@@ -162,7 +162,14 @@ class LoopThread:
         if `coroutine` never starts.
         """
         job = LoopTask(self, coroutine, awaits or coroutine)
-        if not self.call_soon(job.begin):
+        try:
+            scheduled = self.call_soon(job.begin)
+        except BaseException:
+            # Waking the loop releases the GIL, so Ctrl-C can arrive here when the coroutine is already running. The
+            # caller has no task to stop yet.
+            job.end()
+            raise
+        if not scheduled:
             coroutine.close()
             job._awaits.close()
             interpreter_exit.block_if_exiting()

@@ -18,6 +18,7 @@ from paramserver.worker import errors
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.concurrency import futures
+from paramserver.worker.concurrency.event_loop import LoopThread
 from paramserver.worker.pull import destination
 from paramserver.worker.types.tensors import Tensors
 from tests.unit.worker.fake import FakeCluster, FakeNetwork
@@ -129,6 +130,33 @@ def test_ctrl_c_during_the_final_copy_waits_for_it_to_finish(client: Client, mon
         model.pull(out=weights)
     assert bits(weights) == expected
     assert weights.version == 1
+
+
+def test_ctrl_c_during_the_submission_stops_the_call(monkeypatch):
+    """The caller never receives the task, so nothing else could keep the call from writing to its buffers."""
+    thread = LoopThread("interrupted")
+    call_soon, began, ended = thread.call_soon, threading.Event(), threading.Event()
+
+    async def call():
+        try:
+            began.set()
+            await asyncio.Event().wait()
+        finally:
+            ended.set()
+
+    def interrupted(function):
+        monkeypatch.undo()
+        call_soon(function)
+        assert began.wait(60)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(thread, "call_soon", interrupted)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            thread.submit(call())
+        assert ended.is_set()
+    finally:
+        thread.stop()
 
 
 @pytest.mark.parametrize("kind", ["Tensors", "arrays"])
