@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,7 +12,7 @@ import numpy as np
 from paramserver.common.checksum import digest
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, ParameterServerError
+from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, NotFound, ParameterServerError
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.history import History, Version, find
 from paramserver.worker.publish.runs.manifest import Manifest
@@ -63,7 +63,8 @@ class ServerStore(Store):
         resumable: bool = True,
     ) -> None:
         staging, named = self._uploads[target[0]][0], digest([manifest.to_bytes()])
-        self._link.call(self._writer.commit(staging, manifest.step, named, self.keep), self._stall_s)
+        with _upload_may_expire():
+            self._link.call(self._writer.commit(staging, manifest.step, named, self.keep), self._stall_s)
         self._has_stored = True
         self._uploads.pop(target[0])[1]._job.end()
 
@@ -122,7 +123,8 @@ class ServerShares(Shares):
     ) -> None:
         parts = [(first_block, data)]
         parts += [(len(manifest.digests), np.frombuffer(manifest.to_bytes(), np.uint8))] if manifest else []
-        self._link.call(self._send(target[0], target[1], parts, progress), TIMEOUT_S_MAX)
+        with _upload_may_expire():
+            self._link.call(self._send(target[0], target[1], parts, progress), TIMEOUT_S_MAX)
 
     async def _send(self, model: int, epoch: int, parts: list[tuple[int, Bytes]], progress: Callable[[], None]) -> None:
         limit = asyncio.timeout(stall_s := min(STALL_S, self._link.timeout))
@@ -137,3 +139,18 @@ class ServerShares(Shares):
                 await all_of(send(self._link.to, model, epoch, first, data, stored) for first, data in parts)
         except TimeoutError:
             raise DeadlineExceeded(f"the servers stored no block for {stall_s:g} s") from None
+
+
+@contextlib.contextmanager
+def _upload_may_expire() -> Iterator[None]:
+    """Turn the loss of a staging model into an error after which the job tries again.
+
+    If the run itself was deleted, that next attempt raises NotFound before it uploads anything.
+    """
+    try:
+        yield
+    except NotFound as error:
+        raise FailedPrecondition(
+            "the servers discarded the upload, because this job was paused or disconnected for longer than its lease, "
+            "or because the run was deleted"
+        ) from error

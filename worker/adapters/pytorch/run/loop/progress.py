@@ -94,6 +94,9 @@ class Progress:
         elif self.phase == "idle" and self._waited and not self.step and self._job.group.leads:
             log.warning("run %r has stored nothing, because %s", self._job.name, self._obstacle)
         self.phase, self._skipped_loop, self._marking = "closed", False, None
+        # This object is in a reference cycle. If the garbage collector frees a DataLoader's iterator, PyTorch blocks
+        # the collecting thread for five seconds per worker process.
+        self._left_open = None
 
     # --- loops
 
