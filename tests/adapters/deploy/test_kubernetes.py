@@ -241,7 +241,7 @@ def upgraded_during_training(space, version):
 
 def test_an_upgrade_from_the_previous_release_during_training(node, expected):
     with Namespace(node, "upgrade") as space:
-        assert upgraded_during_training(space, "0.7.0").finish() == [expected] * 2
+        assert upgraded_during_training(space, "0.8.0").finish() == [expected] * 2
 
 
 def test_an_upgrade_from_pod_names_during_training(node, expected):
