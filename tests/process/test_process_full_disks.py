@@ -1,5 +1,6 @@
 """The way out when the disks of all servers are full (W5 disk-reserve)."""
 
+from paramserver.lab import records
 from paramserver.lab.cluster import Cluster, ServerOptions, WorkerOptions
 
 
@@ -7,8 +8,9 @@ def test_model_is_saved_and_deleted_on_full_disks(tmp_path):
     """The worker keeps retrying its push, and the disks never regain any space."""
     options = ServerOptions(flags=("--segment-bytes", str(1 << 20), "--snapshot-log-bytes-min", str(256 << 20)))
     with Cluster(3, folder=tmp_path, options=options, faults=True) as cluster:
-        cluster.start_worker(WorkerOptions(rank=0, ranks=1, steps=100_000, model_name="m"))
-        cluster.wait_for(lambda: cluster.command("model", "show", "m").returncode == 0, "the model", 60)
+        worker = cluster.start_worker(WorkerOptions(rank=0, ranks=1, steps=100_000, model_name="m"))
+        tail = records.Tail(worker.record)
+        cluster.wait_for(lambda: any(isinstance(event, records.Step) for event in tail.read()), "the first step", 60)
         for node in cluster.addresses:
             cluster.faults(node).disk(full=True)
         cluster.wait_for(lambda: cluster.command("health").returncode != 0, "writes to be impossible", 60)
