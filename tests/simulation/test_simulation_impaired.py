@@ -59,6 +59,7 @@ PAST_FAILURES = {
     "short dips hid a slow link in long steps": 3744,
     "a slower disk was stuck while it served other leaders": 3774,
     "a disk that first looked stalled raised two alarms": 4423,
+    "a link just beyond the limit was not found within a minute": 5262,
 }
 
 

@@ -9,7 +9,7 @@ A fault must last before it makes a node `UNFIT`, and good evidence must last be
 |---|---|---|
 | Full disk | 1 s | 5 s with the minimum volume, or 2 min of writes with less |
 | Stalled disk | 3 s | 3 s of writes |
-| More than `slowdown_max` times slower | 30 s, or 10 s at twice that | 15 s at a good speed, or 60 s without load |
+| More than `slowdown_max` times slower | 30 s, down to 10 s at twice that | 15 s at a good speed, or 60 s without load |
 
 A node that was too slow then only follows for two minutes, because a follower has less to do than a leader. Each
 relapse doubles that probation, and the time for which a disk must have space.
@@ -89,7 +89,7 @@ class _SlowSuspicion(_Suspicion):
         self._causes: dict[Cause, float] = {}
         self.cause, self.slowdown = Cause.UNKNOWN, 0.0
 
-    def add_evidence(self, speed: Speed, weight_ms: int) -> None:
+    def add_evidence(self, speed: Speed, weight_ms: float) -> None:
         if not self._seen_ms:
             self._causes.clear()
         # Old evidence fades, so that a new cause can replace an old one.
@@ -172,7 +172,7 @@ class Judge:
             speed = replace(speed, slowdown=speed.without_snapshots)
         if speed is not None and speed.significant and speed.slowdown > limit:
             elapsed_ms += self._lost_ms(evidence)
-            self._slow.add_evidence(speed, 3 * elapsed_ms if self._is_obvious(speed) else elapsed_ms)
+            self._slow.add_evidence(speed, self._weight(speed) * elapsed_ms)
         elif evidence.stuck:
             return  # A node that stores nothing looks idle between its transfers, which does not show that it is fast.
         elif speed is not None and speed.slowdown <= limit and not self._slow.confirmed:
@@ -228,7 +228,12 @@ class Judge:
         if evidence.writing_snapshots:
             return True
         speed = evidence.speed
-        return speed is not None and speed.cause in (Cause.SLOW_DISK, Cause.CPU) and not self._is_obvious(speed)
+        return speed is not None and speed.cause in (Cause.SLOW_DISK, Cause.CPU) and self._excess(speed) <= 1
 
-    def _is_obvious(self, speed: Speed) -> bool:
-        return (speed.without_snapshots or speed.slowdown) > 2 * self._slowdown_max
+    def _weight(self, speed: Speed) -> float:
+        """Return how many times the time at this speed counts, from once at the limit to three times at twice that."""
+        return 1 + 2 * min(1.0, self._excess(speed))
+
+    def _excess(self, speed: Speed) -> float:
+        """Return the share by which the slowdown without snapshots exceeds the limit."""
+        return max(0.0, (speed.without_snapshots or speed.slowdown) / self._slowdown_max - 1)
