@@ -9,7 +9,7 @@ A fault must last before it makes a node `UNFIT`, and good evidence must last be
 |---|---|---|
 | Full disk | 1 s | 5 s with the minimum volume, or 2 min of writes with less |
 | Stalled disk | 3 s | 3 s of writes |
-| More than `slowdown_max` times slower | 30 s, down to 10 s at twice that | 15 s at a good speed, or 60 s without load |
+| Slower than `slowdown_max` allows | 30 s, down to 10 s at twice that | 15 s at a good speed, or 60 s without load |
 
 A node that was too slow then only follows for two minutes, because a follower has less to do than a leader. Each
 relapse doubles that probation, and the time for which a disk must have space.
