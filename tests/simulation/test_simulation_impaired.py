@@ -60,6 +60,7 @@ PAST_FAILURES = {
     "a slower disk was stuck while it served other leaders": 3774,
     "a disk that first looked stalled raised two alarms": 4423,
     "a link just beyond the limit was not found within a minute": 5262,
+    "a second reserve file took the space of the next snapshot": 5737,
 }
 
 

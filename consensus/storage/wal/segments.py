@@ -220,7 +220,12 @@ class SegmentPool:
         if self.space.bytes_max is None:
             return 0
         smallest = (1 + self._spares_wanted) * self._segment_bytes + 2 * self._reserve_bytes
-        return self.space.file_bytes() + more_bytes - max(self.space.bytes_max, smallest)
+        file_bytes = self.space.file_bytes()
+        if more_bytes and file_bytes >= (2 + self._spares_wanted) * self._segment_bytes:
+            # A used reserve is replaced whatever the budget, so a log that has its essential segments leaves room for
+            # that second file. Otherwise, it could take the space of the snapshot that would release the log.
+            more_bytes += self._reserve_bytes
+        return file_bytes + more_bytes - max(self.space.bytes_max, smallest)
 
     def _shrink(self) -> None:
         """Give up the spares that are no longer wanted, and the unused files that exceed the budget.
