@@ -98,6 +98,8 @@ class ServerUpdate(SingleProcess):
                 gradients.discard()
                 gradients.scale_lost |= scaling is not None and scaling.scale is not None
             raise
+        if not self.started and self.processes > 1 and self._neighbors() and not isinstance(gradients, MeanGradients):
+            gradients.share_loop()
         gradients.done()
         self._stepped(identical=self._steps.identical)
         return True

@@ -115,6 +115,7 @@ class GradientCollector:
         self._buffer: Tensors | None = None
         self._views: dict[str, torch.Tensor] = {}
         self._streams = False
+        self._shares_loop = False
         self.may_stream = watch and steps.layout.trained_blocks > 1
         """Whether steps may be sent early. A model with only one block gains nothing from that, because the block
         cannot be sent until every gradient is ready.
@@ -303,9 +304,17 @@ class GradientCollector:
         self._watch = self.may_stream = False
         self._forget()
 
+    def share_loop(self) -> None:
+        """Send nothing early until a complete iteration has shown that no other optimizer's pass reaches the weights.
+
+        In a GAN, the generator's pass gives the critic gradients before its scheduler has stepped. If a rank sent them,
+        their learning rate could conflict with a faster rank's final push. Call this before the first `done`.
+        """
+        self._shares_loop = self.irregular = True
+
     def discard(self) -> None:
         """Forget the current gradients, because the script has zeroed them or the step has rejected them."""
-        self.irregular |= self.open is not None and bool(self._seen)
+        self.irregular |= (self.open is not None or self._shares_loop) and bool(self._seen)
         self._forget()
 
     def _forget(self) -> None:
