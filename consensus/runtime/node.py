@@ -48,7 +48,7 @@ from paramserver.consensus.runtime.interface import (
 )
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.runtime.policies.disk_budget import DiskBudget
-from paramserver.consensus.runtime.policies.fitness import Fitness
+from paramserver.consensus.runtime.policies.exchange import Fitness
 from paramserver.consensus.runtime.policies.followers import Followers
 from paramserver.consensus.runtime.policies.pacing import Pacing
 from paramserver.consensus.runtime.policies.periods import Periods

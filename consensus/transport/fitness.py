@@ -1,6 +1,6 @@
 """Define the report in which a node tells its peers its verdict, and how they perform as its followers.
 
-`runtime/policies/verdict.py` forms the verdict. The numbers of `State` and `Cause` are sent to peers, so they must
+`runtime/policies/judge.py` forms the verdict. The numbers of `State` and `Cause` are sent to peers, so they must
 never change.
 """
 

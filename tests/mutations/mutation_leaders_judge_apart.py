@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.runtime.policies.fitness import Fitness
+from paramserver.consensus.runtime.policies.exchange import Fitness
 from paramserver.consensus.transport.fitness import State, Verdict
 
 NAME = "leaders_judge_apart"

@@ -2,8 +2,8 @@
 
 import pytest
 
-from paramserver.consensus.runtime.policies.fitness import Fitness
-from paramserver.consensus.runtime.policies.verdict import Judge
+from paramserver.consensus.runtime.policies.exchange import Fitness
+from paramserver.consensus.runtime.policies.judge import Judge
 
 NAME = "pause_erases_verdict"
 HAZARD = "57: a far slower server that sometimes pauses is never left behind"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.consensus.runtime.policies.verdict import Judge
+from paramserver.consensus.runtime.policies.judge import Judge
 
 NAME = "slow_voter_awaited_forever"
 HAZARD = "57: a far slower server sets the pace of training"

@@ -7,10 +7,10 @@ import pytest
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.policies import speed
+from paramserver.consensus.runtime.policies.judge import Evidence, Judge
 from paramserver.consensus.runtime.policies.periods import Periods
 from paramserver.consensus.runtime.policies.speed import Speed
 from paramserver.consensus.runtime.policies.usage import Usage
-from paramserver.consensus.runtime.policies.verdict import Evidence, Judge
 from paramserver.consensus.transport.fitness import Cause, Observation, Performance, State
 from tests.unit.consensus.runtime.cluster import Cluster
 

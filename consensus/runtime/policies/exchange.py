@@ -16,9 +16,9 @@ from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.policies import speed
 from paramserver.consensus.runtime.policies.followers import Followers
+from paramserver.consensus.runtime.policies.judge import Evidence, Judge
 from paramserver.consensus.runtime.policies.periods import Periods, RecentTotal
 from paramserver.consensus.runtime.policies.usage import CpuTimes, Usage, UsageMeter
-from paramserver.consensus.runtime.policies.verdict import Evidence, Judge
 from paramserver.consensus.runtime.services import Services
 from paramserver.consensus.transport.fitness import Cause, FitnessReport, Observation, Performance, State, Verdict
 

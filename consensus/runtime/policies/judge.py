@@ -112,9 +112,9 @@ class Judge:
         self._slowdown_max = max(2, slowdown_max)
         self._full = _Suspicion(periods.report_ms)
         self._stalled = _Suspicion(periods.stuck_ms)
-        self._slower = _SlowSuspicion(periods.window_ms)
+        self._sets_pace = _SlowSuspicion(periods.window_ms)
         """That the node sets the pace."""
-        self._slow = _SlowSuspicion(periods.judge_ms)
+        self._beyond_limit = _SlowSuspicion(periods.judge_ms)
         """That the node exceeds `slowdown_max`."""
         self._left_behind = False
         """Whether the node has lagged since it was found too slow."""
@@ -128,7 +128,7 @@ class Judge:
         self._note_stalled(evidence, elapsed_ms)
         self._note_slower(evidence.speed, elapsed_ms + self._lost_ms(evidence))
         self._note_too_slow(evidence, elapsed_ms)
-        self._left_behind = self._slow.confirmed and (self._left_behind or evidence.lagging)
+        self._left_behind = self._beyond_limit.confirmed and (self._left_behind or evidence.lagging)
         self._count_good_time(elapsed_ms)
         self.verdict = self._fault() or self._working(evidence)
         return self.verdict
@@ -144,7 +144,7 @@ class Judge:
         speed = evidence.speed
         too_slow = speed is not None and speed.significant and speed.slowdown > self._slowdown_max
         # A far slower disk can look stalled first. Its alarm must not end just before it is found too slow.
-        undecided = self._stalled.confirmed and too_slow and not self._slow.confirmed
+        undecided = self._stalled.confirmed and too_slow and not self._beyond_limit.confirmed
         if evidence.disk_stalled:
             self._stalled.add(elapsed_ms)
         elif not undecided:
@@ -158,12 +158,12 @@ class Judge:
 
     def _note_slower(self, speed: Speed | None, elapsed_ms: int) -> None:
         if speed is None or not speed.significant or speed.slowdown < SLOWER:
-            self._slower.add(-elapsed_ms)
+            self._sets_pace.add(-elapsed_ms)
         elif speed.without_snapshots is None:  # Nodes write their snapshots at different times.
-            self._slower.add_evidence(speed, elapsed_ms)
+            self._sets_pace.add_evidence(speed, elapsed_ms)
         elif speed.cause is Cause.SLOW_DISK and speed.without_snapshots >= SLOWER:
             # A slow disk on a small volume writes snapshots nearly all the time.
-            self._slower.add_evidence(replace(speed, slowdown=speed.without_snapshots), elapsed_ms)
+            self._sets_pace.add_evidence(replace(speed, slowdown=speed.without_snapshots), elapsed_ms)
 
     def _note_too_slow(self, evidence: Evidence, elapsed_ms: int) -> None:
         speed, limit = evidence.speed, self._slowdown_max
@@ -172,30 +172,30 @@ class Judge:
             speed = replace(speed, slowdown=speed.without_snapshots)
         if speed is not None and speed.significant and speed.slowdown > limit:
             elapsed_ms += self._lost_ms(evidence)
-            self._slow.add_evidence(speed, self._weight(speed) * elapsed_ms)
+            self._beyond_limit.add_evidence(speed, self._weight(speed) * elapsed_ms)
         elif evidence.stuck:
             return  # A node that stores nothing looks idle between its transfers, which does not show that it is fast.
-        elif speed is not None and speed.slowdown <= limit and not self._slow.confirmed:
+        elif speed is not None and speed.slowdown <= limit and not self._beyond_limit.confirmed:
             # In a long step, the slowdown swings around its mean. A value just within the limit proves little.
             margin = min(1.0, (limit - speed.slowdown) / (limit - 1)) if speed.significant else 1.0
-            self._slow.add(-2 * margin * elapsed_ms)
+            self._beyond_limit.add(-2 * margin * elapsed_ms)
         elif speed is not None and speed.slowdown <= limit * RECOVERED:
-            self._slow.add(-2 * elapsed_ms)
+            self._beyond_limit.add(-2 * elapsed_ms)
         elif not evidence.lagging and (speed is None or not speed.significant):
             # Without any load, a repaired node could never prove itself, so its fault slowly expires.
-            self._slow.add(-elapsed_ms / 2)
+            self._beyond_limit.add(-elapsed_ms / 2)
 
     def _count_good_time(self, elapsed_ms: int) -> None:
-        if self._slow.confirmed:
-            self._probation_ms = self._periods.probation_ms * self._slow.back_off
+        if self._beyond_limit.confirmed:
+            self._probation_ms = self._periods.probation_ms * self._beyond_limit.back_off
         else:
             self._probation_ms = max(0, self._probation_ms - elapsed_ms)
         self._well_ms = 0 if self._probation_ms or self._full.confirmed else self._well_ms + elapsed_ms
         if self._well_ms > FORGIVEN_PROBATIONS * self._periods.probation_ms:
-            self._slow.occurrences = self._full.occurrences = 0
+            self._beyond_limit.occurrences = self._full.occurrences = 0
 
     def _fault(self) -> Verdict | None:
-        slow = self._slow
+        slow = self._beyond_limit
         # A slow node can fill its volume before it has stored its snapshots, so the root cause comes first.
         if slow.confirmed and slow.cause in (Cause.SLOW_DISK, Cause.CPU, Cause.PAUSES) and not self._stalled.confirmed:
             return Verdict(State.UNFIT, slow.cause, slow.slowdown)
@@ -212,7 +212,7 @@ class Judge:
         """Return the verdict on a node without a lasting fault."""
         if not evidence.has_replicas:
             return Verdict(State.EMPTY)
-        slower = (self._slower.cause, self._slower.slowdown) if self._slower.confirmed else ()
+        slower = (self._sets_pace.cause, self._sets_pace.slowdown) if self._sets_pace.confirmed else ()
         if evidence.stuck and not self._is_occupied(evidence):
             return Verdict(State.STUCK)
         if evidence.far_behind or (evidence.lagging and not self.verdict.keeps_up):
@@ -220,7 +220,7 @@ class Judge:
         if not evidence.measured:
             return Verdict(State.UNKNOWN)
         if self._probation_ms:
-            return Verdict(State.FOLLOWING, self._slow.cause, self._slow.slowdown)
+            return Verdict(State.FOLLOWING, self._beyond_limit.cause, self._beyond_limit.slowdown)
         return Verdict(State.SLOWER if slower or evidence.limiting else State.FIT, *slower)
 
     def _is_occupied(self, evidence: Evidence) -> bool:
