@@ -1,7 +1,8 @@
 """Opens all gRPC channels, for clients, for the command line and between nodes.
 
-All channels bypass web proxies and reconnect quickly to a lost server, even if its name now resolves to another
-address. A new call on an asyncio channel with TLS uses the certificate that is currently on disk.
+All channels bypass web proxies, notice a vanished server within about 15 s, and reconnect quickly, even if the server's
+name now resolves to another address. A new call on an asyncio channel with TLS uses the certificate that is currently on
+disk.
 """
 
 from __future__ import annotations
@@ -25,6 +26,14 @@ If the host refuses the connection, the attempt fails immediately and is repeate
 server has moved, the attempt at its old address must end before the new address is tried. The timeout is therefore
 short, so that a moved server is found soon.
 """
+KEEPALIVE_MS = 10_000
+KEEPALIVE_TIMEOUT_MS = 5_000
+"""A channel pings a server that has been silent for KEEPALIVE_MS, and disconnects if the ping takes longer than this.
+
+A call's timeout does not close its connection, and gRPC resolves a name again only after the connection has closed.
+"""
+IDLE_MS = 60_000
+"""A channel without calls closes after this long, so that it does not dial a replaced server forever."""
 OPTIONS: tuple[tuple[str, int | str], ...] = (
     # Parameter servers run close to their workers, so ignore any web proxy in the environment. It would only break the
     # streams. The second option disables GRPC_ADDRESS_HTTP_PROXY, which the first does not cover.
@@ -35,6 +44,13 @@ OPTIONS: tuple[tuple[str, int | str], ...] = (
     ("grpc.max_reconnect_backoff_ms", 500),
     # Resolve a name again after each failed attempt. By default, gRPC does so at most every 30 s.
     ("grpc.dns_min_time_between_resolutions_ms", 500),
+    ("grpc.keepalive_time_ms", KEEPALIVE_MS),
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.max_pings_without_data", 0),
+    # The first timeout covers a machine that acknowledges no bytes. The second covers a frozen process or a proxy.
+    ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+    ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+    ("grpc.client_idle_timeout_ms", IDLE_MS),
 )
 
 

@@ -28,8 +28,6 @@ from paramserver.worker.transport.lane_push_client import LanePushStream, Unreac
 from paramserver.worker.transport.network import READS, Method, PushMethod, PushStream, StreamEnded
 
 MESSAGE_BYTES_MAX = 8 << 20
-KEEPALIVE_MS = 10_000
-KEEPALIVE_TIMEOUT_MS = 5_000
 
 DISCONNECTED_MS = 100
 """How long a push waits before it retries a disconnected server, unless a leader announces itself first.
@@ -39,14 +37,12 @@ Earlier attempts at a dead server would only take CPU time from the election, if
 OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
-    ("grpc.keepalive_time_ms", KEEPALIVE_MS),
-    ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
-    ("grpc.keepalive_permit_without_calls", 1),
     # A restarted server needs more than 100 ms to become leader, so the client reconnects before that happens.
     ("grpc.max_reconnect_backoff_ms", 100),
-    ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.max_frame_size", (16 << 20) - 1),
     ("grpc.http2.lookahead_bytes", 64 << 20),
+    # The window is fixed, so gRPC need not probe the bandwidth. On a slow link, a probe's ping could time out.
+    ("grpc.http2.bdp_probe", 0),
     # The client retries instead of gRPC, because only the client knows which blocks were acknowledged.
     ("grpc.enable_retries", 0),
 )

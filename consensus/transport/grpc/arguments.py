@@ -11,17 +11,15 @@ from paramserver.consensus.transport.options import MIB, TransportOptions
 
 ChannelArguments: TypeAlias = list[tuple[str, int | str]]
 OpenChannel: TypeAlias = Callable[[str, ChannelArguments], grpc.aio.Channel]
-"""Opens a channel to host:port. The server injects this function, so that a single module opens all of its channels."""
+"""Opens a channel to host:port. The server injects this function, so that a single module opens all of its channels
+and sets their keepalives.
+"""
 
 
 def _shared(options: TransportOptions) -> ChannelArguments:
     return [
         ("grpc.max_send_message_length", options.message_bytes_max),
         ("grpc.max_receive_message_length", options.message_bytes_max),
-        ("grpc.keepalive_time_ms", options.keepalive_ms),
-        ("grpc.keepalive_timeout_ms", options.keepalive_timeout_ms),
-        ("grpc.keepalive_permit_without_calls", 1),
-        ("grpc.http2.max_pings_without_data", 0),
         ("grpc.http2.max_frame_size", 16 * MIB - 1),
         # With the bandwidth-delay (BDP) probe enabled, gRPC would size the stream window itself and could exceed
         # `stream_window_bytes`.
@@ -53,6 +51,10 @@ def server_options(options: TransportOptions | None = None) -> ChannelArguments:
     return [
         *_shared(options),
         ("grpc.so_reuseport", 0),
+        ("grpc.keepalive_time_ms", options.keepalive_ms),
+        ("grpc.keepalive_timeout_ms", options.keepalive_timeout_ms),
+        ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.http2.max_pings_without_data", 0),
         # Peers send keepalive pings on idle streams, which gRPC would otherwise treat as abuse.
         ("grpc.http2.min_ping_interval_without_data_ms", max(1, options.keepalive_ms // 2)),
         ("grpc.http2.max_ping_strikes", 0),

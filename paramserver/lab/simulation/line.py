@@ -20,7 +20,7 @@ from paramserver.consensus.simulation.schedule import MS
 
 NOTICE_US = (50, 5 * MS)
 KEEPALIVE_US = (10_000 * MS, 15_000 * MS)
-"""The delay until a client detects a silently broken connection (worker/transport/channels.py)."""
+"""The delay until a client detects a silently broken connection (paramserver/net/channels.py)."""
 TRICKLE_US = (5 * MS, 200 * MS)
 """The extra delay per message in a slow direction."""
 LAME_AFTER = 20
