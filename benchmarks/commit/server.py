@@ -256,7 +256,7 @@ async def serve(config: NodeConfig, groups: int) -> None:
     try:
         await server.start()
         transport.start()
-        await transport.introduced()
+        await transport.introductions.introduced()
         runtime.start()
         ticker.start()
         print(f"ready node={config.node} ", flush=True)

@@ -90,6 +90,9 @@ class NodeIdentity:
         features: Mapping[NodeId, frozenset[str]] | None = None,
         listed: ClusterListing | None = None,
         protocol: str = RAFT,
+        founding: bytes = b"",
+        founded_ms: int = 0,
+        admitted_at: int = 0,
     ) -> None:
         self._filesystem = filesystem
         self._directory = directory
@@ -97,6 +100,12 @@ class NodeIdentity:
         self.node = node
         self.uuid = uuid
         self.protocol = protocol
+        self.founding = founding
+        """The cluster's random ID, or empty until this node learns it. `cluster` is derived from the flags instead."""
+        self.founded_ms = founded_ms
+        """The Unix time at which `founding` was drawn."""
+        self.admitted_at = admitted_at
+        """The version of the cluster's node list that admitted this directory, or 0 for an initial node."""
         self._peers = dict(peers)
         self._activated = activated
         self._joined = joined
@@ -218,10 +227,40 @@ class NodeIdentity:
             self._save()
 
     @_alone
-    def activate(self) -> None:
+    def activate(self, admitted_at: int = 0) -> None:
         if not self._activated:
-            self._activated = True
+            self._activated, self.admitted_at = True, admitted_at
+            try:
+                self._save()
+            except StorageFailed:
+                self._activated = False  # Otherwise, the next call would assume that the activation is on disk.
+                raise
+
+    @_alone
+    def record_founding(self, founding: bytes, founded_ms: int) -> None:
+        """Store the cluster's random ID. A directory keeps the first one that it learns."""
+        if not self.founding:
+            self.founding, self.founded_ms = founding, founded_ms
             self._save()
+
+    def succeed(self, uuid: bytes, founding: bytes, founded_ms: int) -> NodeIdentity:
+        """Atomically replace this identity with that of an empty directory which waits to be admitted."""
+        successor = NodeIdentity(
+            self._filesystem,
+            self._directory,
+            cluster=self.cluster,
+            node=self.node,
+            uuid=uuid,
+            peers={},
+            activated=False,
+            joined=True,
+            listed=self._listed,
+            protocol=self.protocol,
+            founding=founding,
+            founded_ms=founded_ms,
+        )
+        successor._save()
+        return successor
 
     @_alone
     def join(self) -> None:
@@ -269,6 +308,10 @@ class NodeIdentity:
             "terms": self._listed.terms,
             "addresses": {str(node): address for node, address in sorted(self._listed.addresses.items())},
         }
+        if self.founding:
+            content |= {"founding": self.founding.hex(), "founded_ms": self.founded_ms}
+        if self.admitted_at:
+            content["admitted_at"] = self.admitted_at
         if self.protocol != RAFT:
             content |= {"format": PROTOCOL_FORMAT_VERSION, "protocol": self.protocol}
         line = json.dumps(content, sort_keys=True).encode() + b"\n"
@@ -361,6 +404,9 @@ def _loaded(
         activated=bool(content["activated"]),
         protocol=content.get("protocol", RAFT),
         joined=bool(content.get("joined", False)),
+        founding=bytes.fromhex(content.get("founding", "")),
+        founded_ms=int(content.get("founded_ms", 0)),
+        admitted_at=int(content.get("admitted_at", 0)),
         lives={
             int(peer): (int(number), bytes.fromhex(life)) for peer, (number, life) in content.get("lives", {}).items()
         },

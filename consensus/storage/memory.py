@@ -229,11 +229,27 @@ class MemoryFileSystem:
     def rename(self, source: str, target: str) -> None:
         self.check("rename", source)
         source, target = posixpath.normpath(source), posixpath.normpath(target)
+        if source in self._folders:
+            self._rename_directory(source, target)
+            return
         if source not in self._names:
             raise FileNotFoundError(errno.ENOENT, "no such file", source)
         inode = self._names.pop(source)
         self._names[target] = inode
         self._unsynced.append((posixpath.dirname(target), {source: None, target: inode}))
+
+    def _rename_directory(self, source: str, target: str) -> None:
+        """Like the creation of a directory, this is durable immediately."""
+
+        def moved(path: str) -> str:
+            return target + path.removeprefix(source) if f"{path}/".startswith(f"{source}/") else path
+
+        self._folders = set(map(moved, self._folders))
+        self._names = {moved(path): inode for path, inode in self._names.items()}
+        self._durable_names = {moved(path): inode for path, inode in self._durable_names.items()}
+        self._unsynced = [
+            (moved(folder), {moved(path): inode for path, inode in change.items()}) for folder, change in self._unsynced
+        ]
 
     def unlink(self, path: str) -> None:
         self.check("unlink", path)

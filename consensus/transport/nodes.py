@@ -18,7 +18,6 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 
 from paramserver.consensus.core.interface import NodeId
-from paramserver.consensus.transport.errors import FolderOutdated, FolderReplaced, IntroductionRefused
 from paramserver.consensus.transport.grpc.arguments import OpenChannel
 from paramserver.consensus.transport.grpc.introduction import DirectoryIdentity, Introductions
 from paramserver.consensus.transport.grpc.service import PeerService
@@ -30,15 +29,14 @@ from paramserver.consensus.transport.sockets.listener import FrameListener
 from paramserver.consensus.transport.sockets.wire import Origin
 
 LIFE_BYTES = 8
-REPORT_S = 1.0
-"""How often a node with a new data directory reports the members that it is waiting for."""
 
 
 class NodeTransport:
     """The `Transport` of a server. Create and use it only on the event loop's thread.
 
-    Register it on the node's gRPC server, start the server, call `start()`, and wait for `introduced()`. Start the
-    runtime only after that. `addresses` lists every member, including this node.
+    Register it on the node's gRPC server, start the server, call `start()`, and wait for
+    `introductions.introduced()`. Start the runtime only after that. `addresses` lists every member, including this
+    node.
     """
 
     def __init__(
@@ -142,48 +140,6 @@ class NodeTransport:
         self._started = True
         for link in self._links.values():
             link.start()
-
-    async def introduced(self, waiting: Callable[[list[NodeId]], None] | None = None) -> None:
-        """Wait until every member has confirmed this node's data directory, now or before a restart.
-
-        Only then may the node vote and acknowledge entries. `waiting` is called about once per second with the missing
-        members. Raises `IntroductionRefused` if a member rejects this node.
-        """
-        introductions = self.introductions
-        while not introductions.activated:
-            if introductions.refusals:
-                raise self._refused()
-            missing = introductions.missing()
-            if not missing:
-                await introductions.activate()
-                return
-            introductions.changed.clear()
-            try:
-                async with asyncio.timeout(REPORT_S):
-                    await introductions.changed.wait()
-            except TimeoutError:
-                if waiting is not None:
-                    waiting(missing)
-
-    def _refused(self) -> IntroductionRefused:
-        introductions = self.introductions
-        text = "; ".join(text for _, text in sorted(introductions.refusals.items()))
-        if introductions.outdated.is_set():
-            return FolderOutdated(text)
-        return FolderReplaced(text) if introductions.other_folder else IntroductionRefused(text)
-
-    async def outdated(self) -> FolderOutdated:
-        """Wait until a member reports that this node's data directory is outdated, and return the error.
-
-        Such a directory is an old copy, and the node must stop taking part.
-        """
-        await self.introductions.outdated.wait()
-        return FolderOutdated("; ".join(text for _, text in sorted(self.introductions.refusals.items())))
-
-    def check_folder(self) -> None:
-        """Raise `FolderOutdated` if a member has reported that this node's data directory is outdated."""
-        if self.introductions.outdated.is_set():
-            raise self._refused()
 
     async def close(self) -> None:
         self._listener.close()

@@ -85,6 +85,7 @@ class PeerLink:
             for channel, queue in self._queues.items()
         }
         self._as_told = False
+        self._logged_refusal = ""
         self._task: asyncio.Task[None] | None = None
         self._sign_of_life = asyncio.Event()
 
@@ -149,6 +150,7 @@ class PeerLink:
                 await self._connected()
             except grpc.RpcError:
                 # The peer is unreachable, or authentication failed.
+                self._introductions.handle_silence(self.node)
                 await self._security.report(self._dial.get(self.at, self.at))
             except (asyncio.InvalidStateError, grpc.aio.UsageError, OSError, BadFrame):
                 pass  # The peer disconnected or rejected this node. The link's state and the log already show this.
@@ -213,8 +215,8 @@ class PeerLink:
         request = self._introductions.request(self.node).SerializeToString()
         data = await introduce(request, timeout=self._options.introduce_ms / 1000)
         response = pb.IntroduceResponse.FromString(data)
-        before = self._introductions.refusals.get(self.node)
         refusal = await self._introductions.handle_response(self.node, response)
-        if refusal and refusal != before:
+        if refusal and refusal != self._logged_refusal:
             _log.error("%s", refusal)
+        self._logged_refusal = refusal
         return not refusal

@@ -45,6 +45,8 @@ class IntroduceRequest(google.protobuf.message.Message):
     DURABILITY_FIELD_NUMBER: builtins.int
     ADDRESS_FIELD_NUMBER: builtins.int
     KNOWN_ANSWERS_FIELD_NUMBER: builtins.int
+    FOUNDING_FIELD_NUMBER: builtins.int
+    TO_UUID_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     """16 bytes, derived from the member list and the token."""
     node: builtins.int
@@ -63,6 +65,10 @@ class IntroduceRequest(google.protobuf.message.Message):
     """"fsync" or "replicated". Empty if not reported."""
     address: builtins.str
     """The sender's own address. Empty if not reported."""
+    founding: builtins.bytes
+    """The random id of the sender's cluster. Empty if the sender does not know it."""
+    to_uuid: builtins.bytes
+    """The data directory that the sender has on record for the receiver, if any."""
     @property
     def known_answers(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.bytes]:
         """Named results of test computations. Nodes compare the results that both have."""
@@ -81,8 +87,10 @@ class IntroduceRequest(google.protobuf.message.Message):
         durability: builtins.str = ...,
         address: builtins.str = ...,
         known_answers: collections.abc.Mapping[builtins.str, builtins.bytes] | None = ...,
+        founding: builtins.bytes = ...,
+        to_uuid: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["activated", b"activated", "address", b"address", "cluster", b"cluster", "durability", b"durability", "incarnation", b"incarnation", "known_answers", b"known_answers", "life", b"life", "node", b"node", "node_uuid", b"node_uuid", "protocol", b"protocol", "to_node", b"to_node"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activated", b"activated", "address", b"address", "cluster", b"cluster", "durability", b"durability", "founding", b"founding", "incarnation", b"incarnation", "known_answers", b"known_answers", "life", b"life", "node", b"node", "node_uuid", b"node_uuid", "protocol", b"protocol", "to_node", b"to_node", "to_uuid", b"to_uuid"]) -> None: ...
 
 global___IntroduceRequest = IntroduceRequest
 
@@ -118,6 +126,8 @@ class IntroduceResponse(google.protobuf.message.Message):
     DURABILITY_FIELD_NUMBER: builtins.int
     ADDRESS_FIELD_NUMBER: builtins.int
     KNOWN_ANSWERS_FIELD_NUMBER: builtins.int
+    INCOMPATIBLE_FIELD_NUMBER: builtins.int
+    WAITS_FIELD_NUMBER: builtins.int
     accepted: builtins.bool
     refusal: builtins.str
     """One line with the cause of the rejection and its fix."""
@@ -135,6 +145,10 @@ class IntroduceResponse(google.protobuf.message.Message):
     durability: builtins.str
     address: builtins.str
     """As in the request."""
+    incompatible: builtins.bool
+    """Rejected because the sender's arithmetic differs, or it lacks a feature that is in use."""
+    waits: builtins.bool
+    """Not accepted yet, because the responder itself waits for an existing cluster."""
     @property
     def known_answers(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.bytes]:
         """As in the request."""
@@ -154,8 +168,10 @@ class IntroduceResponse(google.protobuf.message.Message):
         durability: builtins.str = ...,
         address: builtins.str = ...,
         known_answers: collections.abc.Mapping[builtins.str, builtins.bytes] | None = ...,
+        incompatible: builtins.bool = ...,
+        waits: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted", b"accepted", "address", b"address", "durability", b"durability", "holds_uuid", b"holds_uuid", "incarnation", b"incarnation", "known_answers", b"known_answers", "life", b"life", "node_uuid", b"node_uuid", "other_folder", b"other_folder", "outdated", b"outdated", "peer_port", b"peer_port", "refusal", b"refusal"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted", b"accepted", "address", b"address", "durability", b"durability", "holds_uuid", b"holds_uuid", "incarnation", b"incarnation", "incompatible", b"incompatible", "known_answers", b"known_answers", "life", b"life", "node_uuid", b"node_uuid", "other_folder", b"other_folder", "outdated", b"outdated", "peer_port", b"peer_port", "refusal", b"refusal", "waits", b"waits"]) -> None: ...
 
 global___IntroduceResponse = IntroduceResponse
 

@@ -231,7 +231,7 @@ def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, 
         except NotFound:
             raise BackupError("a model was deleted during every attempt to start the backup", GO_ON) from None
         with cut:
-            to.begin(client.cluster, [one.node_uuid for one in view.nodes])
+            to.begin(client.cluster, filter(None, [view.founding, *(one.node_uuid for one in view.nodes)]))
             try:
                 _write(client, to, cut, timeout_s, report, failures)
             except (NotFound, FailedPrecondition) as error:

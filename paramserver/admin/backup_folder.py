@@ -190,8 +190,8 @@ class BackupWriter:
         """Start the backup, or resume the unfinished one.
 
         Raises `WrongFolder` if the unfinished backup belongs to another cluster. A recreated cluster may have the same
-        id as its predecessor, so a matching id is not enough. At least one of the data directory ids in `folders` must
-        also match the backup.
+        id as its predecessor, so a matching id is not enough. `folders` has the cluster's random id, if it has one,
+        and the ids of its data directories. At least one of them must also match the backup.
         """
         found, folders = self.manifest, tuple(sorted(folders))
         if found.rescued and not rescued:

@@ -129,6 +129,8 @@ class ClusterView:
     groups: tuple[GroupView, ...]
     moves: tuple[MoveView, ...]
     leftovers: tuple[LeftoverView, ...]
+    founding: str = ""
+    """The cluster's random id in hexadecimal, or empty if it has none yet."""
 
     def node(self, number: int) -> NodeView | None:
         return next((node for node in self.nodes if node.node == number), None)
@@ -212,7 +214,7 @@ class Admin:
         # Each request carries the cluster's identity, which includes the ids of its data directories. Refresh it,
         # because a node may be replaced while a command is waiting.
         folders = {bytes.fromhex(one.node_uuid) for one in view.nodes if one.node_uuid and one.state != "removed"}
-        self._cluster = ClusterIdentity(self._cluster.cluster, frozenset(folders))
+        self._cluster = ClusterIdentity(self._cluster.cluster, frozenset(folders), bytes.fromhex(view.founding))
         self._others = [one.address for one in view.nodes if one.state != "removed"]
         return view
 
@@ -429,7 +431,7 @@ def _view(message: pb.MembersDescription) -> ClusterView:
         )
         for node in message.nodes
     )
-    return read(ClusterView, message, nodes=nodes, groups=groups)
+    return read(ClusterView, message, nodes=nodes, groups=groups, founding=message.founding.hex())
 
 
 def _member(message: pb.GroupMember) -> MemberView:

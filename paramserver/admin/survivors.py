@@ -70,7 +70,7 @@ class Survivors:
         self.data_groups = 0
         known = {path: self._read(path) for path in paths}
         self.cluster, self.uuids = max(known.values(), key=lambda one: len(one[1]))
-        # A recreated cluster keeps its id, but shares no data directory with its predecessor.
+        # A recreated cluster keeps its derived id, but shares no random id with its predecessor.
         for path, (cluster, uuids) in known.items():
             if cluster != self.cluster or not uuids & self.uuids:
                 raise WrongFolder(f"{path!r} belongs to another cluster than the other directories", "leave it out")
@@ -93,7 +93,7 @@ class Survivors:
             self._report("WARNING: the directories differ in age; a model that needs an older one loses later steps")
 
     def _read(self, path: str) -> tuple[str, set[str]]:
-        """Read a directory's log. Return its cluster's id, and the ids of the data directories that it knows."""
+        """Read a directory's log. Return its cluster's derived id, and the random ids of the cluster and its nodes."""
         self._report(f"reading the log in {path}")
         try:
             log = read_log(FILES, f"{path}/wal", None)
@@ -108,7 +108,7 @@ class Survivors:
         uuids, groups = {log.head.node_uuid.hex()}, [self.data_groups, *log.groups]
         with contextlib.suppress(StorageError):
             identity = read_identity(FILES, path)
-            uuids.update(identity["peers"].values())
+            uuids.update(filter(None, [*identity["peers"].values(), identity.get("founding")]))
             groups += map(int, re.findall(r"groups (\d+)", identity.get("terms", "")))
         with contextlib.suppress(StorageError):
             groups += [one.group for one in found.groups] if (found := directory.load(FILES, path)) else []

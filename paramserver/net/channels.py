@@ -1,8 +1,8 @@
 """Opens all gRPC channels, for clients, for the command line and between nodes.
 
 All channels bypass web proxies, notice a vanished server within about 15 s, and reconnect quickly, even if the server's
-name now resolves to another address. A new call on an asyncio channel with TLS uses the certificate that is currently on
-disk.
+name now resolves to another address. A new call on an asyncio channel with TLS uses the certificate that is currently
+on disk.
 """
 
 from __future__ import annotations

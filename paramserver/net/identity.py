@@ -1,9 +1,7 @@
 """Checks that a call has reached the cluster that the caller intended.
 
-A cluster's identity consists of the cluster id and the ids of its nodes' data directories. The caller puts this
-identity into the metadata of each call, and every service compares it with the identity of its own cluster. A call
-without an identity is accepted, because older clients send none. The data directory ids are compared only if each side
-knows at least one.
+The caller puts the cluster's identity into the metadata of each call, and every service compares it with the identity
+of its own cluster. A call without an identity is accepted, because older clients send none.
 """
 
 from __future__ import annotations
@@ -15,6 +13,7 @@ from typing import Any, TypeAlias
 from paramserver.common.errors import Reason, Refusal, invalid
 
 CLUSTER_METADATA_KEY = "paramserver-cluster-bin"
+FOUNDING_METADATA_KEY = "paramserver-founding-bin"
 ID_BYTES = 16
 FOLDERS_MAX = 256
 """The most data directory ids that a caller may send. A cluster has fewer nodes than this."""
@@ -26,38 +25,47 @@ Metadata: TypeAlias = "tuple[tuple[str, bytes], ...]"
 
 @dataclass(frozen=True, slots=True)
 class ClusterIdentity:
-    """The id of a cluster, and the known ids of its nodes' data directories (`folders`).
+    """The two ids of a cluster, and the known ids of its nodes' data directories (`folders`).
 
-    The cluster id is derived from the initial members, the token and the number of groups. A cluster that is recreated
-    on the same addresses therefore has the same id. It is recognized because it shares no data directory with the old
-    cluster. Replacing nodes one by one is not mistaken for this, because each replacement keeps the directories of the
-    other nodes.
+    `cluster` is derived from the initial members, the token and the number of groups, so a cluster that is recreated
+    with the same flags has it too. `founding` is random, and tells the two apart (I8 one-founding).
+
+    Releases before 0.10.0 know no `founding`, and a new cluster has none until its first election. If either side lacks
+    it, two clusters count as the same if they have a data directory in common.
     """
 
     cluster: bytes
     folders: frozenset[bytes] = frozenset()
+    founding: bytes = b""
 
     def begun_anew(self, other: ClusterIdentity) -> bool:
-        """Return whether one cluster is a recreation of the other: same id, but no data directory in common."""
-        known = bool(self.folders and other.folders)
-        return self.cluster == other.cluster and known and self.folders.isdisjoint(other.folders)
+        """Return whether one cluster is a recreation of the other."""
+        if self.cluster != other.cluster:
+            return False
+        if self.founding and other.founding:
+            return self.founding != other.founding
+        return bool(self.folders and other.folders) and self.folders.isdisjoint(other.folders)
 
     def __str__(self) -> str:
         return self.cluster.hex()[:SHOWN]
 
     def metadata(self) -> Metadata:
-        return ((CLUSTER_METADATA_KEY, self.cluster + b"".join(sorted(self.folders)[:FOLDERS_MAX])),)
+        named = ((CLUSTER_METADATA_KEY, self.cluster + b"".join(sorted(self.folders)[:FOLDERS_MAX])),)
+        return (*named, (FOUNDING_METADATA_KEY, self.founding)) if self.founding else named
 
 
 def named_in(metadata: Iterable[Any] | None) -> ClusterIdentity | None:
     """Return the cluster named in a call's metadata, or None. Raise `Refusal` if the value is malformed."""
-    raw = next((value for key, value in metadata or () if key == CLUSTER_METADATA_KEY), None)
+    values = {key: value for key, value in metadata or ()}  # noqa: C416 (gRPC's metadata may look like a mapping)
+    raw, founding = values.get(CLUSTER_METADATA_KEY), values.get(FOUNDING_METADATA_KEY, b"")
     if raw is None:
         return None
     if not isinstance(raw, bytes) or len(raw) % ID_BYTES or not ID_BYTES <= len(raw) <= ID_BYTES * (1 + FOLDERS_MAX):
         raise invalid(CLUSTER_METADATA_KEY, f"ids of {ID_BYTES} bytes, at most {1 + FOLDERS_MAX}", f"{len(raw)} bytes")
+    if len(founding) not in (0, ID_BYTES):
+        raise invalid(FOUNDING_METADATA_KEY, f"an id of {ID_BYTES} bytes", f"{len(founding)} bytes")
     ids = [raw[start : start + ID_BYTES] for start in range(0, len(raw), ID_BYTES)]
-    return ClusterIdentity(ids[0], frozenset(ids[1:]))
+    return ClusterIdentity(ids[0], frozenset(ids[1:]), founding)
 
 
 def checker(here: Callable[[], ClusterIdentity], address: str) -> Callable[[Any], None]:
@@ -79,7 +87,7 @@ def check(asked: ClusterIdentity | None, here: ClusterIdentity, address: str) ->
     if asked.begun_anew(here):
         raise Refusal(
             Reason.WRONG_CLUSTER,
-            f"cluster {here} was recreated: the server at {address} has none of the data directories the caller knew",
+            f"cluster {here} was recreated: the server at {address} is not in the cluster that the caller knew",
             field="folders",
             hint="its previous models, ranks and sessions are gone; reconnect to use the new cluster",
         )

@@ -16,7 +16,7 @@ HINT = "list only servers that belong to the same cluster"
 
 def identity_of(description: pb.ClusterDescription) -> ClusterIdentity:
     folders = {node.node_uuid for node in description.nodes if node.node_uuid and node.state != pb.NODE_REMOVED}
-    return ClusterIdentity(description.cluster, frozenset(folders))
+    return ClusterIdentity(description.cluster, frozenset(folders), description.founding)
 
 
 def addresses_of(description: pb.ClusterDescription) -> set[str]:

@@ -50,7 +50,10 @@ class Alarms:
                     f"group {group}'s replica on node {self._config.node} lost data on disk and is resynchronizing; "
                     "until then it does not vote or count toward a quorum"
                 )
-        lines += [refusal for _, refusal in sorted(self._introductions.refusals.items())]
+        if refusals := sorted(self._introductions.refusals.items()):
+            # Another server may have the address of a dead node. That matters only if a group needs the node.
+            holders = self._groups.holders()
+            lines += [refusal for node, refusal in refusals if node in holders]
         lines += [self._introductions.other_durability(node) for node in sorted(self._introductions.differing)]
         if self._removed():
             lines.append(f"node {self._config.node} was removed from the cluster: stop it")

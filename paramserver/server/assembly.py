@@ -23,6 +23,7 @@ from paramserver.server.catalogue.commands import UrgentCommand, decode
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.moved import Told
+from paramserver.server.catalogue.placement.registrar import Witness
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, TokenRole
 from paramserver.server.features import COMPARED_CRCS, TABLE_UNDO
@@ -32,7 +33,7 @@ from paramserver.server.observe.load import Load
 from paramserver.server.rpc.admin import AdminService, ServerInfo, StatusSources
 from paramserver.server.rpc.admission import OverloadPolicy, Quota
 from paramserver.server.rpc.backup import BackupService
-from paramserver.server.rpc.calls import MethodHandlers
+from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.catalogue import CatalogueService
 from paramserver.server.rpc.data import DataService
 from paramserver.server.rpc.execute import Executor, InternalService
@@ -93,7 +94,9 @@ class Network:
     """Returns a record of each node whose address and data directory UUID are known to this node."""
     reported_addresses: Callable[[], tuple[Told, Container[NodeId]]] | None = None
     nodes_without: Callable[[str], Sequence[NodeId]] = lambda _: ()
-    """Returns the nodes that may not support the named feature."""
+    """Returns the nodes with replicas that may not support the named feature."""
+    all_nodes_without: Callable[[str], Sequence[NodeId]] = lambda _: ()
+    witness: Witness | None = None
     lane_listener: LaneListener | None = None
     send_message: PostLetter | None = None
     tls: bool = False
@@ -172,7 +175,7 @@ class Assembly:
             term=lambda: self.groups.leader(CATALOGUE_GROUP)[1] if CATALOGUE_GROUP in self.groups.hosted else 0,
             leaders=self.shards,
         )
-        self._internal = InternalService(self.groups, cluster, self._orders.order)
+        self._internal = InternalService(self.groups, cluster, self._orders.order, self._consulted)
         freshness = Freshness(self.groups)
         limits = options.limits or Limits()
         self._capacity = StreamCapacity(limits, lambda group: [node for _, node in self.groups.places(group)])
@@ -189,6 +192,8 @@ class Assembly:
             cluster=cluster,
             reported_addresses=network.reported_addresses,
             lacking=network.nodes_without,
+            lacking_anywhere=network.all_nodes_without,
+            witness=network.witness,
             check_streams=self._capacity.check_shrinking,
             target_patience_s=options.target_patience_s,
             heal_after_s=options.heal_after_s,
@@ -221,6 +226,7 @@ class Assembly:
             backup=BackupService(self.catalogue_leader, catalogue, secured=network.tls, wall=wall),
             load=self.load,
             leaders=self.shards.values,
+            founding=self._founding,
         )
 
     @property
@@ -250,6 +256,7 @@ class Assembly:
                 zone=me.zone,
                 members=lambda: self._network.members() if self._storage.directory.activated else {},
                 capacity=self._capacity,
+                founding=lambda: self._storage.directory.founding,
             ).handlers(when_open, always=clients),
             self.data.handlers(clients),
             self._locks.handlers(when_open),
@@ -258,6 +265,20 @@ class Assembly:
             ).handlers(clients),
             self.admin.handlers(nodes),
             self._internal.handlers(nodes),
+        )
+
+    def _founding(self) -> pb.Founding | None:
+        directory = self._storage.directory
+        return pb.Founding(id=directory.founding, time_ms=directory.founded_ms) if directory.founding else None
+
+    async def _consulted(self, _request: pb.ConsultRequest, _context: Context) -> pb.ConsultResponse:
+        members = self._network.members().values() if self._storage.directory.activated else ()
+        return pb.ConsultResponse(
+            cluster=self._identity.cluster,
+            founding=self._founding(),
+            folders=[node.node_uuid for node in members],
+            directory=self.hosting.current,
+            leads=self.catalogue_leader.leads,
         )
 
     def _admit(self, metadata: Iterable[Any] | None) -> None:

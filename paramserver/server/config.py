@@ -26,6 +26,7 @@ from paramserver.server.shard.options import LeaderOptions
 LEASE_MS_MIN, LEASE_MS_MAX = 1_000, 3_600_000
 NODE_MAX = 65_535
 TOKEN_CHARACTERS_MAX = 256
+MACHINE_CHARACTERS_MAX = 253
 DURABILITY = defaults.DURABILITY
 REPLICATED = "replicated"
 SOCKET_PATH_BYTES_MAX = 107
@@ -106,7 +107,7 @@ class NodeConfig:
     slowdown_max: int = defaults.SLOWDOWN_MAX
     """Training waits for a server that is at most this many times slower than the others. With 1, it never waits."""
     heal_after: int = defaults.HEAL_AFTER
-    """The seconds for which a server may be silent before its replicas move to other servers. 0 turns healing off."""
+    """The seconds for which a server may lag before its replicas move to other servers. 0 turns healing off."""
     start_closed: bool = False
     """Keep a new cluster closed to workers until it is restored or opened. An existing cluster is not affected."""
     lease_ms: int = defaults.LEASE_MS
@@ -117,6 +118,8 @@ class NodeConfig:
     """
     zone: str = ""
     """This server's location, which lets workers pull from nearby replicas. It may be empty."""
+    machine: str = ""
+    """A name that is equal for the servers of one machine. The default is the kernel's boot ID."""
     protocol: str = defaults.PROTOCOL
     """The consensus protocol, `raft` or `paxos`. It must be the same on every node and cannot change."""
     durability: str = defaults.DURABILITY
@@ -214,6 +217,8 @@ class NodeConfig:
         problems += self._flow_problems()
         if self.zone:
             problems += [str(problem) for problem in zone_problems("zone", self.zone)]
+        if len(self.machine) > MACHINE_CHARACTERS_MAX:
+            problems.append(f"machine has {len(self.machine)} characters; the limit is {MACHINE_CHARACTERS_MAX}")
         return problems + self._time_problems() + self._size_problems()
 
     @property

@@ -7,7 +7,9 @@ corruption that recovery finds is logged.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+import os
+from collections.abc import Callable, Mapping
+from typing import Protocol
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId
@@ -21,8 +23,10 @@ from paramserver.consensus.storage.wal.recovery import CountRead, uncounted
 from paramserver.consensus.storage.wal.wal import Wal
 from paramserver.net.identity import ClusterIdentity, Metadata
 from paramserver.server.catalogue.bootstrap import cluster_id, terms
+from paramserver.server.catalogue.placement.facts import Founding
 from paramserver.server.config import REPLICATED, NodeConfig
 from paramserver.server.directory import load as load_directory
+from paramserver.server.membership import set_aside
 from paramserver.v1 import paramserver_pb2 as pb
 
 log = logging.getLogger("paramserver")
@@ -32,11 +36,15 @@ class UnusableDirectory(Exception):
     """The data directory cannot be used. The message gives the cause in one line."""
 
 
+class Lock(Protocol):
+    def release(self) -> None: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Disk:
     """An open data directory, which is locked, verified and recovered."""
 
-    lock: DirectoryLock
+    lock: Lock
     filesystem: FileSystem
     identity: NodeIdentity
     wal: Wal
@@ -51,26 +59,31 @@ class Disk:
     def cluster(self) -> ClusterIdentity:
         """Return the cluster identity against which incoming calls are checked.
 
-        If a cluster is deleted and created again, the new cluster has the same id as the old cluster. Only the UUIDs of
-        their data directories distinguish the two, so the identity includes these UUIDs.
-
-        A node is *activated* once every member has stored that node's UUID. Until then, the node does not know which of
-        the two clusters it will join, so its identity omits the UUIDs.
+        A node is *activated* once every member has stored that node's UUID. Until then, it does not know whether it
+        will found a cluster or join one, so its identity omits the UUIDs.
         """
         folder = self.identity
         folders = {folder.uuid, *folder.peers.values()} if folder.activated else ()
-        return ClusterIdentity(folder.cluster, frozenset(folders))
+        return ClusterIdentity(folder.cluster, frozenset(folders), folder.founding)
 
     def named(self) -> Metadata:
         """Return the gRPC metadata that identifies the cluster in calls to other nodes."""
         return self.cluster().metadata()
 
     @classmethod
-    def open(cls, config: NodeConfig, filesystem: FileSystem | None = None, count_read: CountRead = uncounted) -> Disk:
+    def open(
+        cls,
+        config: NodeConfig,
+        filesystem: FileSystem | None = None,
+        count_read: CountRead = uncounted,
+        *,
+        take_lock: Callable[[str], Lock] = DirectoryLock,
+        random_bytes: Callable[[int], bytes] = os.urandom,
+    ) -> Disk:
         """Open the configured data directory. Raises `StorageError` or `UnusableDirectory`."""
         folder, filesystem = config.data_dir, filesystem or filesystem_for(config)
         try:
-            lock = DirectoryLock(folder)
+            lock = take_lock(folder)
         except OSError as error:
             raise UnusableDirectory(f"cannot use data directory {folder!r}: {error.strerror}") from None
         try:
@@ -83,7 +96,11 @@ class Disk:
             formerly = cluster_id(
                 {node: recorded.get(node, "") for node in config.members}, config.token, config.groups
             )
-            identity = load_or_create(filesystem, folder, cluster, config.node, listed=listed, formerly=formerly)
+            identity = load_or_create(
+                filesystem, folder, cluster, config.node, listed=listed, formerly=formerly, random_bytes=random_bytes
+            )
+            if set_aside.is_unfinished(filesystem, folder, identity):
+                identity, directory = set_aside.set_aside(filesystem, folder, identity, Founding(), random_bytes), None
             identity.use_protocol(config.protocol)
             if config.join:
                 identity.join()
@@ -111,6 +128,14 @@ class Disk:
         if recovery.damage:
             log.error("log: %s", recovery.damage)
         return cls(lock, filesystem, identity, wal, recovery, snapshots, directory, listed, moved)
+
+    def set_aside(
+        self, config: NodeConfig, excluded: set_aside.Excluded, random_bytes: Callable[[int], bytes] = os.urandom
+    ) -> None:
+        """Keep the directory's contents in a subdirectory, so that the server starts empty. Close the log first."""
+        place = set_aside.place_of(config.data_dir, self.identity)
+        log.error("%s; its files move to %s, where they stay until you delete them", excluded, place)
+        set_aside.set_aside(self.filesystem, config.data_dir, self.identity, excluded.founding, random_bytes)
 
 
 def filesystem_for(config: NodeConfig) -> FileSystem:

@@ -1,10 +1,10 @@
 """Names the features that a cluster may use only when every node supports them.
 
 During a rolling upgrade, old and new servers run together. A command must not enter a log if an old server cannot apply
-it. Before proposing a command that needs a feature, the caller therefore checks with `nodes_without` that no node lacks
-it.
+it. Before proposing a command that needs a feature, the caller therefore checks with `nodes_without` that no node with
+replicas lacks it.
 
-Nodes report their features when they connect (`announcement`), and the transport stores each peer's report. Once a
+Nodes report their features when they connect (`announcement`), and the metadata group records each report. Once a
 feature is in use, the transport rejects any node that lacks it. Each optimizer and codec is a feature too, under its
 own name. The names are sent to peers and stored on disk, so they must never change.
 """
@@ -77,6 +77,8 @@ STARTS_OPEN = "starts open"
 """Reported by a server without `--start-closed`, so that any leader knows the flags of its peers. Nodes store only the
 features that they have themselves, which is why the name is negated. It is never required.
 """
+CLUSTER_FACTS = "cluster facts"
+"""The cluster's random id, and the other records of `placement/facts.py`. Older servers ignore them."""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 
@@ -88,8 +90,11 @@ COMMAND_FEATURES = (
     VERDICTS,
     COMPARED_CRCS,
     CLOSED_CLUSTERS,
+    CLUSTER_FACTS,
     *ASYNCHRONOUS,
 )
+NEVER_REQUIRED = frozenset({VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS})
+"""The features without which a node can still hold any replica."""
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
 """The features that predate negotiation, so every server has them. Never add to this set."""
 
@@ -111,7 +116,7 @@ def needed(spec: ModelSpec) -> list[str]:
 def nodes_without(feature: str, lacking: Callable[[str], Sequence[NodeId]]) -> str:
     """Return the nodes that may lack `feature`, such as "node 2, node 3", or "" if every node has it.
 
-    `lacking` looks a feature up in the peers' stored reports (`Introductions.lacking`).
+    `lacking` looks a feature up in the nodes' reports (`NodeFeatures.lacking`).
     """
     return listed((f"node {node}" for node in lacking(feature)), ", ")
 

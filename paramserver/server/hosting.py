@@ -16,17 +16,19 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, Protocol, TypeAlias
 
-from paramserver.common.errors import Reason, Refusal
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import CreateOutcome, DeleteOutcome, GroupListener, Refused, StateMachine
-from paramserver.consensus.storage.errors import StorageFull
+from paramserver.consensus.storage.errors import StorageFailed, StorageFull
 from paramserver.server.catalogue import protos
+from paramserver.server.catalogue.placement.facts import ClusterFacts
 from paramserver.server.catalogue.placement.records import GroupMembers
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, NodeState
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.groups import Groups, Hosted
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.messages import read
 
 log = logging.getLogger("paramserver")
 
@@ -57,7 +59,15 @@ class HostedDirectory(Protocol):
     @property
     def activated(self) -> bool: ...
 
-    def activate(self) -> None: ...
+    @property
+    def founding(self) -> bytes: ...
+
+    @property
+    def founded_ms(self) -> int: ...
+
+    def activate(self, admitted_at: int) -> None: ...
+
+    def record_founding(self, founding: bytes, founded_ms: int) -> None: ...
 
 
 class Hosting:
@@ -104,11 +114,8 @@ class Hosting:
         self.admitted = asyncio.Event()
         """Set once group 0 has admitted this node to the cluster, now or before a restart."""
         self._begun = False
-        self._repeats = False
-        """Whether group 0 resends the directory periodically, according to the saved directory. When group 0's leader
-        is upgraded, this flag can change while the directory's version stays the same. The flag is therefore compared
-        separately.
-        """
+        self.current: pb.Directory | None = None
+        """The directory in force. Its facts and its flag `repeats` can change while its version stays the same."""
         self._under_way: dict[GroupId, tuple[int, asyncio.Task[None]]] = {}
         """The one operation in progress per group, as (replica id, task). A negative id means a deletion."""
         self.removed = False
@@ -120,10 +127,9 @@ class Hosting:
 
     async def remember(self, directory: pb.Directory) -> None:
         """Apply the directory that was saved before the restart."""
-        nodes, members = _parts(directory)
-        self._repeats = directory.repeats
-        self._tokens(tuple(protos.to_token(token) for token in directory.tokens), directory.repeats)
-        nodes = await self._told(directory.version, nodes, members)
+        nodes, members, tokens = _parts(directory)
+        self._tokens(tokens, directory.repeats)
+        nodes = await self._told(directory, nodes, members)
         self._avoid(nodes)
         me = self._groups.nodes.get(self._groups.node)
         if me is not None and me.node_uuid == self._folder.uuid:
@@ -162,17 +168,14 @@ class Hosting:
 
     # --- orders
 
-    async def directory(
-        self,
-        version: int,
-        nodes: tuple[NodeRecord, ...],
-        members: dict[GroupId, GroupMembers],
-        tokens: tuple[AccessToken, ...] = (),
-        *,
-        repeats: bool = False,
-    ) -> None:
+    async def adopt(self, directory: pb.Directory) -> None:
+        """Save and apply a directory from group 0, unless it is older than the current one. Raises `Refusal`."""
+        try:
+            nodes, members, tokens = _parts(directory)
+        except ValueError as error:
+            raise invalid("directory", "nodes and members of this format", error) from None
         async with self._turn:
-            if version < self._groups.directory:
+            if directory.version < self._groups.directory:
                 return
             me = next((node for node in nodes if node.node == self._groups.node), None)
             if me is None or me.node_uuid != self._folder.uuid:
@@ -180,33 +183,32 @@ class Hosting:
                     Reason.CONFLICT,
                     f"the cluster's node list does not contain node {self._groups.node} with this data directory",
                 )
-            told = pb.Directory(
-                version=version,
-                nodes=[protos.from_node(node) for node in nodes],
-                groups=[protos.from_members(group, one) for group, one in members.items()],
-                tokens=[protos.from_token(token) for token in tokens],
-                repeats=repeats,
-            )
-            self._tokens(tokens, repeats)
-            if version > self._groups.directory or repeats != self._repeats:
-                await self._keep(told)
-                self._repeats = repeats
-            nodes = await self._told(version, nodes, members)
+            self._tokens(tokens, directory.repeats)
+            if directory != self.current:
+                await self._keep(directory)
+            nodes = await self._told(directory, nodes, members)
             self._avoid(nodes)
             await self._reach(nodes)
             self._note_removal(me)
             if not self._folder.activated and not self.removed:
-                await self._blocking(self._folder.activate)
+                await self._blocking(lambda: self._folder.activate(directory.version))
             if not self.removed:
                 self.admitted.set()
-            self._changed(version)
+            self._changed(directory.version)
 
     async def _told(
-        self, version: int, nodes: Iterable[NodeRecord], members: dict[GroupId, GroupMembers]
+        self, directory: pb.Directory, nodes: Iterable[NodeRecord], members: dict[GroupId, GroupMembers]
     ) -> tuple[NodeRecord, ...]:
         """Pass the directory to `Groups`, and return the nodes with their current addresses."""
         moved = bool(self._groups.moved)
-        self._groups.adopt_directory(version, nodes, members)
+        self._groups.adopt_directory(directory.version, nodes, members)
+        self.current, self._groups.facts = directory, read(ClusterFacts, directory.facts)
+        founding = self._groups.facts.founding
+        if founding.id and not self._folder.founding:
+            try:
+                await self._blocking(lambda: self._folder.record_founding(founding.id, founding.time_ms))
+            except StorageFailed as error:  # The id takes effect anyway, and the next directory after a restart has it.
+                log.warning("cannot store the cluster's id: %s", error)
         if moved and not self._groups.moved:
             await self._blocking(self._on_addresses_recorded)
         return tuple(self._groups.nodes.values())
@@ -339,6 +341,8 @@ class Hosting:
         self.removed = removed
 
 
-def _parts(directory: pb.Directory) -> tuple[tuple[NodeRecord, ...], dict[GroupId, GroupMembers]]:
-    nodes = tuple(protos.to_node(node) for node in directory.nodes)
-    return nodes, dict(protos.to_members(group) for group in directory.groups)
+def _parts(
+    directory: pb.Directory,
+) -> tuple[tuple[NodeRecord, ...], dict[GroupId, GroupMembers], tuple[AccessToken, ...]]:
+    nodes, tokens = tuple(map(protos.to_node, directory.nodes)), tuple(map(protos.to_token, directory.tokens))
+    return nodes, dict(map(protos.to_members, directory.groups)), tokens

@@ -1,8 +1,8 @@
 """Runs a real server: provides threads, files and sockets for the components in `assembly.py`.
 
-This module defines the order in which components start and stop. This node starts no Raft group until every cluster
-member knows the uuid of its data directory. One event loop serves all requests. Disk I/O, summing and applying run on
-their own threads. `process.py` handles signals and exit codes.
+This module defines the order in which components start and stop. `membership/` decides when the replicas may start. One
+event loop serves all requests. Disk I/O, summing and applying run on their own threads. `process.py` handles signals
+and exit codes.
 """
 
 from __future__ import annotations
@@ -31,39 +31,24 @@ from paramserver.consensus.runtime.threads.mailbox import Mailbox
 from paramserver.consensus.runtime.threads.ticker import MonotonicClock, Ticker
 from paramserver.consensus.runtime.threads.workers import NamedThreads
 from paramserver.consensus.storage import clean_shutdown
-from paramserver.consensus.transport.errors import FolderOutdated, FolderReplaced, IntroductionRefused
 from paramserver.consensus.transport.nodes import NodeTransport
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.logs import end_process
 from paramserver.model.spec import ModelSpec
 from paramserver.net.channels import open_async_channel
 from paramserver.net.identity import checker
-from paramserver.server import assembly, file_limit, memory, node_addresses, supervisor
+from paramserver.server import assembly, file_limit, memory, supervisor
 from paramserver.server.alarms import Alarms
 from paramserver.server.catalogue.bootstrap import data_groups, layout
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.placement.healing import REBUILD_AFTER_S
-from paramserver.server.catalogue.state import NodeRecord
 from paramserver.server.config import REPLICATED, NodeConfig
-from paramserver.server.directory import save as save_directory
 from paramserver.server.disk import Disk
 from paramserver.server.fault_injection.control import Injection
-from paramserver.server.features import (
-    CLOSED_CLUSTERS,
-    GROUPS,
-    LOCKS,
-    NAMED_TABLES,
-    REVISED_TABLES,
-    STRIPES,
-    TABLE_UNDO,
-    VERDICTS,
-    announcement,
-    needed,
-)
+from paramserver.server.features import VERDICTS, announcement
 from paramserver.server.graceful_stop import hand_over
-from paramserver.server.growth import met_existing_cluster
 from paramserver.server.idle_connections import IdleConnections
 from paramserver.server.known_answers import check_arithmetic, known_answers
+from paramserver.server.membership.member import Member
 from paramserver.server.observe.contribution import Contribution
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.disk_space import DiskSpace
@@ -91,7 +76,6 @@ from paramserver.server.security.tokens import Tokens
 from paramserver.server.shard.leader.proposer import SUM_THREAD
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.tables.alarms import full_tables
-from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.server.start_errors import CannotStart, cannot_bind
 
 log = logging.getLogger("paramserver")
@@ -102,12 +86,7 @@ COMPARE_S = 1.0
 """The interval between the periodic checks that compare the replicas' states. `LeaderOptions.scrub_period_ms`
 determines how many blocks each check covers.
 """
-CONNECT_CHECK_MS = 5
-CONNECT_MS = 500
-"""How long a starting node waits for connections to its peers before it continues without them."""
 UNBOUNDED = 1 << 31
-REMIND_S = 10.0
-"""The interval at which a node logs that it is waiting to be admitted."""
 
 
 class Node:
@@ -164,13 +143,14 @@ class Node:
             leave=partial(mailbox.post, wake=False),
             fatal=end_process,
         )
+        features = announcement(known_answers(), start_closed=config.start_closed)
         self._transport = NodeTransport(
             folder=disk.identity,
             incarnation=disk.recovery.incarnation,
             addresses={**config.members, config.node: config.address},
             open_channel=open_channel,
             options=transport_options,
-            known_answers=announcement(known_answers(), start_closed=config.start_closed),
+            known_answers=features,
             durability=config.durability,
             dial=config.dial,
             peer_listen=config.peer_bind,
@@ -206,7 +186,7 @@ class Node:
             secure=secure if self._injection is None else self._injection.lanes.around(secure),
         )
         self._unary = UnaryClient(config.dial, named=disk.named, patience=config.patience, open_channel=open_channel)
-        introductions = self._transport.introductions
+        self._member = Member(config, disk, self._transport, self._unary, features=features, now_s=tokens.wall.now_s)
         self._fault_alarms = FaultAlarms(config.data_dir, self._runtime.fitness.formed_here, self._missing_bytes)
         self._usage = ResourceUsage(
             self._runtime, lambda: self._groups.addresses.keys() - {config.node}, lambda: self._transport.connected
@@ -221,6 +201,7 @@ class Node:
                 version=version(),
                 durability=config.durability,
                 zone=config.zone,
+                machine=config.machine or _boot_id(disk),
                 protocol=config.protocol,
                 memory_capacity=self._memory_capacity,
             ),
@@ -228,22 +209,9 @@ class Node:
             execution=assembly.Execution(
                 runtime=self._runtime, threads=self._threads, now_ms=self._clock.now_ms, wall=tokens.wall
             ),
-            storage=assembly.Storage(
-                directory=disk.identity,
-                save=lambda directory: save_directory(disk.filesystem, config.data_dir, directory),
-                run_blocking=asyncio.to_thread,
-                on_addresses_recorded=lambda: disk.identity.take_up(disk.listed),
-                scratch=Path(config.data_dir),
-            ),
-            network=assembly.Network(
-                addresses={**config.members, config.node: config.address},
-                peers=self._transport,
-                unary=self._unary,
-                members=self._members,
-                reported_addresses=lambda: node_addresses.told(
-                    disk.identity, config.address, introductions, self._parts.groups
-                ),
-                nodes_without=introductions.lacking,
+            storage=replace(self._member.storage(), scratch=Path(config.data_dir)),
+            network=replace(
+                self._member.network(),
                 lane_listener=self._lane_listener,
                 send_message=mailbox.post,
                 tls=self._certificates is not None,
@@ -284,13 +252,11 @@ class Node:
             now_s=time.monotonic,
         )
         self._groups, self._hosting = self._parts.groups, self._parts.hosting
-        self._groups.moved = dict(disk.moved)
-        introductions.on_address = self._groups.adopt_reported_address
-        introductions.in_use = self._in_use
+        self._member.attach(self._parts)
         self._alarms = Alarms(
             config=config,
             groups=self._groups,
-            introductions=introductions,
+            introductions=self._transport.introductions,
             removed=lambda: self._hosting.removed,
             others=self._complaints,
         )
@@ -300,14 +266,11 @@ class Node:
 
     # --- starting and stopping
 
-    async def start(self, stop: asyncio.Event) -> None:
-        """Start the node. Return once it serves, or earlier if `stop` is set. Raises `CannotStart`."""
-        if self._disk.directory is not None:
-            if self._disk.directory.tokens and self._certificates is None:
-                raise CannotStart("this cluster has access tokens, so its servers need certificates: set --tls-cert")
-            await self._hosting.remember(self._disk.directory)
-            if self._hosting.removed:
-                raise CannotStart(self._was_removed())
+    async def start(self) -> None:
+        """Start everything except the replicas. Raises `CannotStart`."""
+        if self._disk.directory is not None and self._disk.directory.tokens and self._certificates is None:
+            raise CannotStart("this cluster has access tokens, so its servers need certificates: set --tls-cert")
+        await self._member.remember()
         if self._watchers is not None:
             await self._watchers.start()
         if self._certificates is not None:
@@ -315,8 +278,6 @@ class Node:
         self._recovery.starting = False
         await asyncio.to_thread(self._usage.measure_volume)  # A move to this node is checked against its first status.
         await self._server.start()
-        if not self._parts.waiting:
-            self._transport.start()
         self._tasks.append(asyncio.create_task(self._lag.run(), name="loop lag"))
         self._tasks.append(asyncio.create_task(self._compare_states(), name="comparing states"))
         self._tasks.append(asyncio.create_task(self._usage.follow_volume(), name="volume size"))
@@ -324,34 +285,27 @@ class Node:
         self._tasks.append(asyncio.create_task(self._idle_connections.run(), name="idle connections"))
         self._tasks.append(asyncio.create_task(memory.return_after(self._deleted), name="returning memory"))
         self._tasks.append(asyncio.create_task(follow_load(self._runtime.queued_entries_max), name="preemption"))
-        introduced = asyncio.create_task(self._introduced())
+
+    async def serve(self, stop: asyncio.Event) -> None:
+        """Run until `stop` is set. Raises `CannotStart` or `Excluded` if the cluster does not accept this node."""
+        member = asyncio.create_task(self._member.run(begin=self._begin, ready=self._announce), name="membership")
         stopped = asyncio.create_task(stop.wait())
-        await asyncio.wait({introduced, stopped}, return_when=asyncio.FIRST_COMPLETED)
-        stopped.cancel()
-        if not introduced.done():
-            introduced.cancel()
-            return
-        introduced.result()
-        await self._peers_connected()
-        try:
-            self._transport.check_folder()
-        except FolderOutdated as error:
-            raise CannotStart(str(error)) from None
+        await asyncio.wait({member, stopped}, return_when=asyncio.FIRST_COMPLETED)
+        for task in (member, stopped):
+            task.cancel()
+        if member.done() and not stop.is_set():
+            member.result()
+
+    def _begin(self) -> None:
         self._hosting.begin()
         self._runtime.start()
         self._ticker.start()
+
+    def _announce(self) -> None:
         self._state = ""
         address = self._config.address
         supervisor.tell("READY=1", f"STATUS=node {self._config.node} serves at {address}")
         print(f"ready node={self._config.node} address={address} cluster={self._cluster.hex()}", flush=True)
-
-    def _was_removed(self) -> str:
-        config, uuid = self._config, self._disk.identity.uuid.hex()
-        return (
-            f"node {config.node} was removed from the cluster, and its data directory {uuid} is permanently "
-            f"excluded; to bring the node back, start it with an empty directory and --join {config.address}, then "
-            f"run: paramserver node add {config.node}={config.address} --servers ..."
-        )
 
     async def _compare_states(self) -> None:
         """Periodically sample statistics and tick each shard leader, so that idle replicas are compared too."""
@@ -364,33 +318,6 @@ class Node:
             self._incidents.record_changes(self._transport.connected, self._parts.board.leaderships)
             for leader in tuple(self._parts.shards.values()):
                 leader.tick(self._clock.now_ms())
-
-    async def serve(self, stop: asyncio.Event) -> None:
-        """Run until `stop` is set.
-
-        A member that was unreachable at startup may connect later, and report that it has seen a newer state of this
-        node's data directory. The directory is then outdated, and this node must not participate in the cluster, so the
-        method raises `CannotStart`.
-        """
-        stopped = asyncio.create_task(stop.wait())
-        outdated = asyncio.create_task(self._transport.outdated())
-        await asyncio.wait({stopped, outdated}, return_when=asyncio.FIRST_COMPLETED)
-        for task in (stopped, outdated):
-            task.cancel()
-        if outdated.done() and not stop.is_set():
-            raise CannotStart(str(outdated.result()))
-
-    async def _peers_connected(self) -> None:
-        """Wait briefly for connections to the peers.
-
-        Without this wait, the node could start its first election before it can reach any peer. That election would
-        fail, and the next attempt would be delayed. The group's preferred leader could then lose to another node.
-        """
-        peers = set(self._groups.addresses) - {self._config.node}
-        for _ in range(CONNECT_MS // CONNECT_CHECK_MS):
-            if peers <= self._transport.connected:
-                return
-            await asyncio.sleep(CONNECT_CHECK_MS / 1000)
 
     async def stop(self) -> None:
         """Transfer leaderships, reject waiting requests, and close the log. Acknowledged writes are already durable."""
@@ -422,51 +349,6 @@ class Node:
             await loop.run_in_executor(None, clean_shutdown.record, self._disk.filesystem, self._config.data_dir)
         await loop.run_in_executor(None, self._threads.close)
         log.info("stopped")
-
-    async def _introduced(self) -> None:
-        def waiting(missing: list[NodeId]) -> None:
-            names = ", ".join(f"node {node} ({self._config.members[node]})" for node in missing)
-            log.info("new data directory: all members must be up for the first start; waiting for %s", names)
-
-        if self._parts.waiting:
-            await self._admitted()
-            self._transport.start()
-            return
-        try:
-            await self._transport.introduced(waiting)
-        except FolderReplaced as error:
-            if met_existing_cluster(self._config, str(error)):
-                raise CannotStart(str(error)) from None
-            # The other nodes have recorded a different data directory for this node. The node may join with its new
-            # directory, but it must start without replicas. Mark it as a joining node on disk before it can be
-            # admitted.
-            log.error("%s", error)
-            await asyncio.to_thread(self._disk.identity.join)
-            await self._admitted()
-        except IntroductionRefused as error:
-            raise CannotStart(str(error)) from None
-
-    async def _admitted(self) -> None:
-        """Wait until the metadata group admits this node.
-
-        A node needs admission if its data directory was not part of the cluster when the cluster was created.
-        """
-        config = self._config
-        what = f"replace {config.node}" if config.node in config.members else "add"
-        others = ",".join(address for node, address in sorted(config.members.items()) if node != config.node)
-        command = f"paramserver node {what} {config.node}={config.address} --servers {others}"
-        remedy = f"run: {command}"
-        if config.heal_after and not config.join:
-            delay_s = min(REBUILD_AFTER_S, config.heal_after)
-            remedy = f"healing rebuilds this node after {delay_s:g} s, or paramserver status reports why it waits"
-        while not self._hosting.admitted.is_set():
-            log.warning("waiting to be admitted to the cluster; %s", remedy)
-            try:
-                async with asyncio.timeout(REMIND_S):
-                    await self._hosting.admitted.wait()
-            except TimeoutError:
-                continue
-        log.info("admitted to the cluster")
 
     def _on_alarm(self, line: str) -> None:
         log.error("alarm: %s", line)
@@ -501,12 +383,6 @@ class Node:
         """Return the addresses at which this node dials the other nodes."""
         addresses = [address for node, address in self._groups.addresses.items() if node != self._config.node]
         return [self._config.dial.get(address, address) for address in addresses]
-
-    def _members(self) -> dict[NodeId, NodeRecord]:
-        """Return the nodes whose data directories this node knows."""
-        uuids = {**self._disk.identity.peers, self._config.node: self._disk.identity.uuid}
-        addresses = self._groups.addresses
-        return {node: NodeRecord(node, addresses[node], uuid) for node, uuid in uuids.items() if node in addresses}
 
     # --- services
 
@@ -600,22 +476,6 @@ class Node:
             "memory_bytes_bound": sum(bound.values()),
         }
 
-    def _in_use(self) -> set[str]:
-        """Return the features that this node's state uses, and that every other node must therefore support."""
-        shards = self._parts.shards_here()
-        names = {name for shard in shards for name in needed(shard.info.create.spec)}
-        if self._parts.catalogue.locks.last_token:
-            names.add(LOCKS)
-        is_founding = not self._disk.identity.activated and not self._disk.identity.joined
-        if self._parts.catalogue.closed or (self._config.start_closed and is_founding):
-            names.add(CLOSED_CLUSTERS)
-        names |= {REVISED_TABLES for shard in shards if shard.info.create.revised}
-        names |= {NAMED_TABLES for shard in shards if shard.info.create.edits}
-        names |= {TABLE_UNDO for shard in shards if isinstance(shard, TableShard) and shard.undo_in_snapshot}
-        if any(shard.info.create.stride for shard in shards):
-            names.add(STRIPES)
-        return names | {GROUPS for shard in shards if shard.extended}
-
     def _specs(self) -> list[ModelSpec]:
         """Return the model spec of each shard on this node."""
         machines = [one.machine for one in self._groups.hosted.values()]
@@ -638,6 +498,12 @@ class Node:
             calls=calls,
             connections=connections,
         )
+
+
+def _boot_id(disk: Disk) -> str:
+    """Return the kernel's boot ID, which all containers of a machine share, or "" if it cannot be read."""
+    found = disk.filesystem.boot_id()
+    return "" if found == clean_shutdown.UNKNOWN_BOOT else found
 
 
 def _check_thread(thread: str) -> None:

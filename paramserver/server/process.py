@@ -30,6 +30,7 @@ from paramserver.server.config import NodeConfig
 from paramserver.server.disk import Disk, UnusableDirectory, filesystem_for
 from paramserver.server.fault_injection.control import Injection
 from paramserver.server.growth import Growth
+from paramserver.server.membership.set_aside import Excluded
 from paramserver.server.node import Node
 from paramserver.server.recovery import RecoveryMeter
 from paramserver.server.rpc.service_table import ServiceTable
@@ -140,12 +141,6 @@ async def _serve(config: NodeConfig) -> int:
     # started that way, keep ignoring the signal.
     if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
         loop.add_signal_handler(signal.SIGINT, stop.set)
-    transport_options = TransportOptions(
-        message_bytes_max=MESSAGE_BYTES_MAX,
-        stream_window_bytes=config.stream_window_bytes,
-        introduce_ms=round(TransportOptions().introduce_ms * config.patience),
-    )
-    arguments = [*server_options(transport_options), ("grpc.max_connection_idle_ms", IDLE_MS)]
     try:
         certificates = tls.certificates(config.tls)
         sockets = SocketSecurity(certificates)
@@ -154,17 +149,41 @@ async def _serve(config: NodeConfig) -> int:
         shown = None if certificates is None else credentials(certificates, config.address)
     except tls.BadCertificates as error:
         raise CannotStart(str(error)) from None
+    injection = _injection(config)
+    if injection is not None:
+        injection.watch(loop)
+    try:
+        while not stop.is_set():
+            await _serve_directory(config, stop, sockets, shown, injection)
+    finally:
+        if injection is not None:
+            injection.close()
+    return EXIT_OK
+
+
+async def _serve_directory(
+    config: NodeConfig,
+    stop: asyncio.Event,
+    sockets: SocketSecurity,
+    shown: grpc.ServerCredentials | None,
+    injection: Injection | None,
+) -> None:
+    """Serve until `stop` is set, or until the data directory has been set aside and the server must start again."""
+    loop = asyncio.get_running_loop()
+    transport_options = TransportOptions(
+        message_bytes_max=MESSAGE_BYTES_MAX,
+        stream_window_bytes=config.stream_window_bytes,
+        introduce_ms=round(TransportOptions().introduce_ms * config.patience),
+    )
+    arguments = [*server_options(transport_options), ("grpc.max_connection_idle_ms", IDLE_MS)]
     tokens = Tokens(trust_s=config.token_trust_ms / 1000)
-    gate = Gate(tokens, secured=certificates is not None, tell=sockets.tell)
+    gate = Gate(tokens, secured=sockets.certificates is not None, tell=sockets.tell)
     recovery = RecoveryMeter(config.node)
     services = ServiceTable()
     server = grpc.aio.server(
         handlers=(services,), options=arguments, maximum_concurrent_rpcs=CALLS_MAX, interceptors=(recovery, gate)
     )
     bind(server, config.bind, shown)
-    injection = _injection(config)
-    if injection is not None:
-        injection.watch(loop)
     filesystem = filesystem_for(config) if injection is None else injection.filesystem(filesystem_for(config))
     opening = loop.run_in_executor(None, Disk.open, config, filesystem, recovery.count_read)
     await asyncio.wait([opening], timeout=QUIET_START_S)
@@ -190,15 +209,14 @@ async def _serve(config: NodeConfig) -> int:
             services=services,
         )
         try:
-            await node.start(stop)
+            await node.start()
             await node.serve(stop)
         finally:
             await node.stop()
+    except Excluded as excluded:
+        await asyncio.to_thread(disk.set_aside, config, excluded)
     finally:
         disk.lock.release()
-        if injection is not None:
-            injection.close()
-    return EXIT_OK
 
 
 def _injection(config: NodeConfig) -> Injection | None:

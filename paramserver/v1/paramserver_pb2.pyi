@@ -834,6 +834,7 @@ class NodeDescription(google.protobuf.message.Message):
     NODE_UUID_FIELD_NUMBER: builtins.int
     STATE_FIELD_NUMBER: builtins.int
     THEN_REMOVE_FIELD_NUMBER: builtins.int
+    EXPIRES_FIELD_NUMBER: builtins.int
     node: builtins.int
     address: builtins.str
     node_uuid: builtins.bytes
@@ -841,6 +842,8 @@ class NodeDescription(google.protobuf.message.Message):
     """An unspecified state means NODE_ACTIVE."""
     then_remove: builtins.bool
     """Remove this draining node once it has no replicas."""
+    expires: builtins.bool
+    """The node joined automatically, and is removed once it is empty and silent for long."""
     def __init__(
         self,
         *,
@@ -849,10 +852,121 @@ class NodeDescription(google.protobuf.message.Message):
         node_uuid: builtins.bytes = ...,
         state: global___NodeState.ValueType = ...,
         then_remove: builtins.bool = ...,
+        expires: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "node", b"node", "node_uuid", b"node_uuid", "state", b"state", "then_remove", b"then_remove"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "expires", b"expires", "node", b"node", "node_uuid", b"node_uuid", "state", b"state", "then_remove", b"then_remove"]) -> None: ...
 
 global___NodeDescription = NodeDescription
+
+@typing.final
+class Founding(google.protobuf.message.Message):
+    """The random id of a cluster, and the Unix time at which the leader of group 0 drew it."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    TIME_MS_FIELD_NUMBER: builtins.int
+    id: builtins.bytes
+    time_ms: builtins.int
+    def __init__(
+        self,
+        *,
+        id: builtins.bytes = ...,
+        time_ms: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["id", b"id", "time_ms", b"time_ms"]) -> None: ...
+
+global___Founding = Founding
+
+@typing.final
+class NodeFacts(google.protobuf.message.Message):
+    """What the leader of group 0 has observed of one data directory."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: builtins.int
+    NODE_UUID_FIELD_NUMBER: builtins.int
+    FEATURES_FIELD_NUMBER: builtins.int
+    MAINTENANCE_SINCE_S_FIELD_NUMBER: builtins.int
+    node: builtins.int
+    node_uuid: builtins.bytes
+    maintenance_since_s: builtins.int
+    """The Unix time at which the node's maintenance began, or 0."""
+    @property
+    def features(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        node: builtins.int = ...,
+        node_uuid: builtins.bytes = ...,
+        features: collections.abc.Iterable[builtins.str] | None = ...,
+        maintenance_since_s: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["features", b"features", "maintenance_since_s", b"maintenance_since_s", "node", b"node", "node_uuid", b"node_uuid"]) -> None: ...
+
+global___NodeFacts = NodeFacts
+
+@typing.final
+class ClusterFacts(google.protobuf.message.Message):
+    """The facts that the leader of group 0 records and sends to every node. Releases before 0.10.0 ignore them."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FOUNDING_FIELD_NUMBER: builtins.int
+    NODES_FIELD_NUMBER: builtins.int
+    @property
+    def founding(self) -> global___Founding: ...
+    @property
+    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeFacts]: ...
+    def __init__(
+        self,
+        *,
+        founding: global___Founding | None = ...,
+        nodes: collections.abc.Iterable[global___NodeFacts] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["founding", b"founding"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["founding", b"founding", "nodes", b"nodes"]) -> None: ...
+
+global___ClusterFacts = ClusterFacts
+
+@typing.final
+class Absence(google.protobuf.message.Message):
+    """How long a node has not kept up, and how long a server with a new data directory has waited at its address."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: builtins.int
+    LAGGING_MS_FIELD_NUMBER: builtins.int
+    WIPED_MS_FIELD_NUMBER: builtins.int
+    node: builtins.int
+    lagging_ms: builtins.int
+    wiped_ms: builtins.int
+    def __init__(
+        self,
+        *,
+        node: builtins.int = ...,
+        lagging_ms: builtins.int = ...,
+        wiped_ms: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["lagging_ms", b"lagging_ms", "node", b"node", "wiped_ms", b"wiped_ms"]) -> None: ...
+
+global___Absence = Absence
+
+@typing.final
+class Absences(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODES_FIELD_NUMBER: builtins.int
+    @property
+    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Absence]: ...
+    def __init__(
+        self,
+        *,
+        nodes: collections.abc.Iterable[global___Absence] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["nodes", b"nodes"]) -> None: ...
+
+global___Absences = Absences
 
 @typing.final
 class GroupMember(google.protobuf.message.Message):
@@ -920,6 +1034,7 @@ class ClusterDescription(google.protobuf.message.Message):
     GROUPS_FIELD_NUMBER: builtins.int
     DIRECTORY_FIELD_NUMBER: builtins.int
     ZONE_FIELD_NUMBER: builtins.int
+    FOUNDING_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     node: builtins.int
     """The responding node."""
@@ -927,6 +1042,8 @@ class ClusterDescription(google.protobuf.message.Message):
     """The version of this node's list of nodes and members. A higher version supersedes it."""
     zone: builtins.str
     """The responding node's zone. Other nodes announce their own zones."""
+    founding: builtins.bytes
+    """The cluster's random id. Empty if the responding node does not know it."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]: ...
     @property
@@ -940,8 +1057,9 @@ class ClusterDescription(google.protobuf.message.Message):
         groups: collections.abc.Iterable[global___GroupDescription] | None = ...,
         directory: builtins.int = ...,
         zone: builtins.str = ...,
+        founding: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "groups", b"groups", "node", b"node", "nodes", b"nodes", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "founding", b"founding", "groups", b"groups", "node", b"node", "nodes", b"nodes", "zone", b"zone"]) -> None: ...
 
 global___ClusterDescription = ClusterDescription
 
@@ -3575,6 +3693,7 @@ class Directory(google.protobuf.message.Message):
     GROUPS_FIELD_NUMBER: builtins.int
     TOKENS_FIELD_NUMBER: builtins.int
     REPEATS_FIELD_NUMBER: builtins.int
+    FACTS_FIELD_NUMBER: builtins.int
     version: builtins.int
     repeats: builtins.bool
     """Whether the leader resends the directory every few seconds, which lets a node detect that it is cut off."""
@@ -3586,6 +3705,8 @@ class Directory(google.protobuf.message.Message):
 
     @property
     def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]: ...
+    @property
+    def facts(self) -> global___ClusterFacts: ...
     def __init__(
         self,
         *,
@@ -3594,10 +3715,58 @@ class Directory(google.protobuf.message.Message):
         groups: collections.abc.Iterable[global___GroupMembers] | None = ...,
         tokens: collections.abc.Iterable[global___AccessToken] | None = ...,
         repeats: builtins.bool = ...,
+        facts: global___ClusterFacts | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["groups", b"groups", "nodes", b"nodes", "repeats", b"repeats", "tokens", b"tokens", "version", b"version"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["facts", b"facts"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["facts", b"facts", "groups", b"groups", "nodes", b"nodes", "repeats", b"repeats", "tokens", b"tokens", "version", b"version"]) -> None: ...
 
 global___Directory = Directory
+
+@typing.final
+class ConsultRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+
+global___ConsultRequest = ConsultRequest
+
+@typing.final
+class ConsultResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: builtins.int
+    FOUNDING_FIELD_NUMBER: builtins.int
+    FOLDERS_FIELD_NUMBER: builtins.int
+    DIRECTORY_FIELD_NUMBER: builtins.int
+    LEADS_FIELD_NUMBER: builtins.int
+    cluster: builtins.bytes
+    leads: builtins.bool
+    """The responding node leads group 0."""
+    @property
+    def founding(self) -> global___Founding: ...
+    @property
+    def folders(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+        """The data directories that the responding node knows."""
+
+    @property
+    def directory(self) -> global___Directory:
+        """Absent if the responding node has none."""
+
+    def __init__(
+        self,
+        *,
+        cluster: builtins.bytes = ...,
+        founding: global___Founding | None = ...,
+        folders: collections.abc.Iterable[builtins.bytes] | None = ...,
+        directory: global___Directory | None = ...,
+        leads: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["directory", b"directory", "founding", b"founding"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "folders", b"folders", "founding", b"founding", "leads", b"leads"]) -> None: ...
+
+global___ConsultResponse = ConsultResponse
 
 @typing.final
 class CreateReplica(google.protobuf.message.Message):
@@ -4424,6 +4593,8 @@ class NodeStatus(google.protobuf.message.Message):
     RECOVERED_BYTES_FIELD_NUMBER: builtins.int
     CAN_REBALANCE_FIELD_NUMBER: builtins.int
     PACE_FIELD_NUMBER: builtins.int
+    MACHINE_FIELD_NUMBER: builtins.int
+    FOUNDING_FIELD_NUMBER: builtins.int
     SUSPENDED_FIELD_NUMBER: builtins.int
     node: builtins.int
     address: builtins.str
@@ -4449,6 +4620,8 @@ class NodeStatus(google.protobuf.message.Message):
     """The bytes that this process has read or received to recover its replicas. Normal training does not change it."""
     can_rebalance: builtins.bool
     """Older servers report false."""
+    machine: builtins.str
+    """Equal for servers on one machine. Empty if unknown, or before 0.10.0."""
     @property
     def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupState]: ...
     @property
@@ -4484,6 +4657,8 @@ class NodeStatus(google.protobuf.message.Message):
         """Older servers omit this."""
 
     @property
+    def founding(self) -> global___Founding: ...
+    @property
     def suspended(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The groups that accept no writes here because their replicas have diverged."""
 
@@ -4517,10 +4692,12 @@ class NodeStatus(google.protobuf.message.Message):
         recovered_bytes: builtins.int = ...,
         can_rebalance: builtins.bool = ...,
         pace: global___NodePace | None = ...,
+        machine: builtins.str = ...,
+        founding: global___Founding | None = ...,
         suspended: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["pace", b"pace"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "recovered_bytes", b"recovered_bytes", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["founding", b"founding", "pace", b"pace"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "founding", b"founding", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "machine", b"machine", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "recovered_bytes", b"recovered_bytes", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
 
@@ -4728,7 +4905,10 @@ class MembersDescription(google.protobuf.message.Message):
     MOVES_FIELD_NUMBER: builtins.int
     LEFTOVERS_FIELD_NUMBER: builtins.int
     BEHIND_FIELD_NUMBER: builtins.int
+    FOUNDING_FIELD_NUMBER: builtins.int
     directory: builtins.int
+    founding: builtins.bytes
+    """The cluster's random id. Empty until every server with replicas runs 0.10.0."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]: ...
     @property
@@ -4757,8 +4937,9 @@ class MembersDescription(google.protobuf.message.Message):
         moves: collections.abc.Iterable[global___MoveDescription] | None = ...,
         leftovers: collections.abc.Iterable[global___LeftoverDescription] | None = ...,
         behind: collections.abc.Iterable[builtins.int] | None = ...,
+        founding: builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["behind", b"behind", "directory", b"directory", "groups", b"groups", "leftovers", b"leftovers", "moves", b"moves", "nodes", b"nodes", "up", b"up"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["behind", b"behind", "directory", b"directory", "founding", b"founding", "groups", b"groups", "leftovers", b"leftovers", "moves", b"moves", "nodes", b"nodes", "up", b"up"]) -> None: ...
 
 global___MembersDescription = MembersDescription
 
@@ -5907,10 +6088,12 @@ class RegisterNode(google.protobuf.message.Message):
     ADDRESS_FIELD_NUMBER: builtins.int
     NODE_UUID_FIELD_NUMBER: builtins.int
     CLOSES_FIELD_NUMBER: builtins.int
+    EXPIRES_FIELD_NUMBER: builtins.int
     node: builtins.int
     address: builtins.str
     node_uuid: builtins.bytes
     closes: builtins.bool
+    expires: builtins.bool
     def __init__(
         self,
         *,
@@ -5918,8 +6101,9 @@ class RegisterNode(google.protobuf.message.Message):
         address: builtins.str = ...,
         node_uuid: builtins.bytes = ...,
         closes: builtins.bool = ...,
+        expires: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "closes", b"closes", "node", b"node", "node_uuid", b"node_uuid"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "closes", b"closes", "expires", b"expires", "node", b"node", "node_uuid", b"node_uuid"]) -> None: ...
 
 global___RegisterNode = RegisterNode
 
@@ -6389,6 +6573,8 @@ class CatalogueCommand(google.protobuf.message.Message):
     RESTORE_HISTORY_FIELD_NUMBER: builtins.int
     TAKE_CUT_FIELD_NUMBER: builtins.int
     OPEN_CLUSTER_FIELD_NUMBER: builtins.int
+    RECORD_FACTS_FIELD_NUMBER: builtins.int
+    RECORD_ABSENCES_FIELD_NUMBER: builtins.int
     ACQUIRE_LOCK_FIELD_NUMBER: builtins.int
     END_CLAIM_FIELD_NUMBER: builtins.int
     RAISE_LOCK_TOKEN_FIELD_NUMBER: builtins.int
@@ -6463,6 +6649,10 @@ class CatalogueCommand(google.protobuf.message.Message):
     @property
     def open_cluster(self) -> global___OpenCluster: ...
     @property
+    def record_facts(self) -> global___ClusterFacts: ...
+    @property
+    def record_absences(self) -> global___Absences: ...
+    @property
     def acquire_lock(self) -> global___AcquireLock: ...
     @property
     def end_claim(self) -> global___EndClaim: ...
@@ -6508,6 +6698,8 @@ class CatalogueCommand(google.protobuf.message.Message):
         restore_history: global___RestoreHistory | None = ...,
         take_cut: global___TakeCut | None = ...,
         open_cluster: global___OpenCluster | None = ...,
+        record_facts: global___ClusterFacts | None = ...,
+        record_absences: global___Absences | None = ...,
         acquire_lock: global___AcquireLock | None = ...,
         end_claim: global___EndClaim | None = ...,
         raise_lock_token: global___RaiseLockToken | None = ...,
@@ -6515,9 +6707,9 @@ class CatalogueCommand(google.protobuf.message.Message):
         revise_tables: global___ReviseTables | None = ...,
         placement_rule: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "open_cluster", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier", "revise_tables"] | None: ...
+    def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "open_cluster", "record_facts", "record_absences", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier", "revise_tables"] | None: ...
 
 global___CatalogueCommand = CatalogueCommand
 
@@ -6607,6 +6799,8 @@ class CatalogueHeader(google.protobuf.message.Message):
     DIRECTORY_FIELD_NUMBER: builtins.int
     CLOSED_FIELD_NUMBER: builtins.int
     LAST_LOCK_TOKEN_FIELD_NUMBER: builtins.int
+    FACTS_FIELD_NUMBER: builtins.int
+    ABSENCES_FIELD_NUMBER: builtins.int
     format: builtins.int
     next_model: builtins.int
     next_session: builtins.int
@@ -6614,6 +6808,10 @@ class CatalogueHeader(google.protobuf.message.Message):
     directory: builtins.int
     closed: builtins.bool
     last_lock_token: builtins.int
+    @property
+    def facts(self) -> global___ClusterFacts: ...
+    @property
+    def absences(self) -> global___Absences: ...
     def __init__(
         self,
         *,
@@ -6624,8 +6822,11 @@ class CatalogueHeader(google.protobuf.message.Message):
         directory: builtins.int = ...,
         closed: builtins.bool = ...,
         last_lock_token: builtins.int = ...,
+        facts: global___ClusterFacts | None = ...,
+        absences: global___Absences | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["closed", b"closed", "directory", b"directory", "format", b"format", "last_lock_token", b"last_lock_token", "next_model", b"next_model", "next_move", b"next_move", "next_session", b"next_session"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["absences", b"absences", "facts", b"facts"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["absences", b"absences", "closed", b"closed", "directory", b"directory", "facts", b"facts", "format", b"format", "last_lock_token", b"last_lock_token", "next_model", b"next_model", "next_move", b"next_move", "next_session", b"next_session"]) -> None: ...
 
 global___CatalogueHeader = CatalogueHeader
 

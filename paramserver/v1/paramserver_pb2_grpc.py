@@ -1561,6 +1561,11 @@ class InternalStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.OrderRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.OrderResponse.FromString,
                 )
+        self.Consult = channel.unary_unary(
+                '/paramserver.v1.Internal/Consult',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ConsultRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ConsultResponse.FromString,
+                )
 
 
 class InternalServicer(object):
@@ -1579,6 +1584,13 @@ class InternalServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Consult(self, request, context):
+        """Returns what this node knows about its cluster. A node calls it on a peer with which a handshake has failed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_InternalServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -1591,6 +1603,11 @@ def add_InternalServicer_to_server(servicer, server):
                     servicer.Order,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.OrderRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.OrderResponse.SerializeToString,
+            ),
+            'Consult': grpc.unary_unary_rpc_method_handler(
+                    servicer.Consult,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ConsultRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ConsultResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1634,5 +1651,22 @@ class Internal(object):
         return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Internal/Order',
             paramserver_dot_v1_dot_paramserver__pb2.OrderRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.OrderResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Consult(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Internal/Consult',
+            paramserver_dot_v1_dot_paramserver__pb2.ConsultRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.ConsultResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -884,6 +884,12 @@ class InternalStub:
         paramserver.v1.paramserver_pb2.OrderResponse,
     ]
 
+    Consult: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.ConsultRequest,
+        paramserver.v1.paramserver_pb2.ConsultResponse,
+    ]
+    """Returns what this node knows about its cluster. A node calls it on a peer with which a handshake has failed."""
+
 class InternalAsyncStub:
     """Calls between servers. Group 0's leader sends idempotent commands to data groups, and orders to nodes."""
 
@@ -896,6 +902,12 @@ class InternalAsyncStub:
         paramserver.v1.paramserver_pb2.OrderRequest,
         paramserver.v1.paramserver_pb2.OrderResponse,
     ]
+
+    Consult: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.ConsultRequest,
+        paramserver.v1.paramserver_pb2.ConsultResponse,
+    ]
+    """Returns what this node knows about its cluster. A node calls it on a peer with which a handshake has failed."""
 
 class InternalServicer(metaclass=abc.ABCMeta):
     """Calls between servers. Group 0's leader sends idempotent commands to data groups, and orders to nodes."""
@@ -913,5 +925,13 @@ class InternalServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.OrderRequest,
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.OrderResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.OrderResponse]]: ...
+
+    @abc.abstractmethod
+    def Consult(
+        self,
+        request: paramserver.v1.paramserver_pb2.ConsultRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.ConsultResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ConsultResponse]]:
+        """Returns what this node knows about its cluster. A node calls it on a peer with which a handshake has failed."""
 
 def add_InternalServicer_to_server(servicer: InternalServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

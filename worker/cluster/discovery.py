@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from paramserver.common.errors import Reason, Refusal, shown
@@ -23,6 +23,7 @@ from paramserver.net.tls_problems import HOW
 from paramserver.net.zones import zone_problems
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.cluster.routing import Routes
+from paramserver.worker.cluster.session import Remembered
 from paramserver.worker.errors import Unavailable
 from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import transient
@@ -59,13 +60,21 @@ class Cluster:
     directory: int = 0
     zones: dict[str, str] = field(default_factory=dict)
     folders: frozenset[bytes] = frozenset()
-    """The ids of the nodes' data directories. They differ if the cluster is recreated on the same addresses."""
+    """The ids of the nodes' data directories."""
     access: Access = Access.WORKER
     """What this client may do while the cluster is closed."""
+    founding: bytes = b""
+    """The cluster's random id, or empty until the client has learned it."""
+    on_change: Callable[[], None] = lambda: None
+    """Called after a description has been adopted."""
+
+    @property
+    def named(self) -> ClusterIdentity:
+        return ClusterIdentity(self.identity, self.folders, self.founding)
 
     def metadata(self) -> Metadata:
         """Return the gRPC metadata that identifies this cluster, so that other clusters' servers reject the call."""
-        return ClusterIdentity(self.identity, self.folders).metadata() + self.access.metadata()
+        return self.named.metadata() + self.access.metadata()
 
     def learn(self, description: pb.ClusterDescription) -> bool:
         """Adopt a server's description. Return False if it is outdated, has no nodes or describes another cluster."""
@@ -78,11 +87,12 @@ class Cluster:
         self.nodes = nodes
         self.groups = {group.group: tuple(member.node for member in group.members) for group in description.groups}
         self.directory = description.directory
-        self.folders = told.folders or self.folders
+        self.folders, self.founding = told.folders or self.folders, self.founding or told.founding
         places = {node.address for node in nodes.values()}
         self.zones = {address: zone for address, zone in self.zones.items() if address in places}
         if description.node in nodes:
             self.set_zone(nodes[description.node].address, description.zone)
+        self.on_change()
         return True
 
     def set_zone(self, address: str, zone: str) -> None:
@@ -112,10 +122,18 @@ def tls_hint(problems: dict[str, str]) -> str:
 class Discovery:
     """Queries the servers that the user listed until one of them describes the cluster."""
 
-    def __init__(self, network: Network, servers: Sequence[str], *, patience_s: float = DESCRIBE_TIMEOUT_S) -> None:
-        """`patience_s` is the timeout of the first attempt."""
+    def __init__(
+        self,
+        network: Network,
+        servers: Sequence[str],
+        *,
+        patience_s: float = DESCRIBE_TIMEOUT_S,
+        remembered: Remembered | None = None,
+    ) -> None:
+        """`patience_s` is the timeout of the first attempt. `remembered` comes from the client's session file."""
         self._network = network
         self._servers = servers
+        self._remembered = remembered
         self._patience_s = min(patience_s, DESCRIBE_TIMEOUT_S)
         self.problems: dict[str, str] = {}
         """Why the last attempt failed, for each address."""
@@ -133,7 +151,7 @@ class Discovery:
         backoff = Backoff(BackoffOptions(first_ms=20, most_ms=500))
         while True:
             began_s = asyncio.get_running_loop().time()
-            description = await self._ask_all()
+            description = await self._or_remembered(await self._ask_all())
             if description is not None:
                 return _cluster(description, routes)
             if asyncio.get_running_loop().time() - began_s >= self._patience_s:
@@ -144,6 +162,21 @@ class Discovery:
                     f"no server returned a cluster description ({reasons})", tls_hint(self.problems) or self._hint
                 )
             await asyncio.sleep(backoff.next_s())
+
+    async def _or_remembered(self, found: pb.ClusterDescription | None) -> pb.ClusterDescription | None:
+        """Look for the session's cluster at its last known addresses, if the listed servers no longer belong to it.
+
+        A cluster with another derived id is the user's choice, so it is returned unchanged.
+        """
+        if (remembered := self._remembered) is None:
+            return found
+        if found is not None and (found.cluster != remembered.cluster.cluster or remembered.is_described_by(found)):
+            return found
+        others = [address for address in remembered.addresses if address not in self._servers]
+        for description in await asyncio.gather(*map(self._ask, others)):
+            if description is not None and remembered.is_described_by(description):
+                return description
+        return found
 
     async def _ask_all(self) -> pb.ClusterDescription | None:
         """Query all servers concurrently, and return one description, or None if no server responded.

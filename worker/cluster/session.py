@@ -11,6 +11,7 @@ third start has the number (3 << 32) + 1. The file is replaced atomically and sy
 sequence numbers never repeat, even after a crash.
 
 A session file is rejected if it belongs to another cluster, or if its cluster has been recreated since it was written.
+The file follows the cluster's nodes, so that a restarted worker finds the cluster after its servers were replaced.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ import secrets
 import stat
 import threading
 import weakref
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,9 @@ from paramserver.common.atomic_files import write_atomically
 from paramserver.common.file_names import sibling
 from paramserver.common.names import composed
 from paramserver.common.textfiles import TextFileError, decoded
+from paramserver.net.identity import ClusterIdentity
+from paramserver.net.one_cluster import identity_of
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.environment import NO_SPAWN, SESSION
 from paramserver.worker.errors import SessionFileError
 
@@ -44,10 +48,12 @@ log = logging.getLogger("paramserver")
 
 FORMAT = 1
 FILE_BYTES_MAX = 4096
+"""Earlier releases read no larger file, so a file stores only as many addresses as fit."""
 CLIENT_BYTES = 16
 SECRET_BYTES = 32
-FOLDERS_MAX = 64
+FOLDERS_MAX = 32
 """The most data directory ids that a file stores."""
+ADDRESSES_MAX = 16
 RANKS_MAX = 32
 """The most models for which a file stores the rank. The most recently opened models are kept."""
 _CHOOSE = "choose another path: --session FILE"
@@ -71,9 +77,18 @@ class Session:
     model: str = ""
     rank: int | None = None
     folders: tuple[str, ...] = ()
-    """The known ids of the nodes' data directories. A recreated cluster has new ids, which is how it is detected."""
+    """The known ids of the nodes' data directories. They identify a cluster that has no `founding`."""
     ranks: tuple[tuple[str, int], ...] = ()
     """Pairs of (digest of the model's name, rank), with the newest last. Digests keep the file small."""
+    founding: str = ""
+    """The cluster's random id, or empty if it had none when the file was written."""
+    addresses: tuple[str, ...] = ()
+    """The last known addresses of the cluster's nodes."""
+
+    @property
+    def identity(self) -> ClusterIdentity:
+        folders = frozenset(map(bytes.fromhex, self.folders))
+        return ClusterIdentity(bytes.fromhex(self.cluster), folders, bytes.fromhex(self.founding))
 
     @property
     def secret_digest(self) -> bytes:
@@ -88,10 +103,23 @@ class Session:
         return f"Session(client={self.client.hex()}, starts={self.starts}, model={self.model!r}, rank={self.rank})"
 
 
-def new(cluster: str, folders: Collection[bytes] = ()) -> Session:
+@dataclass(frozen=True, slots=True)
+class Remembered:
+    """The cluster of a session file, and the addresses at which its nodes last were."""
+
+    cluster: ClusterIdentity
+    addresses: tuple[str, ...]
+
+    def is_described_by(self, description: pb.ClusterDescription) -> bool:
+        """Return whether the server is a member of this cluster. An empty server knows no data directory."""
+        found = identity_of(description)
+        return found.cluster == self.cluster.cluster and bool(found.folders) and not found.begun_anew(self.cluster)
+
+
+def new(cluster: str, folders: Collection[bytes] = (), founding: bytes = b"") -> Session:
     """Create a session. It ends with this process unless it is written to a file."""
     client, secret = secrets.token_bytes(CLIENT_BYTES), secrets.token_bytes(SECRET_BYTES)
-    return Session(cluster, client, secret, starts=1, folders=_written(folders))
+    return Session(cluster, client, secret, starts=1, folders=_written(folders), founding=founding.hex())
 
 
 def _written(folders: Collection[bytes]) -> tuple[str, ...]:
@@ -132,12 +160,14 @@ class SessionFile:
         cluster: str,
         folders: Collection[bytes] = (),
         *,
+        founding: bytes = b"",
         renew: bool = False,
     ) -> SessionFile:
         """Resume the session in `path`, or create one there.
 
         Args:
             folders: The ids of the nodes' data directories.
+            founding: The cluster's random id, if it is known.
             renew: Whether to start a new session, instead of failing, if the cluster has been recreated.
 
         Raises:
@@ -147,10 +177,9 @@ class SessionFile:
         lock = _take_lock(place)
         try:
             found = _read(place)
-            session = (
-                _taken_up(_of_cluster(found, cluster, place), folders, place, renew) if found is not None else None
-            )
-            session = session or new(cluster, folders)
+            identity = ClusterIdentity(bytes.fromhex(cluster), frozenset(folders), founding)
+            session = None if found is None else _taken_up(_of_cluster(found, cluster, place), identity, place, renew)
+            session = session or new(cluster, folders, founding)
             _write(place, session)
         except BaseException:
             os.close(lock)
@@ -167,10 +196,19 @@ class SessionFile:
         This does nothing after `close()`, because another process may own the file by then.
         """
         with self._writing:
-            session = replace(self.session, model=model, rank=rank, ranks=_with_rank(self.session.ranks, model, rank))
-            if self._lock is not None and session != self.session:
-                _write(self.path, session)
-                self.session = session
+            self._store(
+                replace(self.session, model=model, rank=rank, ranks=_with_rank(self.session.ranks, model, rank))
+            )
+
+    def follow(self, cluster: ClusterIdentity, addresses: Iterable[str]) -> None:
+        """Store the cluster's current identity and addresses. Like `note`, this does nothing after `close()`."""
+        with self._writing:
+            self._store(replace(_following(self.session, cluster), addresses=tuple(addresses)[:ADDRESSES_MAX]))
+
+    def _store(self, session: Session) -> None:
+        if self._lock is not None and session != self.session:
+            _write(self.path, session)
+            self.session = session
 
     def close(self) -> None:
         with self._writing:
@@ -189,6 +227,15 @@ def noted_rank(path: Path, model: str) -> int | None:
     with contextlib.suppress(SessionFileError):
         if (found := _read(path)) is not None:
             return dict(_of_cluster(found, str(found.get("cluster")), path).ranks).get(_digest(model))
+    return None
+
+
+def remembered_in(path: Path) -> Remembered | None:
+    """Return the cluster that the file names, or None. `SessionFile.open` reports any problem of the file."""
+    with contextlib.suppress(SessionFileError):
+        if (found := _read(path)) is not None:
+            session = _of_cluster(found, str(found.get("cluster")), path)
+            return Remembered(session.identity, session.addresses)
     return None
 
 
@@ -285,7 +332,10 @@ def _of_cluster(found: dict[str, Any], cluster: str, path: Path) -> Session:
             rank=None if found.get("rank") is None else int(found["rank"]),
             folders=tuple(map(str, found.get("folders", ()))),
             ranks=tuple((key, int(rank)) for key, rank in dict(found.get("ranks", ())).items()),
+            founding=str(found.get("founding", "")),
+            addresses=tuple(map(str, found.get("addresses", ()))),
         )
+        _ = session.identity  # This checks that the ids are hexadecimal.
     except (KeyError, TypeError, ValueError):
         raise _damaged(path) from None
     if session.rank is not None:  # Earlier releases store only `model` and `rank`, and not `ranks`.
@@ -301,11 +351,15 @@ def _of_cluster(found: dict[str, Any], cluster: str, path: Path) -> Session:
     return session
 
 
-def _taken_up(session: Session, folders: Collection[bytes], path: Path, renew: bool) -> Session | None:
+def _following(session: Session, cluster: ClusterIdentity) -> Session:
+    folders = _written(cluster.folders) or session.folders
+    return replace(session, folders=folders, founding=session.founding or cluster.founding.hex())
+
+
+def _taken_up(session: Session, cluster: ClusterIdentity, path: Path, renew: bool) -> Session | None:
     """Return the session with `starts` incremented, or None if the cluster was recreated and `renew` is set."""
-    known = _written(folders)
-    if not known or not session.folders or {folder.hex() for folder in folders} & set(session.folders):
-        return replace(session, starts=session.starts + 1, folders=known or session.folders)
+    if not session.identity.begun_anew(cluster):
+        return replace(_following(session, cluster), starts=session.starts + 1)
     cause = f"cluster {session.cluster[:12]} was recreated since session file {path} was written"
     if not renew:
         hint = "its former models and ranks no longer exist; remove the file to use the new cluster"
@@ -321,6 +375,9 @@ def _damaged(path: Path) -> SessionFileError:
 def _write(path: Path, session: Session) -> None:
     fields = asdict(session) | {"format": FORMAT, "client": session.client.hex(), "secret": session.secret.hex()}
     data = json.dumps(fields | {"ranks": dict(session.ranks)}, indent=1).encode() + b"\n"
+    if len(data) > FILE_BYTES_MAX and session.addresses:
+        _write(path, replace(session, addresses=session.addresses[:-1]))
+        return
     try:
         write_atomically(path, data, mode=0o600)
     except OSError as error:

@@ -10,9 +10,20 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable
-from typing import TypeVar
+from concurrent.futures import Executor, Future
+from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+
+class _DaemonThreads(Executor):
+    """Starts a daemon thread for each function. A pool's threads would delay the interpreter's exit."""
+
+    def submit(self, function: Callable[..., Any], /, *_: Any, **__: Any) -> Future[Any]:
+        threading.Thread(target=function, name="paramserver-run-in-thread", daemon=True).start()
+        started: Future[Any] = Future()
+        started.set_result(None)
+        return started
 
 
 async def run_in_thread(function: Callable[[], T]) -> T:
@@ -37,7 +48,7 @@ async def run_in_thread(function: Callable[[], T]) -> T:
         with contextlib.suppress(RuntimeError):  # The loop may have been closed.
             loop.call_soon_threadsafe(tell)
 
-    threading.Thread(target=run, name="paramserver-run-in-thread", daemon=True).start()
+    loop.run_in_executor(_DaemonThreads(), run)
     await ended
     if not errors:
         return result[0]

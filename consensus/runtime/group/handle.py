@@ -288,6 +288,11 @@ class GroupHandle:
         return leader, self._locations.node_of(leader), status.term
 
     @property
+    def configuration(self) -> Configuration:
+        """The configuration that is in effect on this replica. Any thread may read it."""
+        return self._members.configuration
+
+    @property
     def nodes(self) -> Mapping[ReplicaId, NodeId]:
         """The node of each member, where known. This may include removed members."""
         return self._locations.known

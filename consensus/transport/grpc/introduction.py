@@ -14,6 +14,10 @@ Invariants:
 * A known node with a different UUID is always rejected, and the rejection names the command that fixes it.
 * A node with a lower incarnation than before is rejected, because its directory is an old copy.
 * A node with a new directory takes part only after every other member has confirmed its UUID.
+* A node with a new directory founds no cluster once it knows that its cluster exists (I8 one-founding).
+* Nodes that know different random cluster IDs reject each other.
+
+A rejection does not show which of the two nodes is out of date. This module only lists the `disputes`.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ from typing import Protocol
 from paramserver.consensus.core.configuration import ADDRESS_BYTES_MAX
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.core.protocols import PAXOS, RAFT
+from paramserver.consensus.transport.errors import FolderOutdated, FolderReplaced, IntroductionRefused
 from paramserver.consensus.transport.messages import NUMBER_MAX
 from paramserver.consensus.transport.sockets.wire import Origin
 from paramserver.consensus.v1 import consensus_pb2 as pb
@@ -42,7 +47,9 @@ LIFE_BYTES_MAX = 16
 PORT_MAX = 65535
 DURABILITY_MAX = 32
 """The maximum number of characters kept from a peer's durability setting."""
-
+DISPUTES_MAX = 64
+REPORT_S = 1.0
+"""How often a node with a new data directory reports the members that it is waiting for."""
 
 _log = logging.getLogger(__name__)
 
@@ -73,6 +80,12 @@ class DirectoryIdentity(Protocol):
 
     @property
     def activated(self) -> bool: ...
+
+    @property
+    def joined(self) -> bool: ...
+
+    @property
+    def founding(self) -> bytes: ...
 
     def remember_peer(self, node: NodeId, uuid: bytes) -> None:
         """Durably store the peer's UUID. This blocks on the disk."""
@@ -151,33 +164,54 @@ class Introductions:
         self.other_folder = False
         """True if a member has a different data directory on record for this node ID."""
         self.outdated = asyncio.Event()
-        """Set when a member has seen a later incarnation of this directory, or when all other members have recreated
-        the cluster without this node. `refusals` gives the reason.
-        """
-        self._strangers: set[NodeId] = set()
-        """The members that expect a different data directory for this node, while this node also expects a different
-        directory for them. This happens when the cluster was recreated and one of the two nodes kept its old directory.
-        """
+        """Set when a member has seen a later incarnation of this directory. `refusals` gives the reason."""
+        self.incompatible: set[NodeId] = set()
+        """The members that reject this node because of its arithmetic or its features."""
+        self.attempted: set[NodeId] = set()
+        """The members with which a handshake has succeeded or failed since the process started."""
+        self.disputes: set[str] = set()
+        """The addresses of the nodes that have rejected this node, or that it has rejected. The reader removes them."""
         self.changed = asyncio.Event()
 
     def missing(self) -> list[NodeId]:
         """Return the members that have not confirmed this node since the process started."""
         return sorted(set(self._members) - {self._folder.node} - self.confirmed)
 
+    async def introduced(self, waiting: Callable[[list[NodeId]], None] | None = None) -> None:
+        """Wait until every member has confirmed this node's data directory, now or before a restart.
+
+        Only then may the node vote and acknowledge entries. `waiting` is called about once per second with the missing
+        members. Raises `IntroductionRefused` if a member rejects this node.
+        """
+        while not self._folder.activated:
+            if self.refusals:
+                raise self.refused()
+            if not (missing := self.missing()):
+                async with self._saving:
+                    await asyncio.to_thread(self._folder.activate)
+                return
+            self.changed.clear()
+            try:
+                async with asyncio.timeout(REPORT_S):
+                    await self.changed.wait()
+            except TimeoutError:
+                if waiting is not None:
+                    waiting(missing)
+
+    def refused(self) -> IntroductionRefused:
+        """Return the error for the current `refusals`."""
+        text = "; ".join(text for _, text in sorted(self.refusals.items()))
+        if self.outdated.is_set():
+            return FolderOutdated(text)
+        return FolderReplaced(text) if self.other_folder else IntroductionRefused(text)
+
+    def features_of(self, node: NodeId) -> frozenset[str] | None:
+        """Return the features that the node reported in its latest handshake, or None if there was none."""
+        return self._known_to.get(node)
+
     def supports(self, node: NodeId, name: str) -> bool:
         """Return whether the node reported a feature in its latest handshake."""
         return name in self._known_to.get(node, ())
-
-    def lacking(self, name: str) -> list[NodeId]:
-        """Return the members that may lack a feature, because they did not report it or have never connected.
-
-        Once a feature is in use, the handshake rejects every node that lacks it. For such a feature, the result omits
-        the members that have never connected, because they cannot join without it.
-        """
-        others = set(self._members) - {self._folder.node}
-        if not others.issubset(self._known_to) and name in self.in_use():
-            others.intersection_update(self._known_to)
-        return sorted(node for node in others if name not in self._known_to.get(node, ()))
 
     @property
     def uuid(self) -> bytes:
@@ -210,15 +244,6 @@ class Introductions:
             f"node {node} has data directory {shown.hex()}, but is registered with {known.hex()}: it was wiped or "
             f"replaced; unless healing rebuilds it, replace the node: paramserver node replace {node} "
             f"{node}={address} --servers {here} (if most disks are lost, keep the others: paramserver backup rescue)"
-        )
-
-    def another_life(self, node: NodeId, *, shown: bytes) -> str:
-        """Return the rejection for two nodes that each have a different data directory on record for the other."""
-        return (
-            f"node {node} (data directory {shown.hex()}) and node {self._folder.node} ({self._folder.uuid.hex()}) each "
-            "expect the other to have a different directory: the cluster was recreated, and one of the two "
-            "directories is from the old cluster; move the older directory away and restart its node, which then "
-            "prints how to admit it"
         )
 
     def met(self, node: NodeId) -> int:
@@ -281,25 +306,41 @@ class Introductions:
         if another:
             self._lives.pop(node, None)
             self._known_to.pop(node, None)
+            self.addresses.pop(node, None)
+            self.confirmed.discard(node)
         self._members[node] = address
-        self.refusals.pop(node, None)
+        self._forget_refusal(node)
 
     async def dismiss(self, node: NodeId) -> None:
         self._members.pop(node, None)
         self.confirmed.discard(node)
-        self.refusals.pop(node, None)
+        self._forget_refusal(node)
         self.differing.pop(node, None)
         self._known_to.pop(node, None)
-        self._strangers.discard(node)
         async with self._saving:
             await asyncio.to_thread(self._folder.forget_peer, node)
         self._lives.pop(node, None)
+
+    def _forget_refusal(self, node: NodeId) -> None:
+        self.refusals.pop(node, None)
+        self.incompatible.discard(node)
+
+    def _dispute(self, address: str) -> None:
+        if _is_address(address) and len(self.disputes) < DISPUTES_MAX:
+            self.disputes.add(address)
 
     # --- introductions of peers -------------------------------------------------------------------------------------
 
     async def handle_request(self, request: pb.IntroduceRequest) -> pb.IntroduceResponse:
         """Respond to a peer's introduction. The peer is accepted only after its UUID is stored durably."""
-        refusal = self._refusal(request)
+        self._note_predecessor(request)
+        refusal, incompatible = self._refusal(request), ""
+        if not refusal:
+            refusal = incompatible = self._compare_arithmetic(request.node, request.known_answers)
+        if not refusal and self._folder.joined and not self._folder.activated and not request.activated:
+            # A confirmation would let the other empty servers found a second cluster.
+            refusal = f"node {self._folder.node} waits to be admitted to an existing cluster, so no new one is founded"
+            return pb.IntroduceResponse(refusal=refusal, waits=True)
         if not refusal:
             refusal = await self._remember(request.node, request.node_uuid)
         other = self.known(request.node) not in (None, request.node_uuid) if refusal else False
@@ -310,6 +351,8 @@ class Introductions:
             self._note_features(request.node, request.node_uuid, request.known_answers)
             self._compare_durability(request.node, request.durability)
             self._note_address(request.node, request.address)
+        elif request.cluster == self._folder.cluster:
+            self._dispute(request.address)
         return pb.IntroduceResponse(
             accepted=not refusal,
             refusal=refusal,
@@ -323,7 +366,19 @@ class Introductions:
             durability=self._durability,
             address=self._members.get(self._folder.node, ""),
             known_answers=self._known_answers,
+            incompatible=bool(incompatible),
         )
+
+    def _note_predecessor(self, request: pb.IntroduceRequest) -> None:
+        """Let a new directory learn that it replaces another one, even from a node that is not among its members."""
+        folder = self._folder
+        is_for_this_node = (request.cluster, request.to_node) == (folder.cluster, folder.node)
+        is_new = not folder.activated and not folder.joined
+        if is_new and is_for_this_node and request.activated and request.to_uuid not in (b"", folder.uuid):
+            self.other_folder = True
+            known = request.to_uuid[:UUID_BYTES]
+            self.refusals[request.node] = self.another_folder(folder.node, known=known, shown=folder.uuid)
+            self.changed.set()
 
     def _refusal(self, request: pb.IntroduceRequest) -> str:
         folder = self._folder
@@ -346,6 +401,12 @@ class Introductions:
                 f"to_node: {request.to_node}, but this address belongs to node {folder.node}; check the addresses of "
                 "the members"
             )
+        if request.founding and folder.founding and request.founding != folder.founding:
+            return (
+                f"founding: node {request.node} belongs to cluster {request.founding[:6].hex()} and node {folder.node} "
+                f"to cluster {folder.founding[:6].hex()}: the cluster was recreated, and one of the two directories is "
+                "from the old cluster"
+            )
         if request.node == folder.node or request.node not in self._members:
             others = sorted(set(self._members) - {folder.node})
             return (
@@ -357,7 +418,7 @@ class Introductions:
             return f"node_uuid, incarnation: expected {UUID_BYTES} bytes and less than {NUMBER_MAX}"
         if len(request.life) > LIFE_BYTES_MAX:
             return f"life: {len(request.life)} bytes, expected at most {LIFE_BYTES_MAX}"
-        return self._compare_arithmetic(request.node, request.known_answers)
+        return ""
 
     def _compare_arithmetic(self, node: NodeId, answers: Mapping[str, bytes]) -> str:
         """Return a rejection if the peer's arithmetic is not bit-identical to this node's.
@@ -380,8 +441,7 @@ class Introductions:
         return ""
 
     def _note_address(self, node: NodeId, address: str) -> None:
-        host, _, port = address.rpartition(":")
-        if host and port.isdecimal() and len(address.encode()) <= ADDRESS_BYTES_MAX:
+        if _is_address(address):
             self.addresses[node] = address
             self.on_address(node, address)
 
@@ -433,16 +493,23 @@ class Introductions:
             life=self._life,
             durability=self._durability,
             address=self._members.get(self._folder.node, ""),
+            founding=folder.founding,
+            to_uuid=self.known(to_node) or b"",
         )
+
+    def handle_silence(self, node: NodeId) -> None:
+        """Record that a peer did not respond. An earlier rejection came from a process that may be gone."""
+        self.attempted.add(node)
+        if self._folder.activated and not self.outdated.is_set():
+            self._forget_refusal(node)
 
     async def handle_response(self, node: NodeId, response: pb.IntroduceResponse) -> str:
         """Handle a peer's response. Return the reason why the nodes cannot connect, or an empty string."""
+        if response.waits:
+            self.attempted.add(node)
+            return response.refusal[:500]
         self.other_folder = self.other_folder or response.other_folder
-        self._strangers.discard(node)
-        if response.other_folder and self.known(node) not in (None, response.node_uuid):
-            self._strangers.add(node)
-            refusal = self.another_life(node, shown=response.node_uuid[:UUID_BYTES])
-        elif not response.accepted or not response.holds_uuid:
+        if not response.accepted or not response.holds_uuid:
             refusal = f"node {node} rejects this node: {response.refusal[:500] or 'no reason given'}"
         elif len(response.node_uuid) != UUID_BYTES:
             refusal = f"node {node} responded with a uuid of {len(response.node_uuid)} bytes, expected {UUID_BYTES}"
@@ -454,30 +521,25 @@ class Introductions:
             refusal = self._compare_arithmetic(node, response.known_answers)
             refusal = refusal or await self._remember(node, response.node_uuid)
             refusal = refusal or self._meet(node, response.node_uuid, response.incarnation, response.life)
+        self.attempted.add(node)
+        self._forget_refusal(node)
         if refusal:
             self.refusals[node] = refusal
+            self._dispute(self._members.get(node, ""))
+            if response.incompatible:
+                self.incompatible.add(node)
         else:
-            self.refusals.pop(node, None)
             self.peer_ports[node] = response.peer_port
             self._note_features(node, response.node_uuid, response.known_answers)
             self._compare_durability(node, response.durability)
             self._note_address(node, response.address)
             self.confirmed.add(node)
-        # If every other member is in `_strangers`, the cluster was recreated and this node's directory is the old one.
-        # That conclusion needs at least two other members. With only one, either node could have the old directory.
-        if response.outdated or (
-            len(self._strangers) > 1 and self._strangers >= set(self._members) - {self._folder.node}
-        ):
+        if response.outdated:
             self.outdated.set()
         self.changed.set()
         return refusal
 
-    async def activate(self) -> None:
-        """Durably record that every member has confirmed this node."""
-        if not self._folder.activated:
-            async with self._saving:
-                await asyncio.to_thread(self._folder.activate)
 
-    @property
-    def activated(self) -> bool:
-        return self._folder.activated
+def _is_address(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    return bool(host) and port.isdecimal() and len(address.encode()) <= ADDRESS_BYTES_MAX

@@ -92,11 +92,13 @@ COMMON = _section(
     Flag("--durability", "acknowledge an update once a majority has synced it to disk (fsync), or has only written it "
          "(replicated, which can lose updates if a majority of machines fails at once); the same on every node",
          flags.text_value, metavar="MODE"),
-    Flag("--zone", "this server's location, such as a rack; paramserver rebalance puts a group's replicas into "
+    Flag("--zone", "this server's location, such as a rack; healing puts a group's replicas into "
          "different zones, and workers can prefer their own zone for pulls",
          flags.name_value, metavar="LABEL"),
-    Flag("--heal-after", "move the replicas of a server that is silent for this long to other servers; 0 turns healing "
-         "off, including the rebuilding of a server that returns empty; the same on every node",
+    Flag("--machine", "a name that the servers of one machine share, for sandboxes that hide the kernel's boot ID; "
+         "healing puts a group's replicas on different machines [the boot ID]", flags.text_value, metavar="NAME"),
+    Flag("--heal-after", "move the replicas of a server that has not kept up for this long to other servers; 0 turns "
+         "healing off, including the rebuilding of a server that returns empty; the same on every node",
          flags.integer(0, 10**9), metavar="SECONDS"),
     Flag("--start-closed", "make workers wait until `paramserver backup restore` or `cluster open`; affects only a new "
          "cluster, which is closed if any of its servers has this flag"),

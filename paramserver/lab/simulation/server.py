@@ -131,11 +131,16 @@ class _Folder:
 
     joined = True
     activated = True
+    founding = b""
+    founded_ms = 0
 
     def __init__(self, uuid: bytes) -> None:
         self.uuid = uuid
 
-    def activate(self) -> None:
+    def activate(self, admitted_at: int) -> None:
+        return None
+
+    def record_founding(self, founding: bytes, founded_ms: int) -> None:
         return None
 
 

@@ -18,6 +18,7 @@ from paramserver.model.spec import ModelSpec
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.locks.records import AcquireLock, EndClaim, LockCommand, PassBarrier, RaiseLockToken
 from paramserver.server.catalogue.models.sharding import ShardingRule
+from paramserver.server.catalogue.placement.facts import Absences, ClusterFacts
 from paramserver.server.catalogue.placement.records import (
     LeftoverDeleted,
     MoveAdvanced,
@@ -414,6 +415,8 @@ _PLAIN: dict[str, type[Any]] = {
     "restore_history": RestoreHistory,
     "take_cut": TakeCut,
     "open_cluster": OpenCluster,
+    "record_facts": ClusterFacts,
+    "record_absences": Absences,
 }
 """The commands that `fill` and `read` convert, by their field name in `CatalogueCommand`."""
 _PLAIN_NAMES = {kind: name for name, kind in _PLAIN.items()}
@@ -426,7 +429,9 @@ def encode(envelope: CommandEnvelope) -> bytes:
     match envelope.command:
         case RegisterNode(node, closes):
             message.register_node.CopyFrom(
-                pb.RegisterNode(node=node.node, address=node.address, node_uuid=node.node_uuid, closes=closes)
+                pb.RegisterNode(
+                    node=node.node, address=node.address, node_uuid=node.node_uuid, closes=closes, expires=node.expires
+                )
             )
         case CreateModel(spec, rule):
             message.create_model.CopyFrom(spec_to_proto(spec))
@@ -458,7 +463,7 @@ def _command(message: pb.CatalogueCommand) -> Command:
     match message.WhichOneof("kind"):
         case "register_node":
             node = message.register_node
-            return RegisterNode(NodeRecord(node.node, node.address, node.node_uuid), node.closes)
+            return RegisterNode(NodeRecord(node.node, node.address, node.node_uuid, expires=node.expires), node.closes)
         case "create_model":
             return CreateModel(spec_from_proto(message.create_model), ShardingRule(message.placement_rule))
         case "load_model":

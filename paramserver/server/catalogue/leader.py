@@ -56,11 +56,13 @@ from paramserver.server.catalogue.placement.administration import (
     DrainNode,
     TransferTo,
 )
+from paramserver.server.catalogue.placement.facts import Absences
 from paramserver.server.catalogue.placement.healer import Healer
 from paramserver.server.catalogue.placement.moved import Told, find
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey
 from paramserver.server.catalogue.placement.planning import PlacementPlan
 from paramserver.server.catalogue.placement.records import Reshape
+from paramserver.server.catalogue.placement.registrar import Registrar, Witness
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S, Mover
 from paramserver.server.catalogue.publishing.holds import Holds
 from paramserver.server.catalogue.ranks.leases import LeaseClock, LeaseKey
@@ -120,6 +122,7 @@ class Leadership:
     cuts: Cuts | None
     tasks: list[asyncio.Task[None]]
     healer: Healer | None = None
+    registrar: Registrar | None = None
 
 
 class CatalogueLeader:
@@ -140,6 +143,8 @@ class CatalogueLeader:
         confirm: Callable[[], Awaitable[object]] | None = None,
         reported_addresses: Callable[[], tuple[Told, Container[NodeId]]] | None = None,
         lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
+        lacking_anywhere: Callable[[str], Sequence[NodeId]] = lambda _: (),
+        witness: Witness | None = None,
         check_streams: CheckStreams = lambda *_: None,
         target_patience_s: float = TARGET_PATIENCE_S,
         heal_after_s: float = 0.0,
@@ -162,10 +167,12 @@ class CatalogueLeader:
                 linearizable.
             reported_addresses: Returns the addresses that nodes report, and the nodes that have certainly moved (see
                 `placement.moved`).
-            lacking: Returns the nodes that may not support the named feature, optimizer or codec.
+            lacking: Returns the nodes with replicas that may not support the named feature, optimizer or codec.
+            lacking_anywhere: The same for all nodes.
+            witness: This server's own knowledge. Without it, no facts about the cluster are recorded.
             check_streams: Rejects a drain or rebalance that leaves too few nodes for a model's push streams.
             target_patience_s: How long a move waits for a target that cannot hold the new replica.
-            heal_after_s: How long a node may be silent before its replicas move. 0 turns healing off.
+            heal_after_s: How long a node may lag before its replicas move. 0 turns healing off.
             start_closed: Whether this server asks for a new cluster to be closed.
         """
         self._machine = machine
@@ -179,6 +186,7 @@ class CatalogueLeader:
         self._confirm = confirm
         self._reported_addresses = reported_addresses
         self.lacking = lacking
+        self._witness = witness
         self._check_streams = check_streams
         self._target_patience_s = target_patience_s
         self._heal_after_s = heal_after_s
@@ -190,7 +198,7 @@ class CatalogueLeader:
         """Keeps the published weights that readers and backups still need."""
         self.backups = CutRequests(self, machine, self.holds)
         """Handles requests for a cut."""
-        self.opening = Opening(self, machine, start_closed=start_closed)
+        self.opening = Opening(self, machine, start_closed=start_closed, lacking=lacking_anywhere)
         """Decides which calls a closed cluster serves, and opens it."""
         self.changes = ModelChanges(self, self.backups)
         """Handles learning rate changes and pins."""
@@ -214,10 +222,13 @@ class CatalogueLeader:
         self._leases.leading(self._machine.models, self._now_ms())
         tasks = [
             asyncio.create_task(self._expire_leases(), name="leases of group 0"),
-            asyncio.create_task(self._register_nodes(), name="nodes of group 0"),
         ]
         node_client = self._node_client(term) if self._node_client is not None else None
         administration = self._administration(node_client) if node_client is not None else None
+        registrar = None
+        if administration is not None and self._witness is not None:
+            registrar = Registrar(lambda: self._machine.placement, administration.survey, self._witness, self._quietly)
+        tasks.append(asyncio.create_task(self._register_nodes(registrar), name="nodes of group 0"))
         if node_client is not None and self._reported_addresses is not None:
             tasks.append(
                 asyncio.create_task(self._follow(node_client, self._reported_addresses), name="moved nodes of group 0")
@@ -225,9 +236,15 @@ class CatalogueLeader:
         cuts = Cuts(self._machine, node_client, reconciler, self.backups.commit) if node_client is not None else None
         healer = None
         if administration is not None and self._heal_after_s:
-            healer = Healer(administration, lambda: self._machine.placement, self._commit_own, self._heal_after_s)
+            healer = Healer(
+                administration,
+                lambda: self._machine.placement,
+                commit=self._commit_own,
+                record=self._record_absences,
+                heal_after_s=self._heal_after_s,
+            )
             tasks.append(asyncio.create_task(healer.run(), name="healing"))
-        self._leadership = Leadership(term, reconciler, administration, cuts, tasks, healer)
+        self._leadership = Leadership(term, reconciler, administration, cuts, tasks, healer, registrar)
         self._carry_out()
 
     def deposed(self, term: int) -> None:
@@ -439,6 +456,10 @@ class CatalogueLeader:
         return sorted(found, key=lambda model: model.spec.name)
 
     @property
+    def leads(self) -> bool:
+        return self._leadership is not None
+
+    @property
     def lease_ms(self) -> int:
         return self._leases.lease_ms
 
@@ -449,7 +470,8 @@ class CatalogueLeader:
         moving = leadership.administration.mover.troubles() if leadership.administration is not None else []
         healing = leadership.healer.lines() if leadership.healer is not None else []
         closed = [ALARM] if self.opening.is_closed else []
-        return closed + leadership.reconciler.troubles() + moving + healing
+        maintenance = leadership.registrar.alarms() if leadership.registrar is not None else []
+        return closed + leadership.reconciler.troubles() + moving + healing + maintenance
 
     def healing_state(self) -> str:
         """Return "off" or the `Healer.state`, or an empty string if this node does not lead."""
@@ -499,7 +521,8 @@ class CatalogueLeader:
 
         machine = self._machine
         mover = Mover(lambda: machine.placement, lambda: machine.groups, node_client, commit, self._target_patience_s)
-        return Administration(machine, node_client, mover, self._cluster, self._check_streams)
+        outdated_nodes = frozenset if self._witness is None else self._witness.outdated_nodes
+        return Administration(machine, node_client, mover, self._cluster, self._check_streams, outdated_nodes)
 
     def _administering(self) -> Administration:
         administration = self.require_leadership().administration
@@ -599,8 +622,8 @@ class CatalogueLeader:
                 what = "initialization" if expire.initialization else f"rank {expire.rank}"
                 log.info("the lease of %s of model %d ended, epoch %d", what, expire.model, expire.lease_epoch)
 
-    async def _register_nodes(self) -> None:
-        """Register each cluster member that is known to this node but missing from the catalogue."""
+    async def _register_nodes(self, registrar: Registrar | None) -> None:
+        """Register each member that this node knows but the catalogue lacks. Then keep the facts about them current."""
         while True:
             for node in self._nodes().values():
                 if node.node not in self._machine.nodes:
@@ -610,6 +633,12 @@ class CatalogueLeader:
             await asyncio.sleep(REGISTER_AGAIN_S)
         if self._machine.closed:
             log.warning("%s", ALARM)
+        if registrar is not None:
+            await registrar.run()
+
+    async def _record_absences(self, absences: Absences) -> None:
+        if self._witness is not None and self._witness.records_facts():
+            await self._quietly(absences)
 
     async def _follow(self, node_client: NodeClient, told: Callable[[], tuple[Told, Container[NodeId]]]) -> None:
         """Record the new addresses of nodes that were restarted elsewhere."""

@@ -60,6 +60,7 @@ from paramserver.server.catalogue.commands import (
 )
 from paramserver.server.catalogue.locks import records as locks
 from paramserver.server.catalogue.models import rates, sharding, table
+from paramserver.server.catalogue.placement.facts import Absences, ClusterFacts
 from paramserver.server.catalogue.placement.records import (
     LeftoverDeleted,
     MoveAdvanced,
@@ -242,7 +243,7 @@ class CatalogueMachine:
             case OpenCluster():
                 self.closed = False
                 return CommandResult(ok=True)
-            case MoveAdvanced() | MoveEnded() | LeftoverDeleted() | NodeRemoved():
+            case MoveAdvanced() | MoveEnded() | LeftoverDeleted() | NodeRemoved() | ClusterFacts() | Absences():
                 self.placement, answer = advance(self.placement, command)
                 return answer
             case AccessToken() | RevokeToken():

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from paramserver.consensus.core.configuration import decode_configuration, encode_configuration
 from paramserver.consensus.core.interface import GroupId
+from paramserver.server.catalogue.placement.facts import ClusterFacts
 from paramserver.server.catalogue.placement.records import (
     GroupMembers,
     Placement,
@@ -51,7 +52,13 @@ def from_directory(placement: Placement) -> pb.Directory:
         groups=[from_members(group, members) for group, members in placement.groups.items()],
         tokens=[from_token(token) for token in placement.tokens.values()],
         repeats=True,
+        facts=from_facts(placement.facts),
     )
+
+
+def from_facts(facts: ClusterFacts) -> pb.ClusterFacts | None:
+    """Return None if nothing is recorded, so that the enclosing message equals that of earlier releases."""
+    return build(pb.ClusterFacts, facts) if facts != ClusterFacts() else None
 
 
 def from_token(token: AccessToken) -> pb.AccessToken:

@@ -15,6 +15,7 @@ from paramserver.consensus.core.interface import GroupId, Payload
 from paramserver.consensus.storage.errors import UnknownFormat
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.locks.records import Locks, PassBarrier, QueueEntry
+from paramserver.server.catalogue.placement.facts import Absences, ClusterFacts
 from paramserver.server.catalogue.placement.records import GroupMembers, Leftover, Move, Placement
 from paramserver.server.catalogue.sessions import CommandResult, SessionRecord
 from paramserver.server.catalogue.state import (
@@ -90,6 +91,8 @@ def write(
             directory=placement.directory,
             closed=closed,
             last_lock_token=locks.last_token,
+            facts=protos.from_facts(placement.facts),
+            absences=messages.build(pb.Absences, placement.absences) if placement.absences.nodes else None,
         )
         yield pb.CatalogueRecord(header=header)
         for node in placement.nodes.values():
@@ -186,6 +189,8 @@ def read(chunks: Iterable[Payload]) -> CatalogueContents:
         next_move=header.next_move or 1,
         directory=header.directory or 1,
         tokens=tokens,
+        facts=messages.read(ClusterFacts, header.facts),
+        absences=messages.read(Absences, header.absences),
     )
     return CatalogueContents(
         next_model=header.next_model,

@@ -41,7 +41,7 @@ class NodeRecord:
     """A member of the cluster.
 
     `node_uuid` is the 16-byte id of its data directory. With `then_remove`, the node is removed once it has been
-    drained.
+    drained. A node that `expires` has joined automatically, so healing removes it once it is empty and long silent.
     """
 
     node: NodeId
@@ -49,6 +49,7 @@ class NodeRecord:
     node_uuid: bytes
     state: NodeState = NodeState.ACTIVE
     then_remove: bool = False
+    expires: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -208,6 +208,7 @@ class NodeReport:
     pace: PaceReport | None = None
     """None for servers before 0.8.0."""
     suspended: tuple[int, ...] = ()
+    machine: str = ""
 
     def group(self, group: int) -> GroupReport | None:
         return next((one for one in self.groups if one.group == group), None)

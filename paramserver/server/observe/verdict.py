@@ -1,7 +1,8 @@
 """Judges the cluster's health from its nodes' statuses. `status`, `health` and the monitoring page share this verdict.
 
 The verdict is UNAVAILABLE if a group cannot commit a write. It is OK only if there is no problem at all, which implies
-that a cluster of three or more nodes would survive the loss of any one. Messages contain unescaped text from the nodes.
+that a cluster of three or more nodes would survive the loss of any one. A silent node without replicas is no problem.
+Messages contain unescaped text from the nodes.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from paramserver.server.observe.node_status import (
     reached,
 )
 from paramserver.server.observe.redundancy import why_fragile, why_unwritable
-from paramserver.server.observe.zones import zone_warnings
+from paramserver.server.observe.zones import machine_warnings, zone_warnings
 
 OK, WARNING, UNAVAILABLE = "OK", "WARNING", "UNAVAILABLE"
 SERVER_CORES = 2
@@ -66,8 +67,8 @@ def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> Verdict:
         elif len(members - {0}) >= DATA_REPLICAS and (cause := why_fragile(leader, state, nodes)):
             findings[f"may stop if one more server fails: {cause}"].append(group)
     problems = [f"group{'s' * (len(some) > 1)} {_listed(some)} {text}" for text, some in findings.items()]
-    problems += [*zone_warnings(answers), *_reported(list(nodes.values()))]
-    problems += [_why_silent(one, nodes.values()) + _removal_advice(one.node, nodes, serving) for one in silent]
+    problems += [*zone_warnings(answers), *machine_warnings(answers), *_reported(list(nodes.values()))]
+    problems += [_why_silent(one, nodes.values()) for one in silent if _may_hold_replicas(one.node, nodes, serving)]
     level, summary = WARNING if problems else OK, "every group has a working leader"
     if unserved := [group for group, node in serving.items() if not node]:
         level, summary = UNAVAILABLE, f"groups without a working leader: {_listed(unserved)}"
@@ -93,16 +94,12 @@ def _why_silent(silent: UnreachableNode, peers: Iterable[NodeReport]) -> str:
     return f"{text}; node {silent.node} reports to its peers that {fault.describe()}" if fault else text
 
 
-def _removal_advice(node: int, nodes: Mapping[int, NodeReport], serving: Mapping[int, int]) -> str:
-    """Return how to remove a silent node if the leaders of all data groups have no member there, or else ""."""
+def _may_hold_replicas(node: int, nodes: Mapping[int, NodeReport], serving: Mapping[int, int]) -> bool:
+    """Return False only if the leaders of all groups report that they have no member on the node."""
     if not node or not all(serving.values()):
-        return ""
+        return True
     states = [state for group, leader in serving.items() if (state := nodes[leader].group(group)) is not None]
-    held = {state.group for state in states if not state.members or any(one.node == node for one in state.members)}
-    if held - {CATALOGUE_GROUP} or serving.keys() == {CATALOGUE_GROUP}:
-        return ""
-    command = f"node drain {node}, then node remove {node}" if held else f"node remove {node}"
-    return f"; node {node} stores no model data, so if it is gone for good, run paramserver {command}"
+    return any(not state.members or any(one.node == node for one in state.members) for state in states)
 
 
 def _lag_seconds(leaders: Sequence[NodeReport], node: int) -> float | None:

@@ -49,6 +49,7 @@ class ServerInfo:
     version: str
     durability: str
     zone: str = ""
+    machine: str = ""
     protocol: str = RAFT
     memory_capacity: int = 0
 
@@ -81,6 +82,7 @@ class AdminService:
         backup: BackupService | None = None,
         load: Load | None = None,
         leaders: Callable[[], Iterable[ShardLeader]] = tuple,
+        founding: Callable[[], pb.Founding | None] = lambda: None,
     ) -> None:
         self._identity = identity
         self._groups = groups
@@ -93,6 +95,7 @@ class AdminService:
         self._backup = backup
         self._load = load or Load()
         self._leaders = leaders
+        self._founding = founding
 
     def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
         methods = {"Status": calls.unary(pb.StatusRequest, self.status)}
@@ -144,6 +147,8 @@ class AdminService:
             disk_full=self._sources.disk_full(),
             directory=self._groups.directory,
             zone=me.zone,
+            machine=me.machine,
+            founding=self._founding(),
             protocol=me.protocol,
             memory_capacity=me.memory_capacity,
             can_rebalance=True,

@@ -71,6 +71,7 @@ class CatalogueService:
         capacity: StreamCapacity,
         zone: str = "",
         members: Callable[[], Mapping[NodeId, NodeRecord]] = dict,
+        founding: Callable[[], bytes] = bytes,
     ) -> None:
         self._leader = leader
         self._machine = machine
@@ -78,6 +79,7 @@ class CatalogueService:
         self._cluster = cluster
         self._zone = zone
         self._members = members
+        self._founding = founding
         self._capacity = capacity
 
     def handlers(self, calls: MethodHandlers, always: MethodHandlers) -> grpc.GenericRpcHandler:
@@ -179,6 +181,7 @@ class CatalogueService:
             groups=groups,
             directory=self._groups.directory,
             zone=self._zone,
+            founding=self._founding(),
         )
 
     async def _open_session(self, request: pb.OpenSessionRequest, context: Context) -> pb.OpenSessionResponse:

@@ -29,6 +29,7 @@ from paramserver.wire.messages import read
 
 SERVICE = "paramserver.v1.Internal"
 EXECUTE = f"/{SERVICE}/Execute"
+CONSULT = f"/{SERVICE}/Consult"
 ATTEMPT_TIMEOUT_S = 2.0
 """How long to wait for one node before trying the next."""
 COMMAND_BYTES_MAX = 2 << 20
@@ -37,13 +38,17 @@ REDIRECTS_MAX = 8
 
 
 Order: TypeAlias = Callable[[pb.OrderRequest, Context], Awaitable[pb.OrderResponse]]
+Consult: TypeAlias = Callable[[pb.ConsultRequest, Context], Awaitable[pb.ConsultResponse]]
 
 
 class InternalService:
     """Serves the other nodes of the cluster."""
 
-    def __init__(self, groups: Groups, cluster: bytes, orders: Order | None = None) -> None:
-        """If `orders` is None, the service does not provide the `Order` call."""
+    def __init__(
+        self, groups: Groups, cluster: bytes, orders: Order | None = None, consult: Consult | None = None
+    ) -> None:
+        """The service provides the calls `Order` and `Consult` only if it has their handlers."""
+        self._consult = consult
         self._groups = groups
         self._cluster = cluster
         self._orders = orders
@@ -52,6 +57,8 @@ class InternalService:
         methods = {"Execute": calls.unary(pb.ExecuteRequest, self._execute)}
         if self._orders is not None:
             methods["Order"] = calls.unary(pb.OrderRequest, self._orders)
+        if self._consult is not None:
+            methods["Consult"] = calls.unary(pb.ConsultRequest, self._consult)
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
     async def _execute(self, request: pb.ExecuteRequest, context: Context) -> pb.ExecuteResponse:

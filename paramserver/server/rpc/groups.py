@@ -19,6 +19,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Outcome
+from paramserver.server.catalogue.placement.facts import ClusterFacts
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, GroupMembers
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 from paramserver.server.rpc.futures import result_of
@@ -53,6 +54,8 @@ class Groups:
         """The version of the latest directory, or 0 if none has been received."""
         self.nodes: dict[NodeId, NodeRecord] = {}
         """The nodes in the latest directory."""
+        self.facts = ClusterFacts()
+        """The facts in the latest directory."""
         self.moved: dict[NodeId, tuple[bytes, str]] = {}
         """Maps each node whose address has changed to (id of its data directory on disk, new address). An entry is
         removed once group 0 has recorded the new address.
@@ -115,6 +118,17 @@ class Groups:
         members = members_of(configuration)
         ordered = [*configuration.voters, *sorted(members - set(configuration.voters))]
         return [(replica, home_of(configuration, replica)) for replica in ordered]
+
+    def holders(self) -> set[NodeId]:
+        """Return the nodes that have a member of some group, as far as this node knows. Any thread may call this."""
+        found: set[NodeId] = set()
+        for group, initial in self.layout.items():
+            hosted, known = self.hosted.get(group), self._members.get(group)
+            configuration = initial if known is None else known.configuration
+            if hosted is not None and not hosted.handle.problem:
+                configuration = hosted.handle.configuration
+            found.update(home_of(configuration, member) for member in members_of(configuration))
+        return found
 
     def announced(self, group: GroupId, term: int, node: NodeId) -> None:
         """Record the leader of a group, which need not have a replica on this node."""

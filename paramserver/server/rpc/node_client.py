@@ -17,6 +17,7 @@ from paramserver.consensus.core.interface import Configuration, GroupId, Home, N
 from paramserver.consensus.core.protocols import RAFT
 from paramserver.consensus.transport.fitness import Cause, State
 from paramserver.server.catalogue import protos
+from paramserver.server.catalogue.placement.facts import Founding
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.state import ModelId, NodeRecord, NodeState
@@ -25,6 +26,7 @@ from paramserver.server.rpc.execute import SERVICE
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.messages import read
 
 ASK_TIMEOUT_S = 1.0
 """The timeout of a status request."""
@@ -62,8 +64,10 @@ class GrpcNodeClient:
 
     async def survey(self, nodes: Iterable[NodeRecord], groups: Iterable[GroupId]) -> Survey:
         asked = [node for node in nodes if node.state is not NodeState.REMOVED]
-        found = await asyncio.gather(*(self._ask(node) for node in asked))
-        answers = {node.node: status for node, status in zip(asked, found, strict=True) if status is not None}
+        found = await asyncio.gather(*map(self._status_at, asked))
+        responses = [(node, status) for node, status in zip(asked, found, strict=True) if status is not None]
+        answers = {node.node: status for node, status in responses if status.node_uuid == node.node_uuid}
+        waiting = [status for node, status in responses if node.node not in answers and status.state == WAITING]
         observed: dict[GroupId, ObservedGroup] = {}
         for status in answers.values():
             for state in status.groups:
@@ -85,8 +89,13 @@ class GrpcNodeClient:
             full=frozenset(node for node, status in answers.items() if _is_full(status)),
             starting=frozenset(node for node, status in answers.items() if _is_starting(status)),
             broken=frozenset((one.group, n) for n, status in answers.items() for one in status.groups if one.problem),
-            without_verdict=frozenset(node for node, status in answers.items() if _is_older(status)),
-            connected={node: _connected_peers(status) for node, status in answers.items()},
+            left_behind=frozenset(peer.node for one in answers.values() for peer in one.pace.peers if peer.left_behind),
+            connected={node: _connected_peers(status) for node, status in answers.items() if status.HasField("pace")},
+            machines={node: status.machine for node, status in answers.items()},
+            successors={status.node: _unregistered(status) for status in waiting if self._has_same_protocol(status)},
+            foundings={node: read(Founding, status.founding) for node, status in answers.items()},
+            last_known={group: tuple(node for _, node in self._groups.places(group)) for group in self._groups.layout},
+            initial_sizes={group: len(initial.voters) for group, initial in self._groups.layout.items()},
         )
 
     async def observe_group(self, group: GroupId) -> ObservedGroup:
@@ -131,25 +140,24 @@ class GrpcNodeClient:
                 field="address",
                 hint="start it first: paramserver server --node N --join HOST:PORT --members ... --data-dir DIR",
             ) from None
-        if (protocol := found.protocol or RAFT) != self._protocol:
+        if not self._has_same_protocol(found):
             raise Refusal(
                 Reason.WRONG_CLUSTER,
-                f"the server at {address} runs {protocol}, but this cluster runs {self._protocol}",
+                f"the server at {address} runs {found.protocol or RAFT}, but this cluster runs {self._protocol}",
                 hint=f"start it with --protocol {self._protocol}, on a version that has this flag",
             )
-        return UnregisteredNode(
-            found.node,
-            found.node_uuid,
-            found.cluster,
-            found.address,
-            waiting=found.state == WAITING,
-            memory=found.memory_capacity,
-            volume=found.pace.volume_bytes,
-            older=_is_older(found),
-        )
+        return _unregistered(found)
+
+    def _has_same_protocol(self, status: pb.NodeStatus) -> bool:
+        return (status.protocol or RAFT) == self._protocol
 
     async def _ask(self, node: NodeRecord) -> pb.NodeStatus | None:
-        """Return the node's status, or None if the node does not respond or a different node is at its address."""
+        """Return the node's status, or None if the node does not respond with its recorded data directory."""
+        status = await self._status_at(node)
+        return status if status is not None and status.node_uuid == node.node_uuid else None
+
+    async def _status_at(self, node: NodeRecord) -> pb.NodeStatus | None:
+        """Return the status of the server at the node's address, if it has the node's number and cluster."""
         node = self._groups.with_current_address(node)
         request = pb.StatusRequest(brief=True)
         try:
@@ -159,8 +167,7 @@ class GrpcNodeClient:
                 status = await self._unary.call(node.address, STATUS, request, pb.NodeStatus, ASK_TIMEOUT_S)
         except Refusal:
             return None
-        known = (node.node, node.node_uuid, self._cluster)
-        return status if (status.node, status.node_uuid, status.cluster) == known else None
+        return status if (status.node, status.cluster) == (node.node, self._cluster) else None
 
     # --- Orders
 
@@ -264,8 +271,16 @@ def _is_unfit(status: pb.NodeStatus) -> bool:
     return status.disk_full or status.pace.verdict.state == name_of(State.UNFIT)
 
 
-def _is_older(status: pb.NodeStatus) -> bool:
-    return not status.pace.HasField("verdict")
+def _unregistered(status: pb.NodeStatus) -> UnregisteredNode:
+    return UnregisteredNode(
+        status.node,
+        status.node_uuid,
+        status.cluster,
+        status.address,
+        waiting=status.state == WAITING,
+        memory=status.memory_capacity,
+        volume=status.pace.volume_bytes,
+    )
 
 
 def _connected_peers(status: pb.NodeStatus) -> frozenset[NodeId]:

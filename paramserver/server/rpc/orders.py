@@ -18,7 +18,6 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.configuration import decode_configuration
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, MembershipChange, NodeId
 from paramserver.consensus.runtime.interface import Committed, Refused, Transferred
-from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.state import ModelId
 from paramserver.server.hosting import Hosting
 from paramserver.server.rpc.calls import Context
@@ -68,7 +67,7 @@ class Orders:
         self._check(request)
         match request.WhichOneof("kind"):
             case "directory":
-                await self._directory(request.directory)
+                await self._hosting.adopt(request.directory)
             case "create":
                 create = request.create
                 self._group(create.group)
@@ -109,15 +108,6 @@ class Orders:
                 term=self._seen,
             )
         self._seen = request.term
-
-    async def _directory(self, directory: pb.Directory) -> None:
-        try:
-            nodes = tuple(protos.to_node(node) for node in directory.nodes)
-            members = dict(protos.to_members(group) for group in directory.groups)
-            tokens = tuple(protos.to_token(token) for token in directory.tokens)
-        except ValueError as error:
-            raise invalid("directory", "nodes and members of this format", error) from None
-        await self._hosting.directory(directory.version, nodes, members, tokens, repeats=directory.repeats)
 
     def _group(self, group: GroupId) -> None:
         if group not in self._groups.layout:

@@ -74,6 +74,7 @@ class ReshapeService:
                 for one in placement.leftovers
             ],
             behind=mover.behind(),
+            founding=placement.facts.founding.id,
         )
 
     async def reshape(self, request: pb.ReshapeRequest, context: Context = None) -> pb.ReshapeResponse:

@@ -51,6 +51,7 @@ from paramserver.worker.cluster.file_limit import check_descriptors
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.recovery import RecoveryWatch
 from paramserver.worker.cluster.routing import Route, Routes
+from paramserver.worker.cluster.session_follower import SessionFollower
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.calls import SPAWN_HINT, Calls, forked_after_connecting
 from paramserver.worker.concurrency.event_loop import outcome
@@ -240,11 +241,12 @@ class Client(ClientLocks, ModelAdmin):
         return self._network, list(self.nodes.values()), list(self._cluster.groups)
 
     async def _open(self, session_file: SessionPlace, budget: Budget) -> None:
+        remembered = None
         if session_file is not None and not callable(session_file):
-            session_file = probe.own_session_file(session_file)
-            await run_in_thread(partial(sessions.checked_place, session_file))
+            session_file = own_file = probe.own_session_file(session_file)
+            remembered = await run_in_thread(lambda: sessions.remembered_in(sessions.checked_place(own_file)))
         try:
-            await within(budget, self._discover(), lambda: "")
+            await within(budget, self._discover(remembered), lambda: "")
         except DeadlineExceeded:
             reasons = described_problems(self._problems)
             hint = tls_hint(self._problems) or "check that the servers are running at these addresses"
@@ -254,22 +256,31 @@ class Client(ClientLocks, ModelAdmin):
                 f"no server responded within {self.timeout:g} s ({reasons or listed(self._servers, ', ')})", hint
             ) from None
         probe.connected(self._cluster.identity, self._servers)
-        cluster = self.cluster
         if session_file is None:
-            session = sessions.new(cluster, self._cluster.folders)
+            await self._start(sessions.new(self.cluster, self._cluster.folders))
         else:
-            place, folders = session_file, self._cluster.folders
-            self._file = await run_in_thread(
-                lambda: sessions.SessionFile.open(
-                    place(cluster) if callable(place) else place, cluster, folders, renew=callable(place)
-                )
-            )
-            session = self._file.session
-        await self._start(session)
+            await self._start(await self._open_session_file(session_file))
 
-    async def _discover(self) -> None:
+    async def _open_session_file(self, place: str | os.PathLike[str] | Callable[[str], Path]) -> sessions.Session:
+        cluster = self._cluster
+
+        def open_file() -> sessions.SessionFile:
+            path = place(self.cluster) if callable(place) else place
+            self._file = sessions.SessionFile.open(
+                path, self.cluster, cluster.folders, founding=cluster.founding, renew=callable(place)
+            )
+            self._file.follow(cluster.named, self.nodes.values())
+            return self._file
+
+        file = await run_in_thread(open_file)
+        # The first server may have been an empty one, which knows no id. The calls must name the session's cluster.
+        cluster.founding = file.session.identity.founding
+        cluster.on_change = SessionFollower(file, cluster).changed
+        return file.session
+
+    async def _discover(self, remembered: sessions.Remembered | None = None) -> None:
         self._network = self._make_network()
-        discovery = Discovery(self._network, self._servers, patience_s=self.timeout / 2)
+        discovery = Discovery(self._network, self._servers, patience_s=self.timeout / 2, remembered=remembered)
         self._problems = discovery.problems
         self._cluster = await discovery.run(self._routes)
         self._network = ClusterNetwork(self._network, self._cluster)

@@ -26,13 +26,18 @@ class DataDirectory:
     """A mock of `hosting.HostedDirectory` that outlives its server's processes."""
 
     joined = True
+    founding = b""
+    founded_ms = 0
 
     def __init__(self, node: NodeId, wipes: int) -> None:
         self.uuid = bytes([wipes]) + uuid_of(node)[1:]
         self.activated = not wipes
 
-    def activate(self) -> None:
+    def activate(self, admitted_at: int) -> None:
         self.activated = True
+
+    def record_founding(self, founding: bytes, founded_ms: int) -> None:
+        return None
 
 
 class WipeableServer(SimulatedServer):

@@ -7,9 +7,11 @@ The first command that registers a node also records whether the cluster is clos
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from paramserver.common.errors import CLOSED_CAUSE, Reason, Refusal
+from paramserver.consensus.core.interface import NodeId
 from paramserver.net.access import Access
 from paramserver.server.catalogue.commands import Command, OpenCluster
 from paramserver.server.catalogue.interface import LeaderView
@@ -31,9 +33,17 @@ class Leader(LeaderView, Protocol):
 
 
 class Opening:
-    """`start_closed` is this server's flag."""
+    """`start_closed` is this server's flag. `lacking` also returns nodes without replicas."""
 
-    def __init__(self, leader: Leader, machine: CatalogueMachine, *, start_closed: bool) -> None:
+    def __init__(
+        self,
+        leader: Leader,
+        machine: CatalogueMachine,
+        *,
+        start_closed: bool,
+        lacking: Callable[[str], Sequence[NodeId]],
+    ) -> None:
+        self._lacking = lacking
         self._leader = leader
         self._machine = machine
         self._start_closed = start_closed
@@ -43,7 +53,7 @@ class Opening:
         """Whether the cluster is new, and any of its servers has the flag."""
         if not self._machine.is_new:
             return False
-        lacking = self._leader.lacking
+        lacking = self._lacking
         # Older releases report neither feature.
         return self._start_closed or bool(set(lacking(STARTS_OPEN)) - set(lacking(CLOSED_CLUSTERS)))
 

@@ -1,9 +1,10 @@
 """Manages the cluster's nodes and the placement of replicas on them.
 
-`records` is the replicated state. The other modules run on the catalogue's leader:
+`records` and `facts` are the replicated state. The other modules run on the catalogue's leader:
 - `administration` handles an operator's request, starting with a survey of the cluster (`observations`).
 - `planning`, `replacing`, `draining` and `rebalancing` turn the request into a plan, and `balance` chooses the nodes.
 - `replica_moves` carries out the recorded moves.
-- `healing` chooses the repairs that need no operator, and `healer` starts them.
+- `absences` counts how long nodes lag, `healing` chooses the repairs that need no operator, and `healer` starts them.
+- `registrar` records the cluster's random id and the nodes' features.
 - `moved` detects nodes whose address has changed.
 """

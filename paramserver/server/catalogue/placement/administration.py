@@ -101,11 +101,13 @@ class Administration:
         mover: Mover,
         cluster: bytes,
         check_streams: CheckStreams = lambda *_: None,
+        outdated_nodes: Callable[[], frozenset[NodeId]] = frozenset,
     ) -> None:
         self._machine = machine
         self._node_client = node_client
         self._cluster = cluster
         self._check_streams = check_streams
+        self._outdated_nodes = outdated_nodes
         self.mover = mover
         self._footprints = Footprints()
         self.turns = asyncio.Lock()
@@ -124,16 +126,8 @@ class Administration:
         survey = await self.survey()
         models = self._machine.models.values()
         reserved, stored = self._footprints.total(models), self._footprints.total(models, on_disk=True)
-        return self._machine.placement.with_moves_of(before), replace(survey, reserved=reserved, stored=stored)
-
-    async def successor_of(self, node: NodeRecord) -> UnregisteredNode | None:
-        """Return the server of this cluster that waits at the node's address with a new data directory, if any."""
-        try:
-            found = await self._node_client.identify(node.address)
-        except Refusal:
-            return None
-        is_same_node = (found.cluster, found.node) == (self._cluster, node.node)
-        return found if is_same_node and found.waiting and found.node_uuid != node.node_uuid else None
+        survey = replace(survey, reserved=reserved, stored=stored, outdated=self._outdated_nodes())
+        return self._machine.placement.with_moves_of(before), survey
 
     async def plan(self, request: AdminRequest, *, dry_run: bool = False) -> PlacementPlan:
         """Survey the cluster and plan the request. Raises `Refusal` if the request is not possible."""

@@ -6,19 +6,21 @@ reduce:
 1. surplus voters,
 2. voters on nodes that are being drained,
 3. missing voters,
-4. voters that share a zone,
+4. voters that share a zone, and then voters that share a machine,
 5. bytes in excess of a node's memory,
 6. the imbalance of bytes, and then the imbalance of leaders.
 
 Each round improves one goal without harming a goal of higher priority. A rebalance therefore terminates, and can be
 resumed without a stored plan. When a replica moves off a node, the freed memory is not used until the next round. The
 changes of one round are therefore safe in any order.
+
+Healing pursues the same goals up to the fourth, with the same methods, so neither undoes the other's work.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cache
 from itertools import combinations, permutations
 from typing import TypeAlias
@@ -30,6 +32,8 @@ from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, CATALOGUE_VO
 GROUP_BYTES = 64 << 20
 """This is added to the size of each data group when loads are compared, so that empty groups spread evenly too."""
 UNLIMITED = 1 << 62
+ZONE_WEIGHT = CATALOGUE_VOTERS_MAX
+"""Separating two voters by zone outweighs any separation by machine."""
 
 Voters: TypeAlias = tuple[NodeId, ...]
 """The nodes of a group's voters. The first one is the preferred leader."""
@@ -42,10 +46,11 @@ class NodeCapacity:
 
     `room` is how many bytes of state the node can hold in memory, and `disk_room` how many bytes of snapshots its
     volume allows. A `full` node receives no replica. `leaving` means that all its replicas must move elsewhere. `leads`
-    means that the node may lead groups.
+    means that the node may lead groups. `machine` is equal for the nodes of one machine, or empty.
     """
 
     zone: str = ""
+    machine: str = ""
     room: int = UNLIMITED
     disk_room: int = UNLIMITED
     full: bool = False
@@ -88,7 +93,14 @@ class Balance:
         self._sizes = {group: sizes.get(group, 0) for group in layout}
         self._stored = Counter(stored)
         self._weights = {group: size + GROUP_BYTES if group else 0 for group, size in self._sizes.items()}
-        self._zones = {node: host.zone or f"#{node}" for node, host in hosts.items()}
+        self._has_machines = len({host.machine for host in hosts.values()} - {""}) > 1
+        """On a single machine, no placement survives its loss, so each node counts as a machine of its own."""
+        self._machines = {
+            node: f"{host.zone}/{host.machine}" if host.machine and self._has_machines else f"#{node}"
+            for node, host in hosts.items()
+        }
+        self._zones = {node: host.zone or self._machines[node] for node, host in hosts.items()}
+        """The largest failure domain of each node. Without a zone, that is its machine."""
         self.targets = [node for node, host in sorted(hosts.items()) if host.up and not host.leaving]
         """The nodes that can receive replicas."""
         self.used: Counter[NodeId] = Counter()
@@ -101,15 +113,23 @@ class Balance:
             for node in voters:
                 self.count(group, 0, node)
 
-    # --- zones
+    # --- failure domains
 
-    def crowding(self, voters: Iterable[NodeId]) -> int:
-        """Return how many voters must move to another zone for the group to survive the loss of any one zone.
+    def crowding(self, voters: Collection[NodeId]) -> int:
+        """Return 0 if the group survives the loss of any one zone or machine, and more the further it is from that.
 
-        For example, voters in the zones (a, a, b) give 1, and voters in (a, a, b, b, c) give 0.
+        For example, voters in the zones (a, a, b) are crowded, and voters in (a, a, b, b, c) are not.
         """
-        zones = [self._zones[node] for node in voters]
-        return sum(max(0, zones.count(zone) - _per_zone(len(zones))) for zone in set(zones))
+        zones, machines = ([domains[node] for node in voters] for domains in (self._zones, self._machines))
+        return ZONE_WEIGHT * _excess(zones) + _excess(machines)
+
+    def depends_on_a_zone(self, voters: Iterable[NodeId]) -> bool:
+        """Return whether the loss of one labeled zone would stop the group."""
+        return _excess([self._hosts[node].zone or f"#{node}" for node in voters]) > 0
+
+    def describe_domain(self, node: NodeId) -> str:
+        zone = self._hosts[node].zone
+        return f"zone {zone}" if zone else f"the machine of node {node}"
 
     def can_spread(self, voters: int) -> bool:
         """Return whether this many voters can be placed on `targets` so that the group survives the loss of any one
@@ -134,20 +154,30 @@ class Balance:
         on_disk = not stored or self.on_disk[node] + stored <= host.disk_room
         return in_memory and on_disk and not host.full
 
-    def best_move(self, group: GroupId, sources: Sequence[NodeId]) -> tuple[int, NodeId, NodeId] | None:
+    def best_move(
+        self, group: GroupId, sources: Sequence[NodeId], targets: Sequence[NodeId] | None = None
+    ) -> tuple[int, NodeId, NodeId] | None:
         """Return (resulting crowding, source, target) for the best move that fits, or None if none fits."""
         voters = self._layout[group]
         options = (
             (self.crowding(_moved(voters, source, target)), self._load[target] - self._load[source], source, target)
-            for target in self.targets
+            for target in (self.targets if targets is None else targets)
             if target not in voters and self.fits(group, target)
             for source in sources
         )
         best = min(options, default=None)
         return None if best is None else (best[0], best[2], best[3])
 
-    def shrunk(self, voters: Voters, *, leaving_first: bool = False) -> Voters:
-        """Choose the three voters to keep when a group shrinks.
+    def spreading_move(
+        self, group: GroupId, sources: Sequence[NodeId], targets: Sequence[NodeId] | None = None
+    ) -> tuple[NodeId, NodeId] | None:
+        """Return (source, target) for the best move that makes the group less crowded, or None."""
+        crowding = self.crowding(self._layout[group])
+        best = self.best_move(group, sources, targets) if crowding else None
+        return best[1:] if best is not None and best[0] < crowding else None
+
+    def shrunk(self, voters: Voters, *, leaving_first: bool = False, keep: Collection[NodeId] = ()) -> Voters:
+        """Choose the three voters to keep when a group shrinks, including those in `keep` if possible.
 
         The other voters are removed in a single change, so that the group does not pass through a state with four
         voters. With four voters in three zones, one zone holds two of them, and losing that zone would cost the quorum.
@@ -156,7 +186,7 @@ class Balance:
         def faults(kept: Voters) -> tuple[int, ...]:
             leaving = sum(self._hosts[node].leaving for node in kept)
             down = sum(not self._hosts[node].up for node in kept)
-            return leaving * leaving_first, down, self.crowding(kept), leaving
+            return len(set(keep) - set(kept)), leaving * leaving_first, down, self.crowding(kept), leaving
 
         return min(combinations(voters, DATA_REPLICAS), key=faults)
 
@@ -176,6 +206,19 @@ class Balance:
         on_the_way = range(min(max(present, DATA_REPLICAS) + 1, CATALOGUE_VOTERS_MAX), CATALOGUE_VOTERS_MAX + 1)
         five = all(map(self.can_spread, on_the_way)) if zoned else len(self.targets) >= CATALOGUE_VOTERS_MAX
         return CATALOGUE_VOTERS_MAX if five else DATA_REPLICAS
+
+    def restored_size(self, group: GroupId, initial_size: int) -> int:
+        """Return the number of voters that the group should have without an operator's request.
+
+        A group gets back the size with which it was founded, if the failure domains allow that. It grows beyond that
+        size only if there are several machines or zones, because more voters on one machine protect against little.
+        """
+        fits_five = self.can_spread(CATALOGUE_VOTERS_MAX) or not self.can_spread(DATA_REPLICAS)
+        if initial_size == CATALOGUE_VOTERS_MAX <= len(self.targets) and fits_five:
+            return CATALOGUE_VOTERS_MAX
+        size = self.size(group, drain_only=False)
+        has_domains = self._has_machines or len({host.zone for host in self._hosts.values()} - {""}) > 1
+        return size if has_domains and size >= DATA_REPLICAS else min(size, len(self._layout[group]))
 
     def _change(self, group: GroupId, *, drain_only: bool) -> Voters:
         voters, size = self._layout[group], self.size(group, drain_only=drain_only)
@@ -200,11 +243,11 @@ class Balance:
         return None
 
     def _repair(self, group: GroupId, size: int) -> tuple[NodeId, NodeId] | None:
-        """Find a move that separates voters by zone, adds a missing voter, or relieves a node that is too full."""
+        """Find a move that separates crowded voters, adds a missing voter, or relieves a node that is too full."""
         voters = self._layout[group]
         crowding = self.crowding(voters)
-        if crowding and (best := self.best_move(group, voters)) and best[0] < crowding:
-            return best[1:]
+        if spreading := self.spreading_move(group, voters):
+            return spreading
         if len(voters) < size and (best := self.best_move(group, (0,))):
             return best[1:]
         full = [node for node in voters if self._sizes[group] and self._kept[node] > self._hosts[node].room]
@@ -321,6 +364,11 @@ class Balance:
                             seen.add(other)
                             queue.append((other, weight, cost, {**chain, group: other}))
         return {}
+
+
+def _excess(domains: Sequence[str]) -> int:
+    """Given the failure domain of each voter, return how many voters must move for no domain to hold a majority."""
+    return sum(max(0, domains.count(domain) - _per_zone(len(domains))) for domain in set(domains))
 
 
 def _per_zone(voters: int) -> int:

@@ -59,7 +59,9 @@ def drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan
             moves.append(planning.wanted_move(observed, replica, number, node.node_uuid, target))
             steps.append(planning.swap_step(observed, replica, number, target))
             if crowding > balance.crowding(voters):
-                steps.append(f"warning: afterwards, the loss of zone {hosts[target].zone} would stop group {group}")
+                steps.append(
+                    f"warning: afterwards, the loss of {balance.describe_domain(target)} would stop group {group}"
+                )
     drained = replace(node, state=NodeState.DRAINING)
     nodes = (drained,) if drained != node else ()
     if not moves and not nodes and not regroups:

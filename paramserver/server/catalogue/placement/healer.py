@@ -1,6 +1,6 @@
 """Watches the nodes on the leader of the metadata group (group 0), and starts the repairs that `healing.py` chooses.
 
-The timers are not replicated, so each term starts them again. Recorded moves continue under the next leader.
+The absences and the moves are recorded in group 0, so the next leader continues where this one stops.
 """
 
 from __future__ import annotations
@@ -8,46 +8,49 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from paramserver.common.errors import Refusal
-from paramserver.consensus.core.interface import NodeId
-from paramserver.server.catalogue.placement import healing
+from paramserver.server.catalogue.placement import absences, healing
+from paramserver.server.catalogue.placement.absences import Delays, Sample
 from paramserver.server.catalogue.placement.administration import Administration
-from paramserver.server.catalogue.placement.healing import Absence, Repair
-from paramserver.server.catalogue.placement.observations import Survey, UnregisteredNode
+from paramserver.server.catalogue.placement.facts import Absences
+from paramserver.server.catalogue.placement.healing import Repair
+from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.placement.records import Placement, Reshape
 from paramserver.server.catalogue.sessions import CommandResult
-from paramserver.server.catalogue.state import NodeState
 
 log = logging.getLogger(__name__)
 
 CHECK_S = 5.0
 ALERT_CHECK_S = 1.0
-"""The interval between checks while a node is absent."""
+"""The interval between checks at the start of a term, during repairs, and while some node has lagging voters."""
 CHECKS_PER_DELAY = 4
 """With a short `--heal-after`, the intervals shrink so that this many checks fit into it."""
-REPAIRS_REMEMBERED_S = 3600.0
 
 
 class Healer:
-    """Heals during one term. `commit` records a change in group 0, or raises `Refusal`."""
+    """Heals during one term. `commit` records a change or raises `Refusal`, and `record` stores the absences."""
 
     def __init__(
         self,
         administration: Administration,
         placement: Callable[[], Placement],
+        *,
         commit: Callable[[Reshape], Awaitable[CommandResult]],
+        record: Callable[[Absences], Awaitable[object]],
         heal_after_s: float,
     ) -> None:
         self._administration = administration
         self._placement = placement
         self._commit = commit
+        self._record = record
         self._heal_after_s = heal_after_s
-        self._absences: dict[NodeId, Absence] = {}
-        self._repairs: list[tuple[float, NodeId]] = []
-        """The time and the node of each recent repair."""
-        self._checked_s = 0.0
+        self._delays = Delays.of(heal_after_s)
+        self._absences = placement().absences
+        self._sampled: tuple[float, Sample] | None = None
+        """The time and the result of the previous check."""
+        self._is_alert = True
         self._waiting: tuple[str, ...] = ()
         self._waiting_directory = 0
         """The version of the cluster directory for which `_waiting` holds."""
@@ -69,7 +72,7 @@ class Healer:
 
     async def run(self) -> None:
         while True:
-            interval_s = ALERT_CHECK_S if self._absences or self._repairing else CHECK_S
+            interval_s = ALERT_CHECK_S if self._is_alert else CHECK_S
             await asyncio.sleep(min(interval_s, self._heal_after_s / CHECKS_PER_DELAY))
             try:
                 await self._check()
@@ -79,40 +82,38 @@ class Healer:
                 log.exception("healing failed")
 
     async def _check(self) -> None:
+        before = self._placement()
         placement, survey = await self._administration.observe()
-        waiting = await self._waiting_servers(placement, survey)
-        now_s = asyncio.get_running_loop().time()
-        self._repairs = [(at_s, node) for at_s, node in self._repairs if now_s - at_s < REPAIRS_REMEMBERED_S]
-        self._absences = healing.follow_absences(
-            self._absences,
-            placement,
-            survey,
-            waiting=waiting,
-            repairs=Counter(node for _, node in self._repairs),
-            elapsed_s=now_s - self._checked_s,
-        )
-        self._checked_s = now_s
-        decision = healing.decide(placement, survey, self._absences, self._heal_after_s)
+        if placement.nodes != before.nodes:  # The survey asked for the earlier data directories.
+            return
+        self._count_absences(placement, survey)
+        if self._absences != placement.absences:
+            await self._record(self._absences)
+        decision = healing.decide(placement, survey, self._absences, self._delays)
         self._report(placement, decision.waiting)
-        if decision.repair is not None and await self._start(decision.repair, placement):
-            self._repairs.append((now_s, decision.repair.node))
+        is_degraded = any(map(survey.lagging_voters, placement.nodes.values()))
+        is_electing = any(not observed.serving for observed in survey.groups.values())
+        self._is_alert = is_degraded or is_electing or self._repairing or bool(decision.repairs)
+        if decision.repairs:
+            await self._start(decision.repairs, before)
 
-    async def _waiting_servers(self, placement: Placement, survey: Survey) -> dict[NodeId, UnregisteredNode]:
-        members = (node for node in placement.nodes.values() if node.state is not NodeState.REMOVED)
-        absent = [node for node in members if node.node not in survey.up]
-        found = await asyncio.gather(*map(self._administration.successor_of, absent))
-        return {server.node: server for server in found if server is not None}
+    def _count_absences(self, placement: Placement, survey: Survey) -> None:
+        now_s, sample = asyncio.get_running_loop().time(), absences.sample(placement, survey)
+        earlier_s, earlier = self._sampled or (now_s, sample)
+        elapsed_ms = round((now_s - earlier_s) * 1000)
+        self._absences = absences.counted(placement, self._absences, earlier, sample, elapsed_ms, self._delays)
+        self._sampled = now_s, sample
 
-    async def _start(self, repair: Repair, planned_from: Placement) -> bool:
-        """Carry out the repair, unless the placement has changed meanwhile. Return whether a change was recorded."""
+    async def _start(self, repairs: Sequence[Repair], planned_from: Placement) -> None:
+        """Carry out the repairs, unless the nodes or the moves have changed since the survey began."""
         async with self._administration.turns:
             now = self._placement()
-            if (now.directory, now.next_move) != (planned_from.directory, planned_from.next_move):
-                return False
-            log.warning("healing: %s", repair.description)
-            await self._administration.carry_out(repair.plan, self._commit)
-        self._repairing = self._repairing or bool(self._activities())
-        return repair.plan.reshape is not None
+            if (now.nodes, now.next_move) != (planned_from.nodes, planned_from.next_move):
+                return
+            for repair in repairs:
+                log.warning("healing: %s", repair.description)
+                await self._administration.carry_out(repair.plan, self._commit)
+                self._repairing = self._repairing or bool(self._activities())
 
     def _report(self, placement: Placement, waiting: tuple[str, ...]) -> None:
         for line in waiting:

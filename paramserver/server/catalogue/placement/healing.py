@@ -1,263 +1,266 @@
-"""Decides how the cluster restores its redundancy without an operator (I6 cautious-healing).
+"""Chooses the repairs that bring each group back to a good placement, without an operator (I6 healing).
 
-| A node that | After | Repair |
-|---|---|---|
-| waits at its address with a new data directory | 30 s | It is rebuilt, as by `node replace`. |
-| lacks replicas, because its rebuild was cancelled | 30 s | The same. |
-| is silent, or cannot be rebuilt | `--heal-after` | Its replicas move to other nodes, as by `group move`. |
+`balance.py` defines a good placement and chooses the nodes, as it does for an operator's requests. `Kind` lists the
+repairs in the order of their urgency. Healing never asks why a voter lags. A change of members needs the group's
+majority, so it is safe in any partition, and a needless one costs only a copy.
 
-Healing never changes a node's state, so a node that returns is a spare. The functions are pure; `healer.py` calls them.
+Only these things are left alone: a group without a leader, a data directory that such a group may need, and a node in
+maintenance. The functions are pure; `healer.py` calls them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Collection
 from dataclasses import replace
 from enum import Enum
 
-from paramserver.common.errors import Reason, Refusal
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, DATA_REPLICAS
-from paramserver.server.catalogue.placement import planning, replacing
-from paramserver.server.catalogue.placement.balance import Balance
-from paramserver.server.catalogue.placement.observations import Survey, UnregisteredNode
+from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
+from paramserver.server.catalogue.placement import planning
+from paramserver.server.catalogue.placement.absences import Delays
+from paramserver.server.catalogue.placement.balance import Balance, Voters
+from paramserver.server.catalogue.placement.facts import Absences
+from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey
 from paramserver.server.catalogue.placement.planning import PlacementPlan, nodes_of
-from paramserver.server.catalogue.placement.records import HEALING, Placement, Reshape
+from paramserver.server.catalogue.placement.records import HEALING, Placement, Reshape, WantedMove
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 
-REBUILD_AFTER_S = 30.0
-"""How long an empty node waits, unless `--heal-after` is shorter. An operator may still mount its old volume."""
-DOUBLINGS_MAX = 3
+COPIES_MAX = 4
+"""How many replicas healing copies at once, so that the loss of a zone does not saturate the remaining servers."""
 
 
-class Fault(Enum):
-    EMPTY = "has an empty data directory"
-    INCOMPLETE = "lacks some of its replicas"
-    SILENT = "does not respond"
+class Kind(Enum):
+    """The repairs, the most urgent first. Each value describes a repair of one node or group."""
 
-
-@dataclass(frozen=True, slots=True)
-class Absence:
-    """A fault that keeps a node from holding its replicas. `server` is the server that waits at its address."""
-
-    fault: Fault
-    server: UnregisteredNode | None = None
-    seen_s: float = 0.0
-    counted_s: float = 0.0
-    """The part of `seen_s` since the last maintenance or suspected partition."""
-    earlier_repairs: int = 0
-
-    def has_lasted(self, delay_s: float) -> bool:
-        return self.counted_s >= delay_s * (1 << min(self.earlier_repairs, DOUBLINGS_MAX))
+    ADMIT = "admitting the empty data directory of node {}"
+    REBUILD = "rebuilding node {}"
+    REPLACE = "moving the replicas of node {} to other nodes"
+    SHRINK = "keeping only three voters of group {}"
+    SPREAD = "moving replicas off node {} to separate their failure domains"
+    ENLARGE = "adding a voter to group {}"
+    DELETE = "deleting former replicas on node {}"
+    EXPIRE = "removing node {}, which has no replicas and has long been silent"
 
 
 @dataclass(frozen=True, slots=True)
 class Repair:
-    node: NodeId
+    kind: Kind
     description: str
     plan: PlacementPlan
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """At most one repair, or else the reasons for waiting that an operator should know."""
+    """The repairs to start, which change different groups, and why other nodes are not being repaired."""
 
-    repair: Repair | None = None
+    repairs: tuple[Repair, ...] = ()
     waiting: tuple[str, ...] = ()
 
 
-def follow_absences(
-    before: Mapping[NodeId, Absence],
-    placement: Placement,
-    survey: Survey,
-    *,
-    waiting: Mapping[NodeId, UnregisteredNode],
-    repairs: Mapping[NodeId, int],
-    elapsed_s: float,
-) -> dict[NodeId, Absence]:
-    """Return the current absences. `waiting` has the servers with new directories, and `repairs` the recent repairs."""
-    found = {}
-    for number, node in sorted(placement.nodes.items()):
-        server, known = waiting.get(number), before.get(number)
-        if (fault := _fault_of(node, placement, survey, server)) is None:
-            continue
-        if known is not None and (known.fault, _uuid_of(known.server)) == (fault, _uuid_of(server)):
-            seen_s, counted_s = known.seen_s + elapsed_s, known.counted_s + elapsed_s
-            found[number] = replace(known, server=server, seen_s=seen_s, counted_s=counted_s)
+def decide(placement: Placement, survey: Survey, absences: Absences, delays: Delays) -> Decision:
+    return Planner(placement, replace(survey, silent=()), absences, delays).decide()
+
+
+class Planner:
+    """Makes one decision."""
+
+    def __init__(self, placement: Placement, survey: Survey, absences: Absences, delays: Delays) -> None:
+        self._placement = placement
+        self._survey = survey
+        self._absences = absences
+        self._delays = delays
+        self._nodes = {n: node for n, node in sorted(placement.nodes.items()) if node.state is not NodeState.REMOVED}
+        self._lagging = {number: survey.lagging_voters(node) for number, node in self._nodes.items()}
+        sound = frozenset(filter(survey.is_sound, self._nodes))
+        hosts = planning.hosts_of(placement, replace(survey, up=sound))
+        self._balance = Balance(hosts, planning.layout_of(placement, survey), survey.reserved, survey.stored)
+        copying = [move for move in placement.moves.values() if move.is_healing and self._is_led(move.group)]
+        self._copies_left = COPIES_MAX - len(copying)
+        self._moves: dict[tuple[Kind, int], list[WantedMove]] = defaultdict(list)
+        self._repairs: list[Repair] = []
+        self._reasons: dict[NodeId, str] = {}
+        """For each node that is not being repaired, the first obstacle."""
+
+    def decide(self) -> Decision:
+        groups = [observed for _, observed in sorted(self._survey.groups.items()) if self._may_change(observed)]
+        for number in self._survey.successors:
+            self._admit(self._nodes[number])
+        degraded = [observed for observed in groups if self._lagging_in(observed)]
+        for observed in degraded:
+            self._restore(observed)
+        for observed in groups:
+            if observed not in degraded:
+                self._improve(observed)
+        for (kind, subject), moves in self._moves.items():
+            self._record(kind, subject, moves=tuple(moves))
+        self._delete_former_replicas({observed.group for observed in groups})
+        for node in self._nodes.values():
+            self._expire(node)
+        repairs = sorted(self._repairs, key=lambda repair: list(Kind).index(repair.kind))
+        return Decision(tuple(repairs), tuple(filter(None, map(self._why_waiting, self._nodes.values()))))
+
+    # --- what is left alone
+
+    def _is_led(self, group: GroupId) -> bool:
+        return group in self._survey.groups and self._survey.groups[group].serving
+
+    def _may_change(self, observed: ObservedGroup) -> bool:
+        return self._is_led(observed.group) and observed.settled and self._placement.move_of(observed.group) is None
+
+    def _stopped_groups_on(self, node: NodeId) -> list[GroupId]:
+        """Return the groups without a leader that may have a member on the node, according to any source."""
+        survey = self._survey
+        places = {(group, one) for group, nodes in survey.last_known.items() for one in nodes}
+        places |= {(group, one) for group, observed in survey.groups.items() for one in observed.nodes}
+        places |= {(move.group, move.to_node) for move in self._placement.moves.values()}
+        return sorted(group for group, one in places if one == node and not self._is_led(group))
+
+    def _is_protected(self, node: NodeId) -> bool:
+        return self._nodes[node].state is NodeState.NO_LEADERS
+
+    def _is_due(self, node: NodeId, delay_ms: int) -> bool:
+        return self._absences.of(node).lagging_ms >= delay_ms and not self._is_protected(node)
+
+    # --- groups
+
+    def _lagging_in(self, observed: ObservedGroup) -> list[NodeId]:
+        return [node for node in observed.voter_nodes() if observed.group in self._lagging.get(node, ())]
+
+    def _restore(self, observed: ObservedGroup) -> None:
+        """Give a group that has lagging voters one healthy voter more, or else drop them."""
+        lagging = self._lagging_in(observed)
+        if any(self._rebuild(observed, node) for node in lagging):
+            return
+        if not (due := [node for node in lagging if self._is_due(node, self._delays.replace_ms)]):
+            return
+        # A node that has failed recently may fail again, but even it is better than no replica.
+        for targets in (self._targets(observed, steady=True), self._targets(observed, steady=False)):
+            if best := self._balance.best_move(observed.group, due, targets):
+                self._move(Kind.REPLACE, observed, *best[1:])
+                return
+        healthy = tuple(node for node in observed.voter_nodes() if node not in lagging)
+        if due == lagging and len(healthy) >= DATA_REPLICAS:
+            self._shrink(observed, self._kept(healthy))
         else:
-            found[number] = Absence(fault, server, earlier_repairs=repairs.get(number, 0))
-    if _maintenance(placement) or _partition(survey, found):
-        # Nodes return from these one by one, and the last of them deserves the complete delay.
-        return {number: replace(absence, counted_s=0.0) for number, absence in found.items()}
-    return found
+            self._reasons = dict.fromkeys(due, self._why_no_target(observed)) | self._reasons
 
-
-def decide(placement: Placement, survey: Survey, absences: Mapping[NodeId, Absence], heal_after_s: float) -> Decision:
-    """Choose the next repair."""
-    obstacle = _obstacle(placement, survey, absences)
-    waiting = []
-    for number, absence in absences.items():
-        if absence.seen_s < min(REBUILD_AFTER_S, heal_after_s):
-            continue
+    def _rebuild(self, observed: ObservedGroup, node: NodeId) -> bool:
+        """Recreate a voter on its own node, whose new data directory lacks it. Return whether that is planned."""
+        is_lost = observed.group in self._survey.lost_voters(self._nodes[node])
+        if not is_lost or not self._may_receive(observed, node) or not self._is_due(node, self._delays.rebuild_ms):
+            return False
         try:
-            outcome = obstacle or _repair(placement, survey, absences, number, heal_after_s)
+            planning.check_room(self._placement, self._survey, node, [observed.group])
         except Refusal as refusal:
-            outcome = refusal.message
-        if isinstance(outcome, Repair):
-            return Decision(outcome)
-        if outcome:
-            waiting.append(f"node {number} {absence.fault.value}, and healing waits: {outcome}")
-    return Decision(None if obstacle else _cleanup(placement, survey), tuple(waiting))
+            self._reasons.setdefault(node, refusal.message)
+            return False
+        self._move(Kind.REBUILD, observed, node, node)
+        return True
 
+    def _improve(self, observed: ObservedGroup) -> None:
+        """Make a group whose voters all keep up survive more failures."""
+        group, voters, balance = observed.group, observed.voter_nodes(), self._balance
+        targets = self._targets(observed, steady=True)
+        sources = [node for node in voters if not self._is_protected(node)]
+        size = balance.restored_size(group, self._survey.initial_sizes.get(group, 0))
+        if spreading := balance.spreading_move(group, sources, targets):
+            self._move(Kind.SPREAD, observed, *spreading)
+        elif len(voters) < size <= len(voters) + len(targets) and (best := balance.best_move(group, (0,), targets)):
+            self._move(Kind.ENLARGE, observed, *best[1:])
+        elif len(voters) > size and balance.crowding(kept := self._kept(voters)) < balance.crowding(voters):
+            self._shrink(observed, kept)
 
-# --- faults
+    def _may_receive(self, observed: ObservedGroup, node: NodeId) -> bool:
+        is_usable = node in self._balance.targets and not self._is_protected(node)
+        return is_usable and self._survey.leader_reaches(observed, node)
 
+    def _targets(self, observed: ObservedGroup, *, steady: bool) -> list[NodeId]:
+        """Return the nodes that may get a new replica of the group. A steady node has no recent absence."""
+        free = [node for node in self._nodes if not observed.at(node) and self._may_receive(observed, node)]
+        return [node for node in free if not steady or not self._absences.of(node).lagging_ms]
 
-def _fault_of(node: NodeRecord, placement: Placement, survey: Survey, server: UnregisteredNode | None) -> Fault | None:
-    if node.state is NodeState.REMOVED:
-        return None
-    if server is not None:
-        return Fault.EMPTY
-    if node.node not in survey.up:
-        return Fault.SILENT if survey.voters_on(node.node) else None
-    leaving = {move.group for move in placement.moves.values() if move.from_node == node.node}
-    return Fault.INCOMPLETE if survey.lost_voters(node).keys() - leaving else None
+    def _kept(self, voters: Voters) -> Voters:
+        return self._balance.shrunk(voters, keep=list(filter(self._is_protected, voters)))
 
+    def _move(self, kind: Kind, observed: ObservedGroup, source: NodeId, target: NodeId) -> None:
+        """Plan a move, unless enough copies are in progress. `source` is 0 for an additional voter."""
+        if self._copies_left <= 0:
+            return
+        self._copies_left -= 1
+        if source != target:
+            self._balance.count(observed.group, source, target)
+        old, uuid = (observed.voter_at(source), self._nodes[source].node_uuid) if source else (0, b"")
+        self._moves[kind, source or observed.group].append(planning.wanted_move(observed, old, source, uuid, target))
 
-def _uuid_of(server: UnregisteredNode | None) -> bytes:
-    return b"" if server is None else server.node_uuid
+    def _shrink(self, observed: ObservedGroup, kept: Voters) -> None:
+        plan = PlacementPlan(regroups=(planning.regroup(observed, kept),))
+        self._repairs.append(
+            Repair(Kind.SHRINK, f"{Kind.SHRINK.value.format(observed.group)}, on {nodes_of(kept)}", plan)
+        )
 
+    def _delete_former_replicas(self, groups: Collection[GroupId]) -> None:
+        """Delete the replicas that a group dropped while their nodes were away. A move deletes its own."""
+        recorded = {(one.group, one.replica) for one in self._placement.leftovers}
+        for stray in planning.strays(self._placement, self._survey):
+            if stray.group in groups and (stray.group, stray.replica) not in recorded:
+                plan = PlacementPlan(strays=(stray,))
+                self._repairs.append(Repair(Kind.DELETE, Kind.DELETE.value.format(stray.node), plan))
 
-# --- reasons to do nothing
+    # --- nodes
 
+    def _admit(self, node: NodeRecord) -> None:
+        """Accept a wiped server in place of its node. This excludes the old data directory for good."""
+        if self._absences.of(node.node).wiped_ms < self._delays.rebuild_ms or self._is_protected(node.node):
+            return
+        if not self._stopped_groups_on(node.node):
+            # A drain that preceded the end of an automatically joined machine does not apply to its successor.
+            state = NodeState.ACTIVE if node.expires and not node.then_remove else node.state
+            uuid = self._survey.successors[node.node].node_uuid
+            self._record(Kind.ADMIT, node.node, nodes=(replace(node, node_uuid=uuid, state=state),))
 
-def _obstacle(placement: Placement, survey: Survey, absences: Mapping[NodeId, Absence]) -> str:
-    """Return why no repair may start, or an empty string."""
-    older = survey.without_verdict | {number for number, one in absences.items() if one.server and one.server.older}
-    if older:
-        return f"an older release runs on {nodes_of(sorted(older))}"
-    if reason := _maintenance(placement) or _partition(survey, absences):
-        return reason
-    if any(not move.is_healing for move in placement.moves.values()):
-        return "an operator's move is in progress"
-    return f"no replica of group {survey.silent[0]} responds" if survey.silent else ""
+    def _expire(self, node: NodeRecord) -> None:
+        number, survey = node.node, self._survey
+        is_gone = number not in survey.up and number not in survey.successors
+        if not node.expires or not is_gone or not self._is_due(number, self._delays.expire_ms):
+            return
+        if number not in planning.hosted(self._placement, survey) and not self._stopped_groups_on(number):
+            self._record(Kind.EXPIRE, number, nodes=(replace(node, state=NodeState.REMOVED, then_remove=False),))
 
+    def _record(
+        self, kind: Kind, subject: int, *, nodes: tuple[NodeRecord, ...] = (), moves: tuple[WantedMove, ...] = ()
+    ) -> None:
+        description = kind.value.format(subject)
+        self._repairs.append(Repair(kind, description, PlacementPlan(Reshape(HEALING + description, nodes, moves))))
 
-def _maintenance(placement: Placement) -> str:
-    nodes = [number for number, node in sorted(placement.nodes.items()) if node.state is NodeState.NO_LEADERS]
-    return f"the maintenance of {nodes_of(nodes)} has not ended (paramserver node drain --undo)" if nodes else ""
+    # --- explanations, which change no decision
 
+    def _why_waiting(self, node: NodeRecord) -> str:
+        """Return why a node with lagging voters is not being repaired, or "" if it is or if its fault is brief."""
+        number, survey = node.node, self._survey
+        unattended = [group for group in self._lagging[number] if self._placement.move_of(group) is None]
+        if not unattended or not (self._is_protected(number) or self._is_due(number, self._delays.rebuild_ms)):
+            return ""
+        if self._is_protected(number):
+            reason = f"its maintenance has not ended (paramserver node drain {number} --undo)"
+        elif stopped := self._stopped_groups_on(number):
+            reason = f"group {stopped[0]} has no leader"
+        elif number in self._reasons:
+            reason = self._reasons[number]
+        elif not self._is_due(number, self._delays.replace_ms) and not survey.lost_voters(node):
+            reason = f"its replicas move only after --heal-after ({self._delays.replace_ms / 1000:g} s)"
+        else:
+            return ""
+        fault = "does not keep up" if number in survey.up else "does not respond"
+        if number in survey.successors:
+            fault = "has an empty data directory"
+        return f"node {number} {fault}, and healing waits: {reason}"
 
-def _partition(survey: Survey, absences: Mapping[NodeId, Absence]) -> str:
-    """A silent node does not count once its data has moved, even if it still votes in the metadata group."""
-    silent = [
-        number
-        for number, absence in absences.items()
-        if absence.fault is Fault.SILENT and survey.voters_on(number).keys() - {CATALOGUE_GROUP}
-    ]
-    return f"{nodes_of(silent)} are silent together, which suggests a partition" if len(silent) > 1 else ""
-
-
-def _require_leader(survey: Survey, group: GroupId) -> None:
-    """A group without a leader may need the absent node's old directory, which a repair would exclude."""
-    if not survey.groups[group].serving:
-        raise Refusal(Reason.NOT_READY, f"group {group} has no leader")
-
-
-# --- repairs
-
-
-def _repair(
-    placement: Placement, survey: Survey, absences: Mapping[NodeId, Absence], number: NodeId, heal_after_s: float
-) -> Repair | str:
-    """Return the node's repair, or why it is not due. Raises `Refusal` if the repair is impossible."""
-    absence, node = absences[number], placement.nodes[number]
-    is_leaving = node.state is NodeState.DRAINING and bool(survey.voters_on(number))
-    if absence.fault is not Fault.SILENT and not is_leaving:
-        if not absence.has_lasted(min(REBUILD_AFTER_S, heal_after_s)):
-            return "it was repaired recently" if absence.earlier_repairs else "its delay has restarted"
-        try:
-            return _rebuild(placement, survey, node, absence.server)
-        except Refusal:
-            if placement.moves or not absence.has_lasted(heal_after_s):
-                raise
-    if not absence.has_lasted(heal_after_s):
-        return f"its replicas move only after --heal-after ({heal_after_s:g} s)"
-    return _move_away(placement, survey, absences, node, heal_after_s)
-
-
-def _rebuild(placement: Placement, survey: Survey, node: NodeRecord, server: UnregisteredNode | None) -> Repair:
-    for group in survey.voters_on(node.node):
-        _require_leader(survey, group)
-    if server is not None:
-        node, survey = replace(node, node_uuid=server.node_uuid), survey.with_capacity_of(server)
-    plan = replacing.replace_node(placement, survey, node.node, node)
-    description = f"rebuilding node {node.node}"
-    reshape = plan.reshape and replace(plan.reshape, why=HEALING + description)
-    return Repair(node.node, description, replace(plan, reshape=reshape))
-
-
-def _move_away(
-    placement: Placement, survey: Survey, absences: Mapping[NodeId, Absence], node: NodeRecord, heal_after_s: float
-) -> Repair | str:
-    """Move as many of the node's voters as possible."""
-    number, unusable = node.node, absences.keys() | survey.unfit | survey.starting
-    usable = replace(survey, up=survey.up - unusable)
-    hosts, layout = planning.hosts_of(placement, usable, (number,)), planning.layout_of(placement, survey)
-    balance = Balance(hosts, layout, survey.reserved, survey.stored)
-    moves, reasons = [], []
-    for group, voter in survey.voters_on(number).items():
-        observed = survey.groups[group]
-        if placement.move_of(group) is not None:
-            continue
-        if not observed.serving or not observed.settled:
-            reasons.append(f"group {group} is electing a leader or changing its members")
-        elif absences[number].fault is Fault.SILENT and number in survey.connected.get(observed.leader_node, ()):
-            return f"node {observed.leader_node} still reaches it, so it may be pausing, overloaded or partitioned"
-        elif best := balance.best_move(group, (number,)):
-            balance.count(group, number, best[2])
-            moves.append(planning.wanted_move(observed, voter, number, node.node_uuid, best[2]))
-        elif len(layout[group]) <= DATA_REPLICAS:
-            reasons.append(_why_no_target(survey, balance, group, layout[group]))
-        elif repair := _shrink(survey, absences, group, number, heal_after_s):
-            return repair
-    if not moves:
-        return reasons[0] if reasons else ""
-    description = f"moving the replicas of node {number} to other nodes"
-    return Repair(number, description, PlacementPlan(Reshape(HEALING + description, (), tuple(moves))))
-
-
-def _why_no_target(survey: Survey, balance: Balance, group: GroupId, voters: tuple[NodeId, ...]) -> str:
-    if free := [node for node in balance.targets if node not in voters]:
-        return planning.no_room(survey, balance.used, balance.on_disk, group, free).message
-    return "no other node can take its replicas; restart it, or add a node"
-
-
-def _shrink(
-    survey: Survey, absences: Mapping[NodeId, Absence], group: GroupId, number: NodeId, heal_after_s: float
-) -> Repair | None:
-    """Drop the absent voters of a larger group if exactly three others run.
-
-    Three running voters out of four or five survive no further failure, whereas three out of three survive one.
-    """
-    observed = survey.groups[group]
-    kept = tuple(node for node in observed.voter_nodes() if node not in absences)
-    dropped = [node for node in observed.voter_nodes() if node in absences]
-    if len(kept) != DATA_REPLICAS or not all(absences[node].has_lasted(heal_after_s) for node in dropped):
-        return None
-    description = f"keeping only the voters of group {group} on {nodes_of(kept)}"
-    return Repair(number, description, PlacementPlan(regroups=(planning.regroup(observed, kept),)))
-
-
-def _cleanup(placement: Placement, survey: Survey) -> Repair | None:
-    """Delete the replica of a node that was dropped from the metadata group while it was away."""
-    recorded = {(one.group, one.replica) for one in placement.leftovers}
-    for stray in planning.strays(placement, survey):
-        observed = survey.groups[stray.group]
-        if stray.group != CATALOGUE_GROUP or (stray.group, stray.replica) in recorded or placement.moves:
-            continue
-        if observed.serving and observed.settled and not observed.at(stray.node):
-            description = f"deleting the former replica of group {stray.group} on node {stray.node}"
-            return Repair(stray.node, description, PlacementPlan(strays=(stray,)))
-    return None
+    def _why_no_target(self, observed: ObservedGroup) -> str:
+        if free := self._targets(observed, steady=False):
+            return planning.no_room(
+                self._survey, self._balance.used, self._balance.on_disk, observed.group, free
+            ).message
+        return "no other node can take its replicas; restart it, or add a node"

@@ -14,6 +14,7 @@ from typing import Protocol
 from paramserver.consensus.core.configuration import members_of, next_replica_of, node_of
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, NodeId, ReplicaId
+from paramserver.server.catalogue.placement.facts import Founding
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Placement
 from paramserver.server.catalogue.state import ModelId, NodeRecord
 
@@ -71,6 +72,9 @@ class ObservedGroup:
         """The distinct nodes of all members."""
         return tuple(sorted({self.node_of(member) for member in self.members}))
 
+    def voter_at(self, node: NodeId) -> ReplicaId:
+        return next(voter for voter in self.configuration.voters if self.node_of(voter) == node)
+
     def voter_nodes(self) -> tuple[NodeId, ...]:
         return tuple(self.node_of(voter) for voter in self.configuration.voters)
 
@@ -111,10 +115,45 @@ class Survey:
     """The nodes that respond, but have not started their replicas yet."""
     broken: frozenset[tuple[GroupId, NodeId]] = frozenset()
     """The entries of `replicas` that cannot run."""
-    without_verdict: frozenset[NodeId] = frozenset()
-    """The nodes that run a release before 0.9.0."""
     connected: Mapping[NodeId, frozenset[NodeId]] = field(default_factory=dict)
-    """For each node, the peers that are connected to it and that it does not judge as silent."""
+    """For each node that reports them, the peers that are connected to it and that it does not judge as silent."""
+    left_behind: frozenset[NodeId] = frozenset()
+    """The nodes for which some leader no longer waits, because they are unfit or store nothing."""
+    machines: Mapping[NodeId, str] = field(default_factory=dict)
+    """A name that is equal for the nodes of one machine, or empty if unknown."""
+    successors: Mapping[NodeId, UnregisteredNode] = field(default_factory=dict)
+    """The servers of this cluster that wait at a node's address, with its number and a new data directory."""
+    outdated: frozenset[NodeId] = frozenset()
+    """The nodes without replicas that lack a feature which the cluster may use."""
+    foundings: Mapping[NodeId, Founding] = field(default_factory=dict)
+    """The cluster's random id as each node knows it."""
+    last_known: Mapping[GroupId, tuple[NodeId, ...]] = field(default_factory=dict)
+    """The nodes of each group's members according to the surveying node, even for the groups in `silent`."""
+    initial_sizes: Mapping[GroupId, int] = field(default_factory=dict)
+    """The number of voters with which each group was founded."""
+
+    def is_sound(self, node: NodeId) -> bool:
+        """Return whether the node responds, runs its replicas and has no lasting fault."""
+        return node in self.up and node not in self.unfit and node not in self.starting
+
+    def leader_reaches(self, observed: ObservedGroup, node: NodeId) -> bool:
+        """Return whether the group's leader is connected to the node. Without its report, a response must do."""
+        peers = self.connected.get(observed.leader_node)
+        return node in self.up if peers is None else node == observed.leader_node or node in peers
+
+    def lagging_voters(self, node: NodeRecord) -> dict[GroupId, ReplicaId]:
+        """Return the node's voters that do not keep up. A node that only the survey cannot reach may keep up."""
+        number, lost = node.node, self.lost_voters(node)
+        is_unsound = number in self.successors or (number in self.up and not self.is_sound(number))
+        # A node with lost voters stores nothing for them, which says nothing about its other voters.
+        is_stuck = number in self.left_behind and not lost
+
+        def lags(observed: ObservedGroup, voter: ReplicaId) -> bool:
+            cannot_run = observed.group in lost or (observed.group, number) in self.broken
+            is_behind = is_stuck and observed.match.get(voter, 0) < observed.commit_index
+            return is_unsound or cannot_run or is_behind or not self.leader_reaches(observed, number)
+
+        return {group: voter for group, voter in self.voters_on(number).items() if lags(self.groups[group], voter)}
 
     def volume_of(self, node: NodeId) -> int:
         """Return the bytes that the node may store, or 0 if unknown. An unfit node reports only its volume's size."""
@@ -158,8 +197,6 @@ class UnregisteredNode:
     waiting: bool
     memory: int = 0
     volume: int = 0
-    older: bool = False
-    """Whether it runs a release before 0.9.0."""
 
 
 class NodeClient(Protocol):

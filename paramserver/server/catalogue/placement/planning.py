@@ -17,7 +17,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime.policies.disk_budget import volume_bytes_min
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, gigabytes
-from paramserver.server.catalogue.placement.balance import UNLIMITED, Layout, NodeCapacity, Voters
+from paramserver.server.catalogue.placement.balance import UNLIMITED, Balance, Layout, NodeCapacity, Voters
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement.records import Leftover, Placement, Reshape, WantedMove
 from paramserver.server.catalogue.state import NodeRecord, NodeState
@@ -244,7 +244,10 @@ def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId
     return PlacementPlan(
         Reshape(f"move group {group} from node {from_node} to node {to_node}", (), (wanted,)),
         (),
-        (swap_step(observed, held[0], from_node, to_node),),
+        (
+            swap_step(observed, held[0], from_node, to_node),
+            *crowding_warning(placement, survey, observed, from_node, to_node),
+        ),
         (arithmetic,),
     )
 
@@ -292,9 +295,10 @@ def hosts_of(placement: Placement, survey: Survey, leaving: Collection[NodeId] =
     return {
         number: NodeCapacity(
             zone=survey.zones.get(number, ""),
+            machine=survey.machines.get(number, ""),
             room=survey.memory[number] - PROCESS_BYTES if survey.memory.get(number) else UNLIMITED,
             disk_room=_disk_room(survey, number),
-            full=number in survey.full,
+            full=number in survey.full or number in survey.outdated,
             up=number in survey.up,
             leaving=number in leaving or node.state in (NodeState.DRAINING, NodeState.REMOVED),
             leads=node.state is NodeState.ACTIVE and number not in leaving,
@@ -307,13 +311,27 @@ def layout_of(placement: Placement, survey: Survey, cancelled: Collection[GroupI
     """Predict each group's voters once the recorded moves finish. Moves of the groups in `cancelled` are ignored."""
     layout = {group: observed.voter_nodes() for group, observed in all_groups(survey)}
     for one in placement.moves.values():
-        voters = layout[one.group]
-        if not one.cancelled and one.group not in cancelled and one.to_node not in voters:
+        voters = layout.get(one.group)
+        if voters is not None and not one.cancelled and one.group not in cancelled and one.to_node not in voters:
             replaced = tuple(one.to_node if node == one.from_node else node for node in voters)
             layout[one.group] = replaced if one.from_node in voters else (*voters, one.to_node)
     for node in {node for voters in layout.values() for node in voters} - placement.nodes.keys():
         raise Refusal(Reason.NOT_READY, f"node {node} is not registered yet; the cluster is still starting")
     return layout
+
+
+def crowding_warning(
+    placement: Placement, survey: Survey, observed: ObservedGroup, source: NodeId, target: NodeId
+) -> tuple[str, ...]:
+    """Warn if a move that an operator has chosen makes the group depend more on one zone or machine."""
+    hosts, before = hosts_of(placement, survey), observed.voter_nodes()
+    if not hosts.keys() >= {*before, target}:
+        return ()
+    balance = Balance(hosts, {}, {})
+    if balance.crowding([target if node == source else node for node in before]) <= balance.crowding(before):
+        return ()
+    loss = f"the loss of {balance.describe_domain(target)} would stop group {observed.group}"
+    return (f"warning: afterwards, {loss}; healing separates its voters again if it can",)
 
 
 def hosted(placement: Placement, survey: Survey) -> dict[NodeId, set[GroupId]]:
@@ -340,6 +358,9 @@ def no_room(
 
     `used` and `on_disk` give the bytes that each node already holds in memory and in snapshots.
     """
+    if outdated := [node for node in nodes if node in survey.outdated]:
+        message = f"the server on {nodes_of(outdated)} is an older version, which cannot hold this cluster's replicas"
+        return Refusal(Reason.CONFLICT, message, group=group, hint="upgrade it first")
     memory = {node: _lacks_memory(survey, node, used.get(node, 0), group) for node in nodes}
     disk = {node: _lacks_disk(survey, node, on_disk.get(node, 0), group) for node in nodes}
     causes = [cause for node in nodes if (cause := memory[node] or disk[node])]
@@ -375,7 +396,8 @@ def check_room(placement: Placement, survey: Survey, node: NodeId, arriving: Seq
     held = hosted(placement, survey).get(node, set()) - set(arriving)
     used, on_disk = (sum(sizes.get(group, 0) for group in held) for sizes in (survey.reserved, survey.stored))
     for group in arriving:
-        if _lacks_memory(survey, node, used, group) or _lacks_disk(survey, node, on_disk, group):
+        lacks_room = _lacks_memory(survey, node, used, group) or _lacks_disk(survey, node, on_disk, group)
+        if lacks_room or node in survey.outdated:
             raise no_room(survey, {node: used}, {node: on_disk}, group, [node])
         used += survey.reserved.get(group, 0)
         on_disk += survey.stored.get(group, 0)
@@ -386,7 +408,9 @@ def strays(placement: Placement, survey: Survey) -> tuple[Leftover, ...]:
     return tuple(
         Leftover(group, replica, node, placement.nodes[node].node_uuid)
         for (group, node), replica in sorted(survey.replicas.items())
-        if replica not in survey.groups[group].members and replica < survey.groups[group].next_replica
+        if group in survey.groups
+        and replica not in survey.groups[group].members
+        and replica < survey.groups[group].next_replica
     )
 
 

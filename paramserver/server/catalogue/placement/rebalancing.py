@@ -153,7 +153,9 @@ def _check_result(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: L
         if stuck or len(voters) < balance.size(group, drain_only=request.drain_only):
             free = [node for node in targets if node not in voters]
             raise planning.no_room(survey, balance.used, balance.on_disk, group, free)
-    crowded = [group for group, voters in sorted(final.items()) if len(voters) > 2 and balance.crowding(voters)]
+    crowded = [
+        group for group, voters in sorted(final.items()) if len(voters) > 2 and balance.depends_on_a_zone(voters)
+    ]
     if not request.drain_only:
         for node in targets:
             if balance.used[node] > hosts[node].room:

@@ -27,6 +27,7 @@ from typing import Annotated, TypeAlias
 from paramserver.common.errors import Reason
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
+from paramserver.server.catalogue.placement.facts import Absences, ClusterFacts
 from paramserver.server.catalogue.sessions import CommandResult, refusal
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, NodeState
 from paramserver.wire.messages import ProtoName
@@ -162,7 +163,7 @@ class NodeRemoved:
     node_uuid: bytes
 
 
-PlacementCommand: TypeAlias = MoveAdvanced | MoveEnded | LeftoverDeleted | NodeRemoved
+PlacementCommand: TypeAlias = MoveAdvanced | MoveEnded | LeftoverDeleted | NodeRemoved | ClusterFacts | Absences
 """Idempotent commands that the leader proposes on its own behalf. `Reshape` comes from a client instead."""
 
 
@@ -180,6 +181,8 @@ class Placement:
     directory: int = 1
     tokens: Mapping[str, AccessToken] = field(default_factory=dict)
     """The access tokens. They are stored here because they are sent to every node with the directory."""
+    facts: ClusterFacts = field(default_factory=ClusterFacts)
+    absences: Absences = field(default_factory=Absences)
 
     def move_of(self, group: GroupId) -> Move | None:
         return next((move for move in self.moves.values() if move.group == group), None)
@@ -233,6 +236,11 @@ def reshape(placement: Placement, command: Reshape, groups: Iterable[GroupId]) -
 
 def advance(placement: Placement, command: PlacementCommand) -> tuple[Placement, CommandResult]:
     match command:
+        case ClusterFacts():
+            founding = placement.facts.founding if placement.facts.founding.id else command.founding
+            return replace(placement, facts=replace(command, founding=founding)), CommandResult(ok=True)
+        case Absences():
+            return replace(placement, absences=command), CommandResult(ok=True)
         case MoveAdvanced(number, stage):
             move = placement.moves.get(number)
             if move is not None and stage > move.stage:

@@ -78,6 +78,7 @@ def _plan(placement: Placement, survey: Survey, old: NodeId, new: NodeRecord) ->
         arithmetic.append(planning.change_possible(observed, up))
         moves.append(planning.wanted_move(observed, replica, source.node, source.node_uuid, new.node))
         steps.append(planning.swap_step(observed, replica, source.node, new.node))
+        steps += planning.crowding_warning(placement, survey, observed, source.node, new.node)
     planning.check_room(placement, survey, new.node, [one.group for one in moves])
 
     nodes = []

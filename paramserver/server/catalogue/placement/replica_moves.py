@@ -11,8 +11,8 @@ The next step is always derived from the group's current configuration, so a new
 previous one stopped. A replica is deleted only after a configuration without it has been committed. Every change names
 the configuration that it is based on, so a stale leader cannot change anything.
 
-A move is cancelled if its target stays unable to hold the new replica (I5 moves-end). That decision is not recorded: a
-new leader either finds the learner removed, or watches the target again.
+A move is cancelled if its target is mostly unable to hold the new replica (I5 moves-end). That decision is not
+recorded: a new leader either finds the learner removed, or watches the target again.
 
 `Mover` also sends the directory, which lists the nodes, group members and access tokens, to every node.
 """
@@ -29,6 +29,7 @@ from typing import Any
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Home, NodeId, ReplicaId
+from paramserver.server.catalogue.placement.facts import ClusterFacts
 from paramserver.server.catalogue.placement.observations import NodeClient, ObservedGroup, Survey
 from paramserver.server.catalogue.placement.records import (
     GroupMembers,
@@ -64,10 +65,17 @@ TARGET_CHECKS = 12
 
 @dataclass(slots=True)
 class _TargetWatch:
-    """When a move's target was last checked, and since when every check has found a fault."""
+    """When a move's target was last checked, whether it was faulty, and for how much longer than it was sound."""
 
     checked_s: float
-    faulty_since_s: float | None = None
+    was_faulty: bool = False
+    faulty_s: float = 0.0
+
+    def count(self, now_s: float, *, is_faulty: bool) -> None:
+        if is_faulty == self.was_faulty:
+            elapsed_s = now_s - self.checked_s
+            self.faulty_s = max(0.0, self.faulty_s + (elapsed_s if is_faulty else -elapsed_s))
+        self.checked_s, self.was_faulty = now_s, is_faulty
 
 
 class Mover:
@@ -92,6 +100,7 @@ class Mover:
         self._tasks: dict[object, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(MOVES_AT_ONCE)
         self._told: dict[NodeId, int] = {}
+        self._told_facts: dict[NodeId, ClusterFacts] = {}
         self._troubles: dict[object, str] = {}
         self._failures: dict[object, int] = {}
         """How many attempts of each task have failed in a row."""
@@ -111,7 +120,8 @@ class Mover:
         for leftover in placement.leftovers:
             self._start(leftover, lambda leftover=leftover: self._delete(leftover))  # type: ignore[misc]
         for node in placement.nodes.values():
-            if self._told.get(node.node, 0) < placement.directory:
+            lacks_facts = node.state is not NodeState.REMOVED and self._told_facts.get(node.node) != placement.facts
+            if lacks_facts or self._told.get(node.node, 0) < placement.directory:
                 self._start(("directory", node.node), lambda node=node.node: self._tell(node))  # type: ignore[misc]
             if node.then_remove and node.state is NodeState.DRAINING:
                 self._start(("remove", node.node), lambda node=node.node: self._remove(node))  # type: ignore[misc]
@@ -217,6 +227,8 @@ class Mover:
             if configuration.outgoing:
                 await self._advance(move, Stage.SWAP)
             return False
+        if self._placement().nodes[move.to_node].node_uuid != move.to_uuid:
+            self.give_up([move.move], "the node has a new data directory")
         member = move.replica in observed.members
         if move.replica in configuration.voters:
             if move.old in observed.members:
@@ -250,23 +262,23 @@ class Mover:
             now_s = asyncio.get_running_loop().time()
             watch = self._watches.setdefault(move.move, _TargetWatch(now_s))
             if now_s - watch.checked_s >= self._patience_s / TARGET_CHECKS:
-                watch.checked_s = now_s
-                if not (fault := await self._check_target(move, observed)):
-                    watch.faulty_since_s = None
-                elif watch.faulty_since_s is None:
-                    watch.faulty_since_s = now_s
-                elif now_s - watch.faulty_since_s >= self._patience_s:
+                fault = await self._check_target(move, observed)
+                watch.count(now_s, is_faulty=bool(fault))
+                if watch.faulty_s >= self._patience_s:
                     self.give_up([move.move], fault)
             raise
 
     async def _check_target(self, move: Move, observed: ObservedGroup) -> str:
         """Return why the target cannot hold the new replica, or "". Delete a former member that is in its way."""
-        survey = await self._node_client.survey([self._placement().nodes[move.to_node]], ())
+        nodes = self._placement().nodes
+        survey = await self._node_client.survey(
+            [nodes[one] for one in sorted({move.to_node, observed.leader_node})], ()
+        )
         held = survey.replicas.get((move.group, move.to_node), 0)
         if held not in (0, move.replica, *observed.members) and held < observed.next_replica:
             with contextlib.suppress(Refusal):
                 await self._node_client.delete(_target(move), move.group, held)
-        return _fault_of_target(move, survey)
+        return _fault_of_target(move, observed, survey)
 
     async def _create(self, move: Move, observed: ObservedGroup) -> None:
         configuration = observed.configuration
@@ -362,7 +374,7 @@ class Mover:
             node = placement.nodes[number]
             try:
                 await self._node_client.tell(node, placement)
-                self._told[number] = placement.directory
+                self._told[number], self._told_facts[number] = placement.directory, placement.facts
                 return True
             except Refusal:
                 if node.state is not NodeState.REMOVED:
@@ -404,12 +416,14 @@ def _named(key: object) -> str:
     ) + f" {number}"
 
 
-def _fault_of_target(move: Move, survey: Survey) -> str:
+def _fault_of_target(move: Move, observed: ObservedGroup, survey: Survey) -> str:
     place = (move.group, move.to_node)
     if move.to_node not in survey.up:
         return "the node does not respond, or has lost its data directory"
     if move.to_node in survey.unfit:
         return "the node is unfit"
+    if not survey.leader_reaches(observed, move.to_node):
+        return "the group's leader cannot reach the node"
     if survey.replicas.get(place) != move.replica or place in survey.broken:
         return "the new replica does not run there"
     return ""

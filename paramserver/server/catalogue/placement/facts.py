@@ -1,0 +1,66 @@
+"""Defines what the leader of the metadata group (group 0) records about the cluster, for its successors and all nodes.
+
+A server of 0.9.0 ignores these records, and loses them in its snapshots. No state transition may therefore depend on
+them, and they do not change the version of the cluster directory. Each leader records again whatever is missing.
+"""
+
+from __future__ import annotations
+
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.core.interface import NodeId
+from paramserver.server.catalogue.state import NodeRecord
+
+
+@dataclass(frozen=True, slots=True)
+class Founding:
+    """A cluster's random id, and the Unix time at which it was drawn. `id` is empty until then."""
+
+    id: bytes = b""
+    time_ms: int = 0
+
+    def is_older_than(self, other: Founding) -> bool:
+        return bool(self.id and other.id) and (self.time_ms, self.id) < (other.time_ms, other.id)
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFacts:
+    """The facts about one data directory. `features` is empty until the node has connected to a leader."""
+
+    node: NodeId
+    node_uuid: bytes
+    features: frozenset[str] = frozenset()
+    maintenance_since_s: int = 0
+    """The Unix time at which the node's maintenance began, or 0."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterFacts:
+    """The facts that every node receives with the cluster directory. As a command, it replaces the earlier facts."""
+
+    founding: Founding = Founding()
+    nodes: tuple[NodeFacts, ...] = ()
+
+    def of(self, node: NodeRecord) -> NodeFacts:
+        found = (one for one in self.nodes if (one.node, one.node_uuid) == (node.node, node.node_uuid))
+        return next(found, NodeFacts(node.node, node.node_uuid))
+
+
+@dataclass(frozen=True, slots=True)
+class Absence:
+    """How long a node has failed its groups. `absences.py` does the counting."""
+
+    node: NodeId
+    lagging_ms: int = 0
+    """The time in which the node did not keep up, minus the later time in which it did."""
+    wiped_ms: int = 0
+    """How long a server with a new data directory has waited at the node's address."""
+
+
+@dataclass(frozen=True, slots=True)
+class Absences:
+    """The nodes that have an absence. As a command, it replaces the earlier list."""
+
+    nodes: tuple[Absence, ...] = ()
+
+    def of(self, node: NodeId) -> Absence:
+        return next((one for one in self.nodes if one.node == node), Absence(node))

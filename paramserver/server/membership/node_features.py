@@ -1,0 +1,102 @@
+"""Knows which features each node has, and which nodes hold a feature back (`server/features.py`).
+
+A connected node's handshake is the newest source. For any other node, the metadata group's record applies, so that a
+rebuilt node also knows the nodes that it has never met.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Set
+
+from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.transport.grpc.introduction import Introductions
+from paramserver.server.assembly import Assembly
+from paramserver.server.catalogue.state import NodeRecord
+from paramserver.server.features import (
+    CLOSED_CLUSTERS,
+    GROUPS,
+    LOCKS,
+    NAMED_TABLES,
+    NEVER_REQUIRED,
+    REVISED_TABLES,
+    STRIPES,
+    TABLE_UNDO,
+    needed,
+)
+from paramserver.server.shard.machine.tables.shard import TableShard
+
+
+class NodeFeatures:
+    """`own` lists this server's features. `founds_closed` returns whether it is founding a closed cluster."""
+
+    def __init__(
+        self,
+        parts: Assembly,
+        introductions: Introductions,
+        *,
+        own: Collection[str],
+        connected: Callable[[], Set[NodeId]],
+        founds_closed: Callable[[], bool],
+    ) -> None:
+        self._parts = parts
+        self._introductions = introductions
+        self._own = frozenset(own)
+        self._connected = connected
+        self._founds_closed = founds_closed
+
+    def lacking(self, name: str) -> list[NodeId]:
+        """Return the nodes that may lack a feature and that hold or are about to receive a replica."""
+        if not (found := self.lacking_anywhere(name)):
+            return []
+        moves = self._parts.catalogue.placement.moves.values()
+        holders = self._parts.groups.holders() | {move.to_node for move in moves}
+        return [node for node in found if node in holders]
+
+    def lacking_anywhere(self, name: str) -> list[NodeId]:
+        """Return all nodes that may lack a feature.
+
+        Once a feature is in use, the handshake rejects every node that lacks it. The result then omits the nodes whose
+        features are unknown, because they cannot connect without it.
+        """
+        known = self._of_peers()
+        if None in known.values() and name in self.in_use():
+            return [node for node, names in known.items() if names is not None and name not in names]
+        return [node for node, names in known.items() if names is None or name not in names]
+
+    def outdated(self) -> frozenset[NodeId]:
+        """Return the nodes that are known to lack a feature which no node holds back."""
+        missing = {node: self._own - NEVER_REQUIRED - names for node, names in self._of_peers().items() if names}
+        return frozenset(node for node, names in missing.items() if any(not self.lacking(name) for name in names))
+
+    def reported(self, node: NodeRecord) -> frozenset[str]:
+        """Return the features of a node that is connected with this data directory, or else the empty set."""
+        if node.node == self._parts.groups.node:
+            return self._own
+        is_connected = node.node in self._connected() and self._introductions.known(node.node) == node.node_uuid
+        return (is_connected and self._introductions.features_of(node.node)) or frozenset()
+
+    def _of_peers(self) -> dict[NodeId, frozenset[str] | None]:
+        """Return the features of each other node, or None if they are unknown. Any thread may call this."""
+        groups = self._parts.groups
+        found = {
+            node: self._introductions.features_of(node) for node in sorted(groups.addresses) if node != groups.node
+        }
+        for node in found.keys() - self._connected():
+            if (record := groups.nodes.get(node)) is not None:
+                found[node] = groups.facts.of(record).features or found[node]
+        return found
+
+    def in_use(self) -> set[str]:
+        """Return the features that this node's state uses, and that every other node must therefore support."""
+        shards, catalogue = self._parts.shards_here(), self._parts.catalogue
+        names = {name for shard in shards for name in needed(shard.info.create.spec)}
+        if catalogue.locks.last_token:
+            names.add(LOCKS)
+        if catalogue.closed or self._founds_closed():
+            names.add(CLOSED_CLUSTERS)
+        names |= {REVISED_TABLES for shard in shards if shard.info.create.revised}
+        names |= {NAMED_TABLES for shard in shards if shard.info.create.edits}
+        names |= {TABLE_UNDO for shard in shards if isinstance(shard, TableShard) and shard.undo_in_snapshot}
+        if any(shard.info.create.stride for shard in shards):
+            names.add(STRIPES)
+        return names | {GROUPS for shard in shards if shard.extended}
