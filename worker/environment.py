@@ -71,13 +71,14 @@ def transport_from_environment(transport: str | None, environment: Mapping[str, 
 def certificates_to_show(given: tls.Tls | None, environment: Mapping[str, str] = os.environ) -> tls.Certificates | None:
     """Load the TLS certificates from the argument or else the environment. Return None for plain text.
 
-    The access token may come from the environment even if the certificates do not. Raises InvalidArgument if the files
-    or the token are invalid.
+    The access token and the server name may come from the environment even if the certificates do not. Raises
+    InvalidArgument if the files or the token are invalid.
     """
     try:
         if given is not None:
             token = given.access_token or environment.get(tls.ACCESS_TOKEN, "")
-            given = replace(given, access_token=tls.access_token(token))
+            name = given.server_name or environment.get(tls.SERVER_NAME, "").strip()
+            given = replace(given, access_token=tls.access_token(token), server_name=name)
         return tls.certificates(given or tls.from_environment(environment))
     except tls.BadAccessToken as error:
         raise InvalidArgument(str(error)) from None

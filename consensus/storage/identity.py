@@ -259,7 +259,7 @@ class NodeIdentity:
             founding=founding,
             founded_ms=founded_ms,
         )
-        successor._save()
+        successor.save()
         return successor
 
     @_alone
@@ -292,6 +292,11 @@ class NodeIdentity:
                 "cluster"
             )
         self.protocol = protocol
+        self._save()
+
+    @_alone
+    def save(self) -> None:
+        """Write an identity that was just constructed, in place of any earlier one."""
         self._save()
 
     def _save(self) -> None:
@@ -354,7 +359,7 @@ def load_or_create(
             made = NodeIdentity(
                 filesystem, directory, cluster=cluster, node=node, uuid=uuid, peers={}, activated=False, listed=listed
             )
-            made._save()
+            made.save()
             return made
         raw = read_small(filesystem, path, FILE_BYTES_MAX)
     except OSError as error:

@@ -140,37 +140,37 @@ class ClusterNotEmpty(BackupError):
 
 def _led(admin: Admin) -> ClusterView:
     """Wait until every group has a leader, and return the view of the cluster."""
-    until = time.monotonic() + LEADER_S
+    until = admin.clock.monotonic() + LEADER_S
     while True:
         view = admin.members()
         stopped = [str(one.group) for one in view.groups if not one.leader_node]
         if not stopped:
             return view
-        if time.monotonic() > until:
+        if admin.clock.monotonic() > until:
             groups = f"group{'s' * (len(stopped) > 1)} {listed(stopped, ', ')}"
             raise Leaderless(f"{groups} had no leader for {LEADER_S:g} s", "run paramserver status to find the cause")
-        time.sleep(POLL_S)
+        admin.clock.sleep(POLL_S)
 
 
-def _patiently(name: str, work: Callable[[], T], report: BackupProgress) -> T:
+def _patiently(admin: Admin, name: str, work: Callable[[], T], report: BackupProgress) -> T:
     """Call `work` and return its result, retrying while the model is busy.
 
     Another client may be saving, loading or deleting the model. An earlier command that was killed may also still have
     a lease on it.
     """
-    until, told = time.monotonic() + PATIENCE_S, False
+    until, told = admin.clock.monotonic() + PATIENCE_S, False
     while True:
         try:
             return work()
         except (FailedPrecondition, NotFound) as busy:
-            if time.monotonic() > until or not (
+            if admin.clock.monotonic() > until or not (
                 isinstance(busy, RankTaken | NotFound) or Condition.BUSY.matches(busy.cause)
             ):
                 raise
             if not told:
                 report.line(f"{name} is waiting: {busy.cause}")
             told = True
-            time.sleep(RETRY_S)
+            admin.clock.sleep(RETRY_S)
 
 
 # --- create
@@ -227,7 +227,7 @@ def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, 
     view, failures = _led(admin), _Failures(admin)
     for cuts_left in reversed(range(CUTS_MAX)):
         try:
-            cut = _patiently("the backup", lambda: Cut(client), report)
+            cut = _patiently(admin, "the backup", lambda: Cut(client), report)
         except NotFound:
             raise BackupError("a model was deleted during every attempt to start the backup", GO_ON) from None
         with cut:
@@ -436,23 +436,23 @@ def restore(
     _led(admin)
     if admin.is_closed():
         set_access(client, Access.RESTORE)
-    there = _restored(client, folder, manifest)
+    there = _restored(client, admin, folder, manifest)
     if manifest.lock_token and not admin.restore_lock_token(lock_token_floor(manifest, time.time())):
         raise BackupError("the backup has locks, but the servers run an older version", "upgrade all servers")
     for model in manifest.models:
         if model.name in there:
             report.line(f"{model.name}: already restored")
         else:
-            _load(client, folder, model, timeout_s, report)
+            _load(client, admin, folder, model, timeout_s, report)
         if model.rounds:
             made = client.describe(model.name)
             admin.restore_rounds(made.model, made.generation, model.rounds)
     for name in dict.fromkeys(one.name for one in manifest.published):
         versions = [one for one in manifest.published if one.name == name]
         if versions[-1].stored.file.startswith(RUN_FILE):
-            _restore_run(client, folder, versions[-1], timeout_s, report)
+            _restore_run(client, admin, folder, versions[-1], timeout_s, report)
             continue
-        _publish(client, folder, versions, timeout_s, report)
+        _publish(client, admin, folder, versions, timeout_s, report)
         made = client.describe(name)
         if [one.digest.hex() for one in made.published] == [one.digest for one in versions]:
             admin.restore_epochs(made.model, made.generation, [one.epoch for one in versions])
@@ -476,15 +476,17 @@ def lock_token_floor(manifest: Manifest, now_s: float) -> int:
     return manifest.lock_token + round(elapsed_s * 1e6)
 
 
-def _load(client: Client, folder: Path, model: StoredModel, timeout_s: float, report: BackupProgress) -> None:
+def _load(
+    client: Client, admin: Admin, folder: Path, model: StoredModel, timeout_s: float, report: BackupProgress
+) -> None:
     path = folder / model.stored.file
 
     def load() -> None:
         with report.progress(model.name) as progress:
             client.load(path, timeout=timeout_s, progress=progress)
 
-    _patiently(model.name, load, report)
-    compared = _compared(client, files.read(path))
+    _patiently(admin, model.name, load, report)
+    compared = _compared(client, admin, files.read(path))
     if compared.differing:
         raise BackupError(f"{model.name}: {listed(compared.differing)}", "delete the model and restore again")
     nodes = listed(sorted(compared.nodes), ", ")
@@ -504,10 +506,10 @@ class _Compared:
         """True if some blocks have a later version than the checkpoint."""
 
 
-def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
+def _compared(client: Client, admin: Admin, checkpoint: Checkpoint) -> _Compared:
     described, layout, found = client.describe(checkpoint.spec.name), Layout(checkpoint.spec), _Compared()
     model, parts = described.model, part_digests(checkpoint, described.spec, described.parts)
-    answers = status.ask_cluster(list(client.nodes.values()), blocks=True, model=model)
+    answers = admin.statuses(list(client.nodes.values()), model)
     unfinished = checkpoint.unfinished
     updated = blocks_in(unfinished.blocks if unfinished is not None else ())
     for (_, block), replicas in status.block_states(answers, model).items():
@@ -533,7 +535,7 @@ def _compared(client: Client, checkpoint: Checkpoint) -> _Compared:
     return found
 
 
-def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
+def _restored(client: Client, admin: Admin, folder: Path, manifest: Manifest) -> set[str]:
     """Return the models that an interrupted restore of this backup has already loaded.
 
     Raises `ClusterNotEmpty` if the cluster has any other model.
@@ -558,7 +560,7 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
             continue
         elif name not in models:
             others.append(name)
-        elif _is(client, model, folder / models[name].stored.file):
+        elif _is(client, admin, model, folder / models[name].stored.file):
             there.add(name)
         else:
             others.append(f"{name}, which differs from the backup")
@@ -570,30 +572,37 @@ def _restored(client: Client, folder: Path, manifest: Manifest) -> set[str]:
     return there
 
 
-def _is(client: Client, model: Description, path: Path) -> bool:
+def _is(client: Client, admin: Admin, model: Description, path: Path) -> bool:
     """Return whether the model is bit-identical to the checkpoint file and has not been trained since."""
     checkpoint = files.read(path)
     if not model.open or model.spec != checkpoint.spec or _is_edited(client, model):
         return False
-    compared = _compared(client, checkpoint)
+    compared = _compared(client, admin, checkpoint)
     return bool(compared.nodes) and not compared.differing and not compared.trained
 
 
-def _restore_run(client: Client, folder: Path, one: StoredVersion, timeout_s: float, report: BackupProgress) -> None:
+def _restore_run(
+    client: Client, admin: Admin, folder: Path, one: StoredVersion, timeout_s: float, report: BackupProgress
+) -> None:
     data = np.fromfile(folder / one.stored.file, np.uint8)  # The file has been verified.
-    step = _patiently(one.name, lambda: write_bytes(Link(client, timeout_s), one.name, data, None), report)
+    step = _patiently(admin, one.name, lambda: write_bytes(Link(client, timeout_s), one.name, data, None), report)
     newer = "" if step == one.version else f", which its storage already had; the backup has step {one.version}"
     report.line(f"{one.name}: step {step} of a run{newer}")
 
 
 def _publish(
-    client: Client, folder: Path, versions: Sequence[StoredVersion], timeout_s: float, report: BackupProgress
+    client: Client,
+    admin: Admin,
+    folder: Path,
+    versions: Sequence[StoredVersion],
+    timeout_s: float,
+    report: BackupProgress,
 ) -> None:
     """Publish the versions of one model, which are given oldest first. Versions that already exist are skipped."""
     name = versions[0].name
     keep = min(len(versions), KEEP_MAX)
     with _patiently(
-        name, lambda: Publisher(client, name, non_finite=NonFinite.ALLOW, keep=keep, keep_deltas=0), report
+        admin, name, lambda: Publisher(client, name, non_finite=NonFinite.ALLOW, keep=keep, keep_deltas=0), report
     ) as to:
         newest = max((one.version for one in client.describe(name).published), default=-1)
         for one in versions:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
@@ -134,12 +133,12 @@ class Cut:
         self._held.discard(_held(version))
 
     async def _keep(self) -> None:
-        next_s = 0.0
+        loop, next_s = asyncio.get_running_loop(), 0.0
         while True:
-            if time.monotonic() >= next_s and (pinned := next(iter(tuple(self._pins.values())), None)):
+            if loop.time() >= next_s and (pinned := next(iter(tuple(self._pins.values())), None)):
                 with contextlib.suppress(ParameterServerError):  # A lost pin is reported when the model is read.
                     await self._catalogue.renew(pinned[0], pin=pinned[1].pin)  # This renews all pins of the session.
-                next_s = time.monotonic() + max(self._lease_ms, SMALLEST_LEASE_MS) / RENEWALS_A_LEASE / 1000
+                next_s = loop.time() + max(self._lease_ms, SMALLEST_LEASE_MS) / RENEWALS_A_LEASE / 1000
             await asyncio.gather(*map(self._catalogue.hold, tuple(self._held)), return_exceptions=True)
             await asyncio.sleep(HOLD_S)
 

@@ -13,15 +13,16 @@ import time
 from collections.abc import Sequence
 from dataclasses import field
 from hashlib import sha256
-from typing import Any
+from typing import Any, Protocol
 
 import grpc
 
 from paramserver.admin.backup_folder import StoredRound, StoredToken
-from paramserver.admin.status import ROLES, cause_of, cluster_of, open_channel, refusal_of
+from paramserver.admin.status import ROLES, Answer, ask_cluster, cause_of, cluster_of, open_channel, refusal_of
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.net import hosts
 from paramserver.net.identity import ClusterIdentity
 from paramserver.net.one_cluster import addresses_of, identity_of
 from paramserver.v1 import paramserver_pb2 as pb
@@ -40,6 +41,14 @@ NODE_STATES = {
     pb.NODE_DRAINING: "draining",
     pb.NODE_REMOVED: "removed",
 }
+
+
+class Clock(Protocol):
+    """The part of the module `time` with which commands wait."""
+
+    def monotonic(self) -> float: ...
+
+    def sleep(self, seconds: float, /) -> None: ...
 
 
 class AdminError(Exception):
@@ -198,6 +207,7 @@ class Admin:
 
     servers: Sequence[str]
     timeout_s: float = 30.0
+    clock: Clock = time
     _cluster: ClusterIdentity | None = None
     """The cluster's identity, which is sent with each call once a server has reported it."""
     _others: Sequence[str] = ()
@@ -217,6 +227,24 @@ class Admin:
         self._cluster = ClusterIdentity(self._cluster.cluster, frozenset(folders), bytes.fromhex(view.founding))
         self._others = [one.address for one in view.nodes if one.state != "removed"]
         return view
+
+    def statuses(self, servers: Sequence[str], model: int) -> Sequence[Answer]:
+        """Return the status of every node, with the model's blocks."""
+        return ask_cluster(servers, blocks=True, model=model)
+
+    def hosts(self) -> list[str]:
+        """Return `servers`, with each DNS name that has several hosts replaced by these."""
+        return hosts.expanded(self.servers)
+
+    def init(self, address: str, request: pb.InitRequest) -> pb.InitResponse:
+        """Call `Init` on one server. Raises `Refusal`, whose message names the server."""
+        try:
+            response: pb.InitResponse = self._call(address, "Init", request, ATTEMPT_TIMEOUT_S)
+        except Refusal as refusal:
+            cause = "it runs an older version" if refusal.code == "UNIMPLEMENTED" else refusal.message
+            refusal.message = f"{address}: {cause}"
+            raise
+        return response
 
     def change(self, request: pb.ReshapeRequest, *, dry_run: bool = False) -> PlannedChange:
         """Send the change in `request`. This method fills in the session, the sequence number and `dry_run`."""
@@ -323,14 +351,14 @@ class Admin:
 
     def _ask(self, method: str, request: Any) -> Any:
         """Send a request to group 0's leader, and retry until the timeout. A retried request takes effect only once."""
-        deadline = time.monotonic() + self.timeout_s
+        deadline = self.clock.monotonic() + self.timeout_s
         self._cluster = self._cluster or self._identity()
         waiting = list(dict.fromkeys([self._leader, *self.servers])) if self._leader else list(self.servers)
         said: dict[str, str] = {}
         turn = 0
         while True:
             address = waiting[turn % len(waiting)]
-            left_s = deadline - time.monotonic()
+            left_s = deadline - self.clock.monotonic()
             if left_s <= 0:
                 reasons = "; ".join(f"{server}: {cause}" for server, cause in said.items())
                 raise Unreachable(
@@ -364,7 +392,7 @@ class Admin:
                     waiting = [leader, *(one for one in waiting if one != leader)]
                     turn = 0
                     if said.get(leader):
-                        time.sleep(min(PAUSE_S, left_s))
+                        self.clock.sleep(min(PAUSE_S, left_s))
                     continue
                 # A node whose replicas were all moved away (drained) may not know the leader, so also try the other
                 # nodes.
@@ -372,7 +400,7 @@ class Admin:
                     waiting += [one for one in self._others if one not in waiting and one not in said]
                 turn += 1
                 if turn % len(waiting) == 0:
-                    time.sleep(min(PAUSE_S, left_s))
+                    self.clock.sleep(min(PAUSE_S, left_s))
                 continue
             self._leader = address
             return answer

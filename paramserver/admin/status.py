@@ -157,9 +157,10 @@ def ask_cluster(
     addresses = everybody(servers, timeout_s=timeout_s)
     described = cluster_of(servers, timeout_s=timeout_s)
     cluster = identity_of(described) if described is not None else None
-    return named(
-        ask_all(addresses, blocks=blocks, model=model, timeout_s=timeout_s, cluster=cluster), timeout_s=timeout_s
-    )
+    answers = ask_all(addresses, blocks=blocks, model=model, timeout_s=timeout_s, cluster=cluster)
+    # A DNS name for the whole cluster leads to a node that also responds at its own address.
+    distinct = {one.node_uuid if isinstance(one, NodeReport) else one.address: one for one in answers}
+    return named(tuple(distinct.values()), timeout_s=timeout_s)
 
 
 def named(answers: Sequence[Answer], *, timeout_s: float = ASK_TIMEOUT_S) -> tuple[Answer, ...]:

@@ -108,6 +108,11 @@ COMMANDS = (
     ),
     Command("backup verify", "verify a backup and list its contents", "paramserver.cli.cluster.backup:VERIFY"),
     Command("backup restore", "restore a backup into a new cluster", "paramserver.cli.cluster.backup:RESTORE"),
+    Command(
+        "cluster init",
+        "found a cluster on servers that wait with --join-cluster",
+        "paramserver.cli.cluster.founding:INIT",
+    ),
     Command("cluster open", "open a cluster that waits for its restore", "paramserver.cli.cluster.backup:OPEN"),
     Command("lock", "run a command while holding a distributed lock", "paramserver.cli.cluster.locks:LOCK"),
     Command("locks", "list lock holders, waiters and barriers", "paramserver.cli.cluster.locks:LIST"),
@@ -319,7 +324,8 @@ def certificates(values: flags.Values | None) -> list[str]:
     from paramserver.net import tls
 
     try:
-        tls.certificates(tls.from_environment(names=[f"{flag.name} (or {flag.environment})" for flag in flags.TLS]))
+        files = [flag for flag in flags.TLS if flag.environment in tls.ENVIRONMENT]
+        tls.certificates(tls.from_environment(names=[f"{flag.name} (or {flag.environment})" for flag in files]))
     except tls.BadCertificates as error:
         return [str(error)]
     return []

@@ -350,6 +350,8 @@ TLS = (
          environment="PARAMSERVER_TLS_CERT", section="security"),
     Flag("--tls-key", "the private key of --tls-cert", path, metavar="FILE", environment="PARAMSERVER_TLS_KEY",
          section="security"),
+    Flag("--tls-server-name", "the name in a certificate that all servers share [each server's host]", text_value,
+         metavar="NAME", environment="PARAMSERVER_TLS_SERVER_NAME", section="security"),
 )  # fmt: skip
 """The TLS flags. `entry` adds them to every command that has `SERVERS`, and `paramserver server` takes them too."""
 

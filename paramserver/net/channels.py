@@ -61,7 +61,7 @@ def open_channel(address: str, options: Options = (), certificates: Certificates
     if certificates is None:
         return grpc.insecure_channel(target(address), options=merged(options))
     secured = _credentials(certificates, certificates.current())
-    return grpc.secure_channel(target(address), secured, options=merged(options))
+    return grpc.secure_channel(target(address), secured, options=_secure_options(options, certificates))
 
 
 def open_async_channel(
@@ -71,6 +71,11 @@ def open_async_channel(
     if certificates is None:
         return grpc.aio.insecure_channel(target(address), options=merged(options))
     return _SecureChannel(address, options, certificates)
+
+
+def _secure_options(options: Options, certificates: Certificates) -> list[tuple[str, int | str]]:
+    name = certificates.files.server_name
+    return merged([*options, ("grpc.ssl_target_name_override", name)] if name else options)
 
 
 def _credentials(certificates: Certificates, loaded: CertificateFiles) -> grpc.ChannelCredentials:
@@ -102,7 +107,7 @@ class _SecureChannel(grpc.aio.Channel):
             self._channel = grpc.aio.secure_channel(
                 target(self._address),
                 _credentials(self._certificates, loaded),
-                options=merged(self._options),
+                options=_secure_options(self._options, self._certificates),
             )
         return self._channel
 

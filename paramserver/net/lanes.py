@@ -115,7 +115,7 @@ def connect(host: str, offer: LaneOffer, *, timeout_s: float, certificates: Cert
     connection.settimeout(ANSWER_S)
     try:
         if certificates is not None:
-            connection = secure_blocking(connection, certificates.current().client, host)
+            connection = secure_blocking(connection, certificates.current().client, certificates.name_of(host))
         connection.sendall(_HELLO + offer.key)
         if connection.recv(len(_WELCOME), socket.MSG_WAITALL) != _WELCOME:
             raise LaneBroken("the server did not accept the connection's key")

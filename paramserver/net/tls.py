@@ -28,6 +28,7 @@ _loading_ssl = threading.Lock()
 
 CA, CERT, KEY = ENVIRONMENT = ("PARAMSERVER_TLS_CA", "PARAMSERVER_TLS_CERT", "PARAMSERVER_TLS_KEY")
 ACCESS_TOKEN = "PARAMSERVER_ACCESS_TOKEN"
+SERVER_NAME = "PARAMSERVER_TLS_SERVER_NAME"
 LOOK_S = 1.0
 """The minimum time between two checks for changed files."""
 
@@ -55,6 +56,8 @@ class Tls:
         key: Path of the PEM file with the certificate's unencrypted private key: RSA, ECDSA P-256 or ECDSA P-384.
         access_token: The token that `paramserver token create` printed, if the cluster uses tokens. Defaults to the
             environment variable `PARAMSERVER_ACCESS_TOKEN`.
+        server_name: The name that every server's certificate must have, in place of the server's host. It lets all
+            servers share one certificate. Defaults to the environment variable `PARAMSERVER_TLS_SERVER_NAME`.
 
     Example:
         ```python
@@ -67,6 +70,7 @@ class Tls:
     cert: Path
     key: Path
     access_token: str = field(default="", repr=False)
+    server_name: str = ""
 
 
 def from_environment(environment: Mapping[str, str] = os.environ, names: Sequence[str] = ENVIRONMENT) -> Tls | None:
@@ -81,7 +85,7 @@ def from_environment(environment: Mapping[str, str] = os.environ, names: Sequenc
     if missing:
         raise BadCertificates(f"{' and '.join(missing)} missing: TLS needs a CA, a certificate and its key")
     ca, cert, key = found
-    return Tls(ca, cert, key, access_token(environment.get(ACCESS_TOKEN, "")))
+    return Tls(ca, cert, key, access_token(environment.get(ACCESS_TOKEN, "")), environment.get(SERVER_NAME, "").strip())
 
 
 def access_token(text: str) -> str:
@@ -140,6 +144,10 @@ class Certificates:
                 self._check_files()
             return self._loaded
 
+    def name_of(self, host: str) -> str:
+        """Return the name for which the certificate of the server on `host` must be valid."""
+        return self.files.server_name or host
+
     def require_node(self, host: str | None = None) -> None:
         """Require this process's certificate to be a node certificate, which is the kind issued to servers.
 
@@ -154,8 +162,8 @@ class Certificates:
                 # A certificate that is not valid for `host` is accepted, because peers may connect to this node under
                 # another name. Peers that do use `host` report the error themselves.
                 with contextlib.suppress(ssl.SSLError):
-                    _handshake(self._loaded.client, self._loaded.server, host)
-                    self._host = host
+                    _handshake(self._loaded.client, self._loaded.server, self.name_of(host))
+                    self._host = self.name_of(host)
 
     def _check_files(self) -> None:
         stamp = self._stamps()

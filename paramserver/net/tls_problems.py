@@ -78,7 +78,7 @@ def explain(address: str, ours: Certificates | None) -> str:
         if ours is None:
             return f"{address} uses TLS, but this process has no certificates; {HOW}" if _is_tls(connection) else ""
         try:
-            ours.current().probe.wrap_socket(connection, server_hostname=host).close()
+            ours.current().probe.wrap_socket(connection, server_hostname=ours.name_of(host)).close()
         except (ssl.SSLEOFError, TimeoutError):
             return ""  # The server is overloaded or stopping.
         except ssl.SSLError as error:

@@ -39,6 +39,7 @@ from paramserver.server.rpc.data import DataService
 from paramserver.server.rpc.execute import Executor, InternalService
 from paramserver.server.rpc.freshness import Freshness
 from paramserver.server.rpc.groups import Groups, propose
+from paramserver.server.rpc.joining import Charter, JoinService
 from paramserver.server.rpc.lane_server import LaneListener
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.locks import LocksService
@@ -97,6 +98,8 @@ class Network:
     """Returns the nodes with replicas that may not support the named feature."""
     all_nodes_without: Callable[[str], Sequence[NodeId]] = lambda _: ()
     witness: Witness | None = None
+    charter: Charter | None = None
+    """Without it, no server can join automatically."""
     lane_listener: LaneListener | None = None
     send_message: PostLetter | None = None
     tls: bool = False
@@ -175,7 +178,7 @@ class Assembly:
             term=lambda: self.groups.leader(CATALOGUE_GROUP)[1] if CATALOGUE_GROUP in self.groups.hosted else 0,
             leaders=self.shards,
         )
-        self._internal = InternalService(self.groups, cluster, self._orders.order, self._consulted)
+        self._internal = InternalService(self.groups, cluster, self._orders.order)
         freshness = Freshness(self.groups)
         limits = options.limits or Limits()
         self._capacity = StreamCapacity(limits, lambda group: [node for _, node in self.groups.places(group)])
@@ -246,7 +249,7 @@ class Assembly:
         """
         me = self._identity
         # The data groups need no guard, because a client reaches them only with a model's id.
-        when_open = clients.guarded(self._admit)
+        when_open, joining = clients.guarded(self._admit), self._join_service()
         return (
             CatalogueService(
                 leader=self.catalogue_leader,
@@ -263,8 +266,21 @@ class Assembly:
             WatchService(
                 self.board, self._watchers, node=me.node, address=me.address, cluster=me.cluster, zone=me.zone
             ).handlers(clients),
-            self.admin.handlers(nodes),
-            self._internal.handlers(nodes),
+            self.admin.handlers(nodes, joining),
+            self._internal.handlers(nodes, self._consulted, None if joining is None else joining.join),
+        )
+
+    def _join_service(self) -> JoinService | None:
+        if (charter := self._network.charter) is None:
+            return None
+        directory = self._storage.directory
+        return JoinService(
+            charter,
+            self.catalogue_leader,
+            self.catalogue,
+            self.groups,
+            self._network.unary,
+            is_founding=lambda: not directory.activated and not directory.joined,
         )
 
     def _founding(self) -> pb.Founding | None:
@@ -279,6 +295,7 @@ class Assembly:
             folders=[node.node_uuid for node in members],
             directory=self.hosting.current,
             leads=self.catalogue_leader.leads,
+            node_uuid=self._identity.node_uuid,
         )
 
     def _admit(self, metadata: Iterable[Any] | None) -> None:

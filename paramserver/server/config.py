@@ -52,14 +52,18 @@ interval between messages from the metadata group's leader.
 class NodeConfig:
     """The configuration of one server. Times are in milliseconds, and sizes are in bytes."""
 
-    node: int
-    """This server's number in `members`."""
+    node: int = 0
+    """This server's number in `members`. With `join_cluster`, the cluster assigns the number."""
     members: Mapping[int, str] = field(default_factory=dict)
     """The host:port of each founding node. The cluster's id derives from this list, so it must be the same on every
     node. It stays unchanged when nodes are added or removed later.
     """
     join: str = ""
     """The host:port of this server, if it joins an existing cluster. It then waits until it is admitted."""
+    join_cluster: tuple[str, ...] = ()
+    """Addresses or DNS names of a cluster that this server joins automatically, without `node` and `members`. Its own
+    address is `join` if that is set, and otherwise `listen`.
+    """
     data_dir: str = ""
     """This node's data directory. It is created if missing, and rejected if it belongs to another node or cluster."""
     token: str = ""
@@ -172,7 +176,7 @@ class NodeConfig:
     @property
     def address(self) -> str:
         """The address at which other nodes and workers reach this node."""
-        return self.join or self.members.get(self.node, "")
+        return self.join or self.members.get(self.node, self.listen if self.join_cluster else "")
 
     @property
     def bind(self) -> str:
@@ -294,6 +298,22 @@ class NodeConfig:
         )
 
     def _identity_problems(self) -> list[str]:
+        problems = self._joining_problems() if self.join_cluster else self._member_problems()
+        if not 0 <= self.groups <= GROUPS_MAX:
+            problems.append(f"groups is {self.groups}; expected 1 to {GROUPS_MAX}, or 0 for one per member")
+        if len(self.token) > TOKEN_CHARACTERS_MAX:
+            problems.append(f"token has {len(self.token)} characters; the limit is {TOKEN_CHARACTERS_MAX}")
+        return problems
+
+    def _joining_problems(self) -> list[str]:
+        problems = []
+        if self.node or self.members:
+            problems.append("join_cluster replaces --node and --members; remove them, because the cluster assigns both")
+        if not self.bind:
+            problems.append("join_cluster needs --listen with this server's own address")
+        return problems
+
+    def _member_problems(self) -> list[str]:
         problems = []
         if not 1 <= self.node <= NODE_MAX:
             problems.append(f"node is {self.node}; expected 1 to {NODE_MAX}")
@@ -309,16 +329,13 @@ class NodeConfig:
             problems.append(f"members has {len(self.members)} nodes; the limit is {NODES_MAX}")
         odd = [node for node in self.members if not 1 <= node <= NODE_MAX]
         problems += [f"node {node} in members: expected 1 to {NODE_MAX}" for node in odd]
-        if not 0 <= self.groups <= GROUPS_MAX:
-            problems.append(f"groups is {self.groups}; expected 1 to {GROUPS_MAX}, or 0 for one per member")
-        if len(self.token) > TOKEN_CHARACTERS_MAX:
-            problems.append(f"token has {len(self.token)} characters; the limit is {TOKEN_CHARACTERS_MAX}")
         return problems
 
     def _address_problems(self) -> list[str]:
         problems = []
         named = [(f"address of node {node}", address) for node, address in sorted(self.members.items())]
         named += [("dial", address) for pair in sorted(self.dial.items()) for address in pair]
+        named += [("join_cluster", address) for address in self.join_cluster]
         if self.listen:
             named.append(("listen", self.listen))
         if self.peer_listen:

@@ -79,6 +79,8 @@ features that they have themselves, which is why the name is negated. It is neve
 """
 CLUSTER_FACTS = "cluster facts"
 """The cluster's random id, and the other records of `placement/facts.py`. Older servers ignore them."""
+JOINING = "joining"
+"""Servers that join automatically. An older metadata leader would admit none, and remove none that has expired."""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 
@@ -91,9 +93,10 @@ COMMAND_FEATURES = (
     COMPARED_CRCS,
     CLOSED_CLUSTERS,
     CLUSTER_FACTS,
+    JOINING,
     *ASYNCHRONOUS,
 )
-NEVER_REQUIRED = frozenset({VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS})
+NEVER_REQUIRED = frozenset({VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING})
 """The features without which a node can still hold any replica."""
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
 """The features that predate negotiation, so every server has them. Never add to this set."""

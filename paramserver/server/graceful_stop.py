@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Coroutine, Mapping, Set
+from typing import Any
 
 from paramserver.consensus.core.interface import GroupId, NodeId, Role
 from paramserver.consensus.runtime import GroupHandle
@@ -18,6 +19,16 @@ log = logging.getLogger("paramserver")
 
 HAND_OVER_S = 1.0
 """How long a stopping node waits for its leadership transfers."""
+
+
+async def until_stopped(work: Coroutine[Any, Any, Any], stop: asyncio.Event) -> None:
+    """Run `work` until it returns or `stop` is set. Its exception is raised, unless the server stops anyway."""
+    working, stopped = asyncio.create_task(work), asyncio.create_task(stop.wait())
+    await asyncio.wait({working, stopped}, return_when=asyncio.FIRST_COMPLETED)
+    for task in (working, stopped):
+        task.cancel()
+    if working.done() and not stop.is_set():
+        working.result()
 
 
 async def hand_over(

@@ -46,7 +46,7 @@ class Growth:
     def chosen(self) -> NodeConfig:
         """Return the configuration with its number of groups filled in. Raises `StorageError`."""
         config = self._config
-        if config.groups or not config.grow_to:
+        if config.groups or not config.grow_to or config.join_cluster:
             return config
         if os.path.exists(self._directory / "identity"):
             stored = re.search(r"groups (\d+)", read_identity(OsFileSystem(), config.data_dir).get("terms", ""))

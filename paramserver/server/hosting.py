@@ -337,7 +337,8 @@ class Hosting:
     def _note_removal(self, me: NodeRecord) -> None:
         removed = me.state is NodeState.REMOVED
         if removed and not self.removed:
-            log.error("this node was removed from the cluster and no longer participates: stop it")
+            remedy = "" if me.expires else ": stop it"
+            log.error("this node was removed from the cluster and no longer participates%s", remedy)
         self.removed = removed
 
 

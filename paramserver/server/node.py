@@ -45,9 +45,10 @@ from paramserver.server.config import REPLICATED, NodeConfig
 from paramserver.server.disk import Disk
 from paramserver.server.fault_injection.control import Injection
 from paramserver.server.features import VERDICTS, announcement
-from paramserver.server.graceful_stop import hand_over
+from paramserver.server.graceful_stop import hand_over, until_stopped
 from paramserver.server.idle_connections import IdleConnections
 from paramserver.server.known_answers import check_arithmetic, known_answers
+from paramserver.server.membership.application import Surroundings
 from paramserver.server.membership.member import Member
 from paramserver.server.observe.contribution import Contribution
 from paramserver.server.observe.counters import Counters
@@ -186,7 +187,15 @@ class Node:
             secure=secure if self._injection is None else self._injection.lanes.around(secure),
         )
         self._unary = UnaryClient(config.dial, named=disk.named, patience=config.patience, open_channel=open_channel)
-        self._member = Member(config, disk, self._transport, self._unary, features=features, now_s=tokens.wall.now_s)
+        self._member = Member(
+            config,
+            disk,
+            self._transport,
+            self._unary,
+            features=features,
+            surroundings=Surroundings(tls_problem=sockets.explain),
+            now_s=tokens.wall.now_s,
+        )
         self._fault_alarms = FaultAlarms(config.data_dir, self._runtime.fitness.formed_here, self._missing_bytes)
         self._usage = ResourceUsage(
             self._runtime, lambda: self._groups.addresses.keys() - {config.node}, lambda: self._transport.connected
@@ -288,13 +297,7 @@ class Node:
 
     async def serve(self, stop: asyncio.Event) -> None:
         """Run until `stop` is set. Raises `CannotStart` or `Excluded` if the cluster does not accept this node."""
-        member = asyncio.create_task(self._member.run(begin=self._begin, ready=self._announce), name="membership")
-        stopped = asyncio.create_task(stop.wait())
-        await asyncio.wait({member, stopped}, return_when=asyncio.FIRST_COMPLETED)
-        for task in (member, stopped):
-            task.cancel()
-        if member.done() and not stop.is_set():
-            member.result()
+        await until_stopped(self._member.run(begin=self._begin, ready=self._announce), stop)
 
     def _begin(self) -> None:
         self._hosting.begin()

@@ -40,6 +40,7 @@ from paramserver.server.security.gate import Gate
 from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens
 from paramserver.server.start_errors import CannotStart, bind
+from paramserver.server.waiting_room import get_number
 from paramserver.text import escape
 
 log = logging.getLogger("paramserver")
@@ -154,7 +155,9 @@ async def _serve(config: NodeConfig) -> int:
         injection.watch(loop)
     try:
         while not stop.is_set():
-            await _serve_directory(config, stop, sockets, shown, injection)
+            numbered = await get_number(config, stop, sockets, shown) if config.join_cluster else config
+            if not stop.is_set():
+                await _serve_directory(numbered, stop, sockets, shown, injection)
     finally:
         if injection is not None:
             injection.close()

@@ -3741,9 +3741,12 @@ class ConsultResponse(google.protobuf.message.Message):
     FOLDERS_FIELD_NUMBER: builtins.int
     DIRECTORY_FIELD_NUMBER: builtins.int
     LEADS_FIELD_NUMBER: builtins.int
+    NODE_UUID_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     leads: builtins.bool
     """The responding node leads group 0."""
+    node_uuid: builtins.bytes
+    """A server that has no number yet sets only this field."""
     @property
     def founding(self) -> global___Founding: ...
     @property
@@ -3762,11 +3765,140 @@ class ConsultResponse(google.protobuf.message.Message):
         folders: collections.abc.Iterable[builtins.bytes] | None = ...,
         directory: global___Directory | None = ...,
         leads: builtins.bool = ...,
+        node_uuid: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["directory", b"directory", "founding", b"founding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "folders", b"folders", "founding", b"founding", "leads", b"leads"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "folders", b"folders", "founding", b"founding", "leads", b"leads", "node_uuid", b"node_uuid"]) -> None: ...
 
 global___ConsultResponse = ConsultResponse
+
+@typing.final
+class JoinRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: builtins.int
+    NODE_UUID_FIELD_NUMBER: builtins.int
+    TOKEN_DIGEST_FIELD_NUMBER: builtins.int
+    PROTOCOL_FIELD_NUMBER: builtins.int
+    address: builtins.str
+    node_uuid: builtins.bytes
+    token_digest: builtins.str
+    protocol: builtins.str
+    def __init__(
+        self,
+        *,
+        address: builtins.str = ...,
+        node_uuid: builtins.bytes = ...,
+        token_digest: builtins.str = ...,
+        protocol: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "node_uuid", b"node_uuid", "protocol", b"protocol", "token_digest", b"token_digest"]) -> None: ...
+
+global___JoinRequest = JoinRequest
+
+@typing.final
+class JoinResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class MembersEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.int
+        value: builtins.str
+        def __init__(
+            self,
+            *,
+            key: builtins.int = ...,
+            value: builtins.str = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    NODE_FIELD_NUMBER: builtins.int
+    OTHERS_FIELD_NUMBER: builtins.int
+    CLUSTER_FIELD_NUMBER: builtins.int
+    TERMS_FIELD_NUMBER: builtins.int
+    MEMBERS_FIELD_NUMBER: builtins.int
+    FOUNDER_FIELD_NUMBER: builtins.int
+    DIRECTORY_FIELD_NUMBER: builtins.int
+    node: builtins.int
+    """The server's number, or 0 if it must ask the servers in `others`."""
+    cluster: builtins.bytes
+    terms: builtins.str
+    """As in a data directory's identity file."""
+    founder: builtins.bool
+    """The server is a founder of a cluster that has not started yet."""
+    @property
+    def others(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def members(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.str]:
+        """The founders."""
+
+    @property
+    def directory(self) -> global___Directory: ...
+    def __init__(
+        self,
+        *,
+        node: builtins.int = ...,
+        others: collections.abc.Iterable[builtins.str] | None = ...,
+        cluster: builtins.bytes = ...,
+        terms: builtins.str = ...,
+        members: collections.abc.Mapping[builtins.int, builtins.str] | None = ...,
+        founder: builtins.bool = ...,
+        directory: global___Directory | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["directory", b"directory"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "founder", b"founder", "members", b"members", "node", b"node", "others", b"others", "terms", b"terms"]) -> None: ...
+
+global___JoinResponse = JoinResponse
+
+@typing.final
+class InitRequest(google.protobuf.message.Message):
+    """Without a ticket, the request changes nothing. A ticket reserves the server, and `members` then founds the cluster."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TICKET_FIELD_NUMBER: builtins.int
+    MEMBERS_FIELD_NUMBER: builtins.int
+    ticket: builtins.bytes
+    @property
+    def members(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        ticket: builtins.bytes = ...,
+        members: collections.abc.Iterable[builtins.str] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["members", b"members", "ticket", b"ticket"]) -> None: ...
+
+global___InitRequest = InitRequest
+
+@typing.final
+class InitResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: builtins.int
+    ADDRESS_FIELD_NUMBER: builtins.int
+    TOKEN_DIGEST_FIELD_NUMBER: builtins.int
+    PROTOCOL_FIELD_NUMBER: builtins.int
+    cluster: builtins.bytes
+    """Empty while the server belongs to no cluster."""
+    address: builtins.str
+    token_digest: builtins.str
+    protocol: builtins.str
+    def __init__(
+        self,
+        *,
+        cluster: builtins.bytes = ...,
+        address: builtins.str = ...,
+        token_digest: builtins.str = ...,
+        protocol: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "cluster", b"cluster", "protocol", b"protocol", "token_digest", b"token_digest"]) -> None: ...
+
+global___InitResponse = InitResponse
 
 @typing.final
 class CreateReplica(google.protobuf.message.Message):

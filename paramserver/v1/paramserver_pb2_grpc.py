@@ -1348,6 +1348,11 @@ class AdminStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.RestoreRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.RestoreResponse.FromString,
                 )
+        self.Init = channel.unary_unary(
+                '/paramserver.v1.Admin/Init',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.InitRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.InitResponse.FromString,
+                )
 
 
 class AdminServicer(object):
@@ -1395,6 +1400,13 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Init(self, request, context):
+        """Founds a cluster on servers that wait with --join-cluster. Any server responds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -1427,6 +1439,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Restore,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.RestoreRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.RestoreResponse.SerializeToString,
+            ),
+            'Init': grpc.unary_unary_rpc_method_handler(
+                    servicer.Init,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.InitRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.InitResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1540,6 +1557,23 @@ class Admin(object):
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
+    @staticmethod
+    def Init(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Admin/Init',
+            paramserver_dot_v1_dot_paramserver__pb2.InitRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.InitResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
 
 class InternalStub(object):
     """Calls between servers. Group 0's leader sends idempotent commands to data groups, and orders to nodes.
@@ -1566,6 +1600,11 @@ class InternalStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ConsultRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ConsultResponse.FromString,
                 )
+        self.Join = channel.unary_unary(
+                '/paramserver.v1.Internal/Join',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.JoinRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.JoinResponse.FromString,
+                )
 
 
 class InternalServicer(object):
@@ -1591,6 +1630,13 @@ class InternalServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Join(self, request, context):
+        """Assigns a number to a server that was started with --join-cluster.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_InternalServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -1608,6 +1654,11 @@ def add_InternalServicer_to_server(servicer, server):
                     servicer.Consult,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.ConsultRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.ConsultResponse.SerializeToString,
+            ),
+            'Join': grpc.unary_unary_rpc_method_handler(
+                    servicer.Join,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.JoinRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.JoinResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1668,5 +1719,22 @@ class Internal(object):
         return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Internal/Consult',
             paramserver_dot_v1_dot_paramserver__pb2.ConsultRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.ConsultResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Join(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Internal/Join',
+            paramserver_dot_v1_dot_paramserver__pb2.JoinRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.JoinResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -782,6 +782,12 @@ class AdminStub:
     ]
     """Restores the result of Backup into a cluster that lacks it. Served by group 0's leader."""
 
+    Init: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.InitRequest,
+        paramserver.v1.paramserver_pb2.InitResponse,
+    ]
+    """Founds a cluster on servers that wait with --join-cluster. Any server responds."""
+
 class AdminAsyncStub:
     Status: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.StatusRequest,
@@ -818,6 +824,12 @@ class AdminAsyncStub:
         paramserver.v1.paramserver_pb2.RestoreResponse,
     ]
     """Restores the result of Backup into a cluster that lacks it. Served by group 0's leader."""
+
+    Init: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.InitRequest,
+        paramserver.v1.paramserver_pb2.InitResponse,
+    ]
+    """Founds a cluster on servers that wait with --join-cluster. Any server responds."""
 
 class AdminServicer(metaclass=abc.ABCMeta):
     @abc.abstractmethod
@@ -868,6 +880,14 @@ class AdminServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[paramserver.v1.paramserver_pb2.RestoreResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.RestoreResponse]]:
         """Restores the result of Backup into a cluster that lacks it. Served by group 0's leader."""
 
+    @abc.abstractmethod
+    def Init(
+        self,
+        request: paramserver.v1.paramserver_pb2.InitRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.InitResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.InitResponse]]:
+        """Founds a cluster on servers that wait with --join-cluster. Any server responds."""
+
 def add_AdminServicer_to_server(servicer: AdminServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
 
 class InternalStub:
@@ -890,6 +910,12 @@ class InternalStub:
     ]
     """Returns what this node knows about its cluster. A node calls it on a peer with which a handshake has failed."""
 
+    Join: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.JoinRequest,
+        paramserver.v1.paramserver_pb2.JoinResponse,
+    ]
+    """Assigns a number to a server that was started with --join-cluster."""
+
 class InternalAsyncStub:
     """Calls between servers. Group 0's leader sends idempotent commands to data groups, and orders to nodes."""
 
@@ -908,6 +934,12 @@ class InternalAsyncStub:
         paramserver.v1.paramserver_pb2.ConsultResponse,
     ]
     """Returns what this node knows about its cluster. A node calls it on a peer with which a handshake has failed."""
+
+    Join: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.JoinRequest,
+        paramserver.v1.paramserver_pb2.JoinResponse,
+    ]
+    """Assigns a number to a server that was started with --join-cluster."""
 
 class InternalServicer(metaclass=abc.ABCMeta):
     """Calls between servers. Group 0's leader sends idempotent commands to data groups, and orders to nodes."""
@@ -933,5 +965,13 @@ class InternalServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.ConsultResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ConsultResponse]]:
         """Returns what this node knows about its cluster. A node calls it on a peer with which a handshake has failed."""
+
+    @abc.abstractmethod
+    def Join(
+        self,
+        request: paramserver.v1.paramserver_pb2.JoinRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.JoinResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.JoinResponse]]:
+        """Assigns a number to a server that was started with --join-cluster."""
 
 def add_InternalServicer_to_server(servicer: InternalServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -141,7 +142,7 @@ def test_backup_waits_for_leaders_then_times_out() -> None:
     """The backup polls until every group has a leader. After its timeout, it names the leaderless group."""
     groups = [GroupView(group, leader, 1, ()) for group, leader in ((0, 1), (1, 0), (2, 3))]
     views = [ClusterView(1, (), tuple(groups[:led]), (), ()) for led in (2, 2, 1)]
-    admin: Any = Mock(members=Mock(side_effect=[*views, views[0]]))
+    admin: Any = Mock(clock=time, members=Mock(side_effect=[*views, views[0]]))
     with patch.object(backup, "POLL_S", 0):
         assert backup._led(admin) == views[2]
     with patch.object(backup, "LEADER_S", -1), pytest.raises(Leaderless, match="group 1 had no leader"):
@@ -152,11 +153,11 @@ def test_backup_retries_while_another_save_is_running() -> None:
     """The backup reports a conflicting save once and retries until its timeout. It does not retry other errors."""
     report, busy = Mock(), FailedPrecondition("version 3 of model 'm' is being saved by another")
     with patch.object(backup, "RETRY_S", 0):
-        assert backup._patiently("m", Mock(side_effect=[busy, busy, 7]), report) == 7
+        assert backup._patiently(Mock(clock=time), "m", Mock(side_effect=[busy, busy, 7]), report) == 7
     report.line.assert_called_once_with(f"m is waiting: {busy.cause}")
     with patch.object(backup, "PATIENCE_S", -1), pytest.raises(FailedPrecondition, match="is being saved"):
-        backup._patiently("m", Mock(side_effect=busy), report)
+        backup._patiently(Mock(clock=time), "m", Mock(side_effect=busy), report)
     other = Mock(side_effect=FailedPrecondition("model 'm' needs rounds, which is missing on node 2"))
     with pytest.raises(FailedPrecondition, match="is missing on node 2"):
-        backup._patiently("m", other, report)
+        backup._patiently(Mock(clock=time), "m", other, report)
     other.assert_called_once()

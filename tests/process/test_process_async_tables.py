@@ -12,6 +12,7 @@ import pytest
 import paramserver
 from paramserver import errors
 from paramserver.admin import backup
+from paramserver.admin.requests import Admin
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.simulation.table_reference import ReferenceTable
 from paramserver.worker.checkpoint import files
@@ -103,7 +104,7 @@ def test_partial_push_survives_checkpoint_and_is_completed(cluster, client, dens
     first.save(tmp_path / "half.npz")
     first.close()
     client.load(tmp_path / "half.npz")
-    compared = backup._compared(client, files.read(tmp_path / "half.npz"))
+    compared = backup._compared(client, Admin(list(client.nodes.values())), files.read(tmp_path / "half.npz"))
     assert (bool(compared.nodes), compared.differing, compared.trained) == (True, [], False)
     successor = client.model(name, rank=1)
     assert (successor.step, client.model(name, rank=0).step) == (0, 2)

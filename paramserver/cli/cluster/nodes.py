@@ -5,6 +5,7 @@ This module defines the flags and decides when each change is complete. `changes
 
 from __future__ import annotations
 
+import argparse
 import json
 from dataclasses import asdict
 from typing import TYPE_CHECKING
@@ -140,7 +141,8 @@ def _check_replace(values: flags.Values, problems: list[str]) -> None:
 def _drain(values: flags.Values) -> int:
     from paramserver.v1 import paramserver_pb2 as pb
 
-    nodes, leaders_only, undo = values["NODE"], values["leaders_only"], values["undo"]
+    nodes = values["NODE"] or (_node_of(values["data_dir"]),)
+    leaders_only, undo = values["leaders_only"], values["undo"]
     if len(nodes) > 1 and not leaders_only and not undo:
         return in_rounds(values, pb.Rebalance(drain=nodes, drain_only=True))
 
@@ -155,7 +157,21 @@ def _drain(values: flags.Values) -> int:
     return change(values, [pb.ReshapeRequest(drain=one) for one in drains], done)
 
 
+def _node_of(data_dir: str) -> int:
+    from paramserver.consensus.storage.errors import StorageError
+    from paramserver.consensus.storage.filesystem import ReadOnlyFileSystem
+    from paramserver.consensus.storage.identity import read_identity
+
+    try:
+        return int(read_identity(ReadOnlyFileSystem(), data_dir)["node"])
+    except StorageError as error:
+        hint = "pass the --data-dir of a server that has joined the cluster"
+        raise codes.CommandError(f"--data-dir: {error}", hint, code=codes.USAGE) from None
+
+
 def _check_drain(values: flags.Values, problems: list[str]) -> None:
+    if values["NODE"] and values["data_dir"]:
+        problems.append("NODE and --data-dir: choose one")
     if values["leaders_only"] and values["undo"]:
         problems.append("--leaders-only and --undo: choose one")
     if values["no_wait"] and len(values["NODE"] or ()) > 1 and not values["leaders_only"] and not values["undo"]:
@@ -205,12 +221,27 @@ REPLACE = Verb(
     _replace,
     _check_replace,
 )  # fmt: skip
-DRAIN = Verb(
+
+
+class _Drain(Verb):
+    @staticmethod
+    def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, ...]:
+        """Require NODE unless --data-dir names the node."""
+        return tuple(flag._replace(required=parsed.data_dir is None) if flag.name == "NODE" else flag for flag in known)
+
+
+DRAIN = _Drain(
     "Move the leaderships and replicas of nodes to other nodes. The nodes stay empty until --undo.",
     f"examples:\n  paramserver node drain 3 {SOME} --dry-run\n  paramserver node drain 3 {SOME} --leaders-only\n"
-    f"  paramserver node drain 4 5 6 {SOME}\n",
+    f"  paramserver node drain 4 5 6 {SOME}\n  paramserver node drain --data-dir /var/lib/paramserver {SOME}\n",
     (
-        Flag("NODE", "node numbers, such as 3 or 4 5 6 or 4-6", node_numbers, metavar="N", required=True, repeats=True),
+        Flag("NODE", "node numbers, such as 3 or 4 5 6 or 4-6", node_numbers, metavar="N", repeats=True),
+        Flag(
+            "--data-dir",
+            "drain the node that has this data directory, as in its machine's shutdown script",
+            flags.path,
+            metavar="DIR",
+        ),
         Flag("--leaders-only", "move only leaderships, and keep the replicas"),
         Flag("--undo", "let the node hold replicas and lead again, and cancel pending moves"),
         *CHANGING,

@@ -35,6 +35,10 @@ add a fourth node later, with the original member list:
     --members 1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
   paramserver node add 4=127.0.0.1:7104 --servers 127.0.0.1:7101
 
+or let servers join automatically, all with the same command line:
+  paramserver server --join-cluster ps.example.com:7101 --listen 0.0.0.0:7101 --data-dir data --allow-remote
+  paramserver cluster init --servers ps.example.com:7101
+
 Each flag is also an environment variable (PARAMSERVER_DATA_DIR) and a key of the --config file (data-dir).
 Flags override variables, which override the file.
 """
@@ -81,6 +85,9 @@ COMMON = _section(
     Flag("--check-config", "report all configuration errors and exit"),
     _address("--join", "this server's address, if it joins an existing cluster; it waits until `paramserver node add` "
              "or `node replace` admits it"),
+    Flag("--join-cluster", "join the cluster at these addresses automatically, without --node and --members; a DNS "
+         "name stands for all of its hosts; this server's address is --listen, unless --join gives another",
+         flags.endpoints, metavar="HOST:PORT,..."),
     Flag("--groups", "number of data groups that models are sharded over; the same on every node, and permanent "
          "[one per member]", flags.integer(1, GROUPS_MAX), metavar="N"),
     Flag("--grow-to", "without --groups: give a new cluster enough groups to grow to this many servers; an existing "
@@ -168,6 +175,13 @@ def elsewhere(parsed: argparse.Namespace) -> tuple[dict[str, FlagDefault], list[
     return {**found, **variables}, problems
 
 
+def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, ...]:
+    """Make --node and --members optional if any source sets --join-cluster."""
+    if parsed.join_cluster is None and "join_cluster" not in elsewhere(parsed)[0]:
+        return known
+    return tuple(flag._replace(required=False) if flag.key in ("node", "members") else flag for flag in known)
+
+
 def run(values: flags.Values, problems: list[str]) -> int:
     blas.one_thread()
     from paramserver.common.allocator import collect_seldom
@@ -182,10 +196,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
     settings = values.set_ones(key for key in KEYS if key not in files)
     # A missing or invalid required flag is already in `problems`. Substitute a valid value, so that `validate` can find
     # the remaining problems.
-    if "members" not in settings:
-        settings["members"] = {settings.get("node", 1): PLACE}
-    if "node" not in settings:
-        settings["node"] = min(settings["members"])
+    if "join_cluster" not in settings:
+        settings.setdefault("members", {settings.get("node", 1): PLACE})
+        settings.setdefault("node", min(settings["members"]))
     settings.setdefault("data_dir", "data")
     with contextlib.suppress(BadCertificates):  # this error is already in `problems`
         settings["tls"] = from_environment()
@@ -197,7 +210,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         problems += paths.no_folder(Path(config.data_dir), "--data-dir")
     flags.raise_problems(problems, "server")
     if values["check_config"]:
-        print(f"the configuration of node {config.node} is valid")
+        print(f"the configuration of {f'node {config.node}' if config.node else 'this server'} is valid")
         return codes.OK
 
     from paramserver.server import process

@@ -8,7 +8,9 @@ preferred leaders are spread evenly over the nodes, and so are the replicas that
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
 
@@ -54,8 +56,24 @@ def groups_for(members: int, servers: int) -> int:
 
 def terms(members: Mapping[NodeId, str], token: str, groups: int = 0) -> str:
     """Describe the settings that never change in a cluster. Addresses are omitted, because they can change."""
-    secret = hashlib.sha256(b"paramserver/token\0" + token.encode()).hexdigest()[:16]
-    return f"nodes {','.join(map(str, sorted(members)))}; groups {groups or len(members)}; token {secret}"
+    return f"nodes {','.join(map(str, sorted(members)))}; groups {groups or len(members)}; token {token_digest(token)}"
+
+
+def token_digest(token: str) -> str:
+    return hashlib.sha256(b"paramserver/token\0" + token.encode()).hexdigest()[:16]
+
+
+class Terms(NamedTuple):
+    founders: tuple[NodeId, ...]
+    groups: int
+    token_digest: str
+
+
+def read_terms(text: str) -> Terms:
+    """Parse the result of `terms`. Raises `ValueError`."""
+    if (found := re.fullmatch(r"nodes ([\d,]+); groups (\d+); token (\w+)", text)) is None:
+        raise ValueError(f"expected a cluster's settings, received {text!r}")
+    return Terms(tuple(map(int, found[1].split(","))), int(found[2]), found[3])
 
 
 def layout(members: Mapping[NodeId, str], groups: int = 0) -> dict[GroupId, Configuration]:

@@ -21,7 +21,7 @@ import contextlib
 import hashlib
 import logging
 import os
-from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
 
 from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.core.dataclass import dataclass
@@ -49,6 +49,7 @@ from paramserver.server.catalogue.locks.leases import LockLeases
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models.changes import ModelChanges
 from paramserver.server.catalogue.models.lifecycle import Lifecycle
+from paramserver.server.catalogue.placement import joining
 from paramserver.server.catalogue.placement.administration import (
     Administration,
     AdminRequest,
@@ -438,6 +439,16 @@ class CatalogueLeader:
         async with administration.turn(request):
             plan = await administration.plan(request, dry_run=dry_run)
             return Reshaped(plan, () if dry_run else tuple(await administration.carry_out(plan, commit)))
+
+    async def join(self, founders: Collection[NodeId], address: str, uuid: bytes) -> NodeId:
+        """Return the number of a server that joins automatically, and record the server if it is new."""
+        async with self._administering().turns:
+            await self.confirmed()
+            number, command = joining.assign(self._machine.placement, founders, address, uuid)
+            if command is not None:
+                await self._commit_own(command)
+                log.info("node %d has joined at %s", number, address)
+        return number
 
     async def change_token(self, command: AccessToken | RevokeToken) -> tuple[NodeId, ...]:
         """Create or revoke a token, and return the nodes that have not confirmed the change within `TOLD_MS`."""

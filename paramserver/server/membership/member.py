@@ -28,8 +28,11 @@ from paramserver.server.disk import Disk
 from paramserver.server.features import CLUSTER_FACTS
 from paramserver.server.growth import met_existing_cluster
 from paramserver.server.hosting import Peers
+from paramserver.server.membership.application import Application, Surroundings
 from paramserver.server.membership.node_features import NodeFeatures
+from paramserver.server.membership.set_aside import Excluded
 from paramserver.server.membership.standing import Standing
+from paramserver.server.rpc.joining import Charter
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.start_errors import CannotStart
 
@@ -69,6 +72,7 @@ class Member:
         unary: UnaryClient,
         *,
         features: Collection[str],
+        surroundings: Surroundings,
         now_s: Callable[[], float] = time.time,
         random_bytes: Callable[[int], bytes] = os.urandom,
     ) -> None:
@@ -78,6 +82,7 @@ class Member:
         self._introductions = transport.introductions
         self._unary = unary
         self._own_features = features
+        self._application = Application(config, disk.identity.uuid, unary, surroundings)
         self.now_s = now_s
         self._random_bytes = random_bytes
 
@@ -93,6 +98,7 @@ class Member:
         )
 
     def network(self) -> assembly.Network:
+        config, disk = self._config, self._disk
         return assembly.Network(
             addresses=self._disk.listed.addresses,
             peers=self._transport,
@@ -102,6 +108,9 @@ class Member:
             nodes_without=lambda name: self._features.lacking(name),
             all_nodes_without=lambda name: self._features.lacking_anywhere(name),
             witness=self,
+            charter=Charter(
+                cluster=disk.identity.cluster, terms=disk.listed.terms, protocol=config.protocol, members=config.members
+            ),
         )
 
     def attach(self, parts: assembly.Assembly) -> None:
@@ -123,7 +132,13 @@ class Member:
         """Return the nodes whose data directories this node knows."""
         uuids = {**self._disk.identity.peers, self._config.node: self._disk.identity.uuid}
         addresses = self._parts.groups.addresses
-        return {node: NodeRecord(node, addresses[node], uuid) for node, uuid in uuids.items() if node in addresses}
+        # Only founders are registered from this list, and `cluster init` gives all of them the same flags.
+        expires = bool(self._config.join_cluster)
+        return {
+            node: NodeRecord(node, addresses[node], uuid, expires=expires)
+            for node, uuid in uuids.items()
+            if node in addresses
+        }
 
     def _reported_addresses(self) -> tuple[Told, Container[NodeId]]:
         """Return each node's (data directory uuid, address), and the nodes whose configured address has changed.
@@ -215,7 +230,7 @@ class Member:
         what = f"replace {config.node}" if config.node in config.members else "add"
         others = ",".join(address for node, address in sorted(config.members.items()) if node != config.node)
         remedy = f"run: paramserver node {what} {config.node}={config.address} --servers {others}"
-        if config.heal_after and not config.join:
+        if config.heal_after and (config.join_cluster or not config.join):
             delay_s = min(REBUILD_AFTER_S, config.heal_after)
             remedy = f"healing rebuilds this node after {delay_s:g} s, or paramserver status reports why it waits"
         while not admitted.is_set():
@@ -224,8 +239,14 @@ class Member:
                 async with asyncio.timeout(REMIND_S):
                     await admitted.wait()
             except TimeoutError:
-                continue
+                await self._check_number()
         log.info("admitted to the cluster")
+
+    async def _check_number(self) -> None:
+        """A server that succeeds a node at its address loses that number if the node expires, or returns elsewhere."""
+        if self._config.join_cluster and (assignment := await self._application.submit()) is not None:
+            if assignment.node != self._config.node:
+                raise Excluded(f"the number {self._config.node} is no longer assigned to this server", Founding())
 
     def _peers(self) -> set[NodeId]:
         return self._parts.groups.addresses.keys() - {self._config.node}
@@ -256,17 +277,32 @@ class Member:
         while True:
             await asyncio.sleep(STANDING_CHECK_S)
             await self._standing.settle_disputes()
+            if self._config.join_cluster and self._disk.identity.activated and not self._transport.connected:
+                await self._standing.consult(await self._application.addresses())  # All known peers may be gone.
+            self._check_not_expired()
 
     async def _stop_if_outdated(self) -> None:
         """A member that was unreachable at the start may report later that the directory is outdated."""
         await self._introductions.outdated.wait()
         raise CannotStart(str(self._introductions.refused()))
 
+    def _check_not_expired(self) -> None:
+        """An operator's removal is final, but a node that healing has removed joins again."""
+        config = self._config
+        if self._parts.hosting.removed and config.join_cluster and self._parts.groups.nodes[config.node].expires:
+            raise Excluded(
+                f"node {config.node} was removed after a long silence, so this server joins again", Founding()
+            )
+
     def _check_not_removed(self) -> None:
+        self._check_not_expired()
         if self._parts.hosting.removed:
             config, uuid = self._config, self._disk.identity.uuid.hex()
+            add = (
+                f"--join {config.address}, then run: paramserver node add {config.node}={config.address} --servers ..."
+            )
             raise CannotStart(
                 f"node {config.node} was removed from the cluster, and its data directory {uuid} is permanently "
-                f"excluded; to bring the node back, start it with an empty directory and --join {config.address}, then "
-                f"run: paramserver node add {config.node}={config.address} --servers ..."
+                f"excluded; to bring the node back, start it with an empty directory and "
+                f"{'the same flags' if config.join_cluster else add}"
             )

@@ -24,6 +24,7 @@ from paramserver.server.rpc.backup import BackupService
 from paramserver.server.rpc.block_digests import add_missing_digests
 from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.groups import Groups, Hosted, home_of
+from paramserver.server.rpc.joining import JoinService
 from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.shard.leader.leader import ShardLeader
@@ -97,8 +98,10 @@ class AdminService:
         self._leaders = leaders
         self._founding = founding
 
-    def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
+    def handlers(self, calls: MethodHandlers, joining: JoinService | None = None) -> grpc.GenericRpcHandler:
         methods = {"Status": calls.unary(pb.StatusRequest, self.status)}
+        if joining is not None:
+            methods["Init"] = calls.unary(pb.InitRequest, joining.init)
         if self._reshape is not None:
             methods["Members"] = calls.unary(pb.MembersRequest, self._reshape.members)
             methods["Reshape"] = calls.unary(pb.ReshapeRequest, self._reshape.reshape)

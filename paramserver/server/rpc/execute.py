@@ -30,6 +30,7 @@ from paramserver.wire.messages import read
 SERVICE = "paramserver.v1.Internal"
 EXECUTE = f"/{SERVICE}/Execute"
 CONSULT = f"/{SERVICE}/Consult"
+JOIN = f"/{SERVICE}/Join"
 ATTEMPT_TIMEOUT_S = 2.0
 """How long to wait for one node before trying the next."""
 COMMAND_BYTES_MAX = 2 << 20
@@ -39,26 +40,28 @@ REDIRECTS_MAX = 8
 
 Order: TypeAlias = Callable[[pb.OrderRequest, Context], Awaitable[pb.OrderResponse]]
 Consult: TypeAlias = Callable[[pb.ConsultRequest, Context], Awaitable[pb.ConsultResponse]]
+Join: TypeAlias = Callable[[pb.JoinRequest, Context], Awaitable[pb.JoinResponse]]
 
 
 class InternalService:
     """Serves the other nodes of the cluster."""
 
-    def __init__(
-        self, groups: Groups, cluster: bytes, orders: Order | None = None, consult: Consult | None = None
-    ) -> None:
-        """The service provides the calls `Order` and `Consult` only if it has their handlers."""
-        self._consult = consult
+    def __init__(self, groups: Groups, cluster: bytes, orders: Order | None = None) -> None:
+        """If `orders` is None, the service does not provide the `Order` call."""
         self._groups = groups
         self._cluster = cluster
         self._orders = orders
 
-    def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
+    def handlers(
+        self, calls: MethodHandlers, consult: Consult | None = None, join: Join | None = None
+    ) -> grpc.GenericRpcHandler:
         methods = {"Execute": calls.unary(pb.ExecuteRequest, self._execute)}
         if self._orders is not None:
             methods["Order"] = calls.unary(pb.OrderRequest, self._orders)
-        if self._consult is not None:
-            methods["Consult"] = calls.unary(pb.ConsultRequest, self._consult)
+        if consult is not None:
+            methods["Consult"] = calls.unary(pb.ConsultRequest, consult)
+        if join is not None:
+            methods["Join"] = calls.unary(pb.JoinRequest, join)
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
     async def _execute(self, request: pb.ExecuteRequest, context: Context) -> pb.ExecuteResponse:

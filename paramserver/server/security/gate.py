@@ -71,7 +71,14 @@ ALLOWED = {
         "Locks/Release",
         "Locks/Arrive",
     ),
-    TokenRole.ADMIN: ("Catalogue/DeleteModel", "Admin/Reshape", "Admin/Tokens", "Admin/Backup", "Admin/Restore"),
+    TokenRole.ADMIN: (
+        "Catalogue/DeleteModel",
+        "Admin/Reshape",
+        "Admin/Tokens",
+        "Admin/Backup",
+        "Admin/Restore",
+        "Admin/Init",
+    ),
 }
 """The methods that each role may call. A role may also call the methods of the roles listed before it."""
 LEAST = {f"/paramserver.v1.{name}": role for role, names in ALLOWED.items() for name in names}

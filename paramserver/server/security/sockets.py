@@ -31,7 +31,7 @@ class SocketSecurity:
     async def dialled(self, connection: socket.socket, host: str) -> socket.socket:
         if self.certificates is None:
             return connection
-        return await self._secured(connection, f"the node at {_other(connection)}", host)
+        return await self._secured(connection, f"the node at {_other(connection)}", self.certificates.name_of(host))
 
     async def accepted(self, connection: socket.socket) -> socket.socket:
         if self.certificates is None:
@@ -57,11 +57,12 @@ class SocketSecurity:
         return flow.controlled(connection, flow.REPLICATION_BYTES)
 
     async def report(self, address: str) -> None:
-        if problem := await asyncio.to_thread(self._explain, address):
+        if problem := await self.explain(address):
             self.tell(problem)
 
-    def _explain(self, address: str) -> str:
-        return tls_problems.explain(address, self.certificates)
+    async def explain(self, address: str) -> str:
+        """Return the TLS problem that prevents connecting to `address`, or ""."""
+        return await asyncio.to_thread(tls_problems.explain, address, self.certificates)
 
     def tell(self, problem: str) -> None:
         """Log the problem, unless it was logged within the last TOLD_S seconds."""

@@ -6,5 +6,6 @@
 - `replica_moves` carries out the recorded moves.
 - `absences` counts how long nodes lag, `healing` chooses the repairs that need no operator, and `healer` starts them.
 - `registrar` records the cluster's random id and the nodes' features.
+- `joining` numbers the servers that join automatically.
 - `moved` detects nodes whose address has changed.
 """

@@ -74,6 +74,7 @@ class Planner:
         self._delays = delays
         self._nodes = {n: node for n, node in sorted(placement.nodes.items()) if node.state is not NodeState.REMOVED}
         self._lagging = {number: survey.lagging_voters(node) for number, node in self._nodes.items()}
+        self._lost = {number: survey.lost_voters(node) for number, node in self._nodes.items()}
         sound = frozenset(filter(survey.is_sound, self._nodes))
         hosts = planning.hosts_of(placement, replace(survey, up=sound))
         self._balance = Balance(hosts, planning.layout_of(placement, survey), survey.reserved, survey.stored)
@@ -149,7 +150,7 @@ class Planner:
 
     def _rebuild(self, observed: ObservedGroup, node: NodeId) -> bool:
         """Recreate a voter on its own node, whose new data directory lacks it. Return whether that is planned."""
-        is_lost = observed.group in self._survey.lost_voters(self._nodes[node])
+        is_lost = observed.group in self._lost[node]
         if not is_lost or not self._may_receive(observed, node) or not self._is_due(node, self._delays.rebuild_ms):
             return False
         try:
@@ -175,7 +176,8 @@ class Planner:
 
     def _may_receive(self, observed: ObservedGroup, node: NodeId) -> bool:
         is_usable = node in self._balance.targets and not self._is_protected(node)
-        return is_usable and self._survey.leader_reaches(observed, node)
+        # A node reports only to the peers of the replicas that it has, so a leader takes a rebuilt node for silent.
+        return is_usable and (self._survey.leader_reaches(observed, node) or bool(self._lost[node]))
 
     def _targets(self, observed: ObservedGroup, *, steady: bool) -> list[NodeId]:
         """Return the nodes that may get a new replica of the group. A steady node has no recent absence."""
@@ -217,7 +219,7 @@ class Planner:
             return
         if not self._stopped_groups_on(node.node):
             # A drain that preceded the end of an automatically joined machine does not apply to its successor.
-            state = NodeState.ACTIVE if node.expires and not node.then_remove else node.state
+            state = NodeState.ACTIVE if node.expires else node.state
             uuid = self._survey.successors[node.node].node_uuid
             self._record(Kind.ADMIT, node.node, nodes=(replace(node, node_uuid=uuid, state=state),))
 
@@ -227,7 +229,7 @@ class Planner:
         if not node.expires or not is_gone or not self._is_due(number, self._delays.expire_ms):
             return
         if number not in planning.hosted(self._placement, survey) and not self._stopped_groups_on(number):
-            self._record(Kind.EXPIRE, number, nodes=(replace(node, state=NodeState.REMOVED, then_remove=False),))
+            self._record(Kind.EXPIRE, number, nodes=(replace(node, state=NodeState.REMOVED),))
 
     def _record(
         self, kind: Kind, subject: int, *, nodes: tuple[NodeRecord, ...] = (), moves: tuple[WantedMove, ...] = ()
@@ -249,7 +251,7 @@ class Planner:
             reason = f"group {stopped[0]} has no leader"
         elif number in self._reasons:
             reason = self._reasons[number]
-        elif not self._is_due(number, self._delays.replace_ms) and not survey.lost_voters(node):
+        elif not self._is_due(number, self._delays.replace_ms) and not self._lost[number]:
             reason = f"its replicas move only after --heal-after ({self._delays.replace_ms / 1000:g} s)"
         else:
             return ""

@@ -150,7 +150,7 @@ def remove(placement: Placement, survey: Survey, number: NodeId) -> PlacementPla
         )
     if node.state is NodeState.REMOVED:
         return PlacementPlan(steps=(f"nothing: node {number} was already removed",))
-    gone = replace(node, state=NodeState.REMOVED, then_remove=False)
+    gone = replace(node, state=NodeState.REMOVED, then_remove=False, expires=False)
     steps = (
         f"record in group 0 that data directory {node.node_uuid.hex()} of node {number} is permanently excluded",
         f"notify {nodes_of(sorted(survey.up))}",

@@ -88,7 +88,7 @@ def _plan(placement: Placement, survey: Survey, old: NodeId, new: NodeRecord) ->
         steps.insert(0, f"record node {new.node} at {new.address}, data directory {new.node_uuid.hex()}")
     if retires:
         if not leaving.then_remove:  # Otherwise it may be removed at any moment, and must not be recorded again.
-            nodes.append(replace(leaving, state=NodeState.DRAINING, then_remove=True))
+            nodes.append(replace(leaving, state=NodeState.DRAINING, then_remove=True, expires=False))
         steps.append(f"remove node {old}")
     if not nodes and not moves:
         nothing = f"nothing: node {new.node} is already registered with its current data directory"

@@ -1,0 +1,184 @@
+"""Gets a number for a server that was started with `--join-cluster` and has an empty data directory.
+
+The server asks the listed addresses until a cluster assigns it one. It never founds a cluster on its own. For
+`paramserver cluster init`, one waiting server receives the list of founders and starts as if it had `--members`. The
+other founders get their numbers from it, in the same way as any later server.
+
+The command first reserves all founders, so that two commands at once cannot give one server to two clusters.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import grpc
+
+from paramserver.common.errors import Reason, Refusal, invalid
+from paramserver.consensus.storage.identity import UUID_BYTES, ClusterListing, NodeIdentity, read_identity
+from paramserver.consensus.storage.interface import FileSystem
+from paramserver.server import directory
+from paramserver.server.catalogue import bootstrap
+from paramserver.server.config import NodeConfig, split_address
+from paramserver.server.membership.application import Application, Surroundings
+from paramserver.server.observe.counters import Counters
+from paramserver.server.rpc import admin, execute
+from paramserver.server.rpc.calls import Context, MethodHandlers, abort
+from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.start_errors import CannotStart
+from paramserver.v1 import paramserver_pb2 as pb
+
+log = logging.getLogger("paramserver")
+
+ASK_AGAIN_S = 0.5
+REMIND_S = 10.0
+RESERVATION_S = 10.0
+"""How long a reservation keeps other commands away. The founders get their numbers well within this time."""
+WAITING = "it waits to join a cluster; if there is none yet, run paramserver cluster init"
+
+
+def needs_number(config: NodeConfig, filesystem: FileSystem) -> bool:
+    """Return whether the directory is new, or was set aside and has not been opened since. Raises `StorageError`."""
+    if not filesystem.exists(f"{config.data_dir}/identity"):
+        # If only the identity is missing, opening the directory reports that.
+        return not filesystem.exists(f"{config.data_dir}/wal")
+    identity = read_identity(filesystem, config.data_dir)
+    return (
+        bool(identity.get("joined")) and not identity["activated"] and not filesystem.exists(f"{config.data_dir}/wal")
+    )
+
+
+def numbered(config: NodeConfig, filesystem: FileSystem) -> NodeConfig:
+    """Return the configuration with the number, the founders and the groups that the data directory has stored."""
+    identity = read_identity(filesystem, config.data_dir)
+    if not identity.get("terms"):
+        raise CannotStart(f"data directory {config.data_dir!r} is from an early release; start it once with --members")
+    terms, node, address = bootstrap.read_terms(identity["terms"]), identity["node"], config.address
+    members = {one: address if one == node else identity["addresses"][str(one)] for one in terms.founders}
+    join = "" if node in members else address
+    return replace(config, node=node, members=members, join=join, groups=terms.groups, grow_to=0)
+
+
+class Lobby:
+    """Serves `handlers()` while `run` waits. The caller holds the data directory's lock."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        filesystem: FileSystem,
+        unary: UnaryClient,
+        surroundings: Surroundings,
+        random_bytes: Callable[[int], bytes] = os.urandom,
+    ) -> None:
+        self._config = config
+        self._filesystem = filesystem
+        self._uuid = random_bytes(UUID_BYTES)
+        self._application = Application(config, self._uuid, unary, surroundings)
+        self._ticket = b""
+        self._reserved_until_s = 0.0
+        self._assigning = asyncio.Lock()
+        self._cluster = b""
+        """The derived id of the cluster that this server belongs to, once it has a number."""
+        self._assigned = asyncio.Event()
+
+    async def run(self) -> None:
+        """Return once the data directory has an identity. Raises `CannotStart` or `StorageError`."""
+        loop, remind_s = asyncio.get_running_loop(), 0.0
+        while not self._assigned.is_set():
+            if (assignment := await self._application.submit()) is not None:
+                await self._accept(assignment)
+            elif loop.time() >= remind_s:
+                remind_s = loop.time() + REMIND_S
+                log.warning(
+                    "waiting to join a cluster as %s; if there is none yet, run paramserver cluster init (%s)",
+                    self._config.address,
+                    self._application.obstacles,
+                )
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ASK_AGAIN_S):
+                    await self._assigned.wait()
+
+    async def _accept(self, assignment: pb.JoinResponse) -> None:
+        """Store the first assignment, and ignore any later one."""
+        async with self._assigning:
+            if not self._cluster:
+                await asyncio.to_thread(self._store, assignment)
+                self._cluster = assignment.cluster
+                self._assigned.set()
+                log.info("this server is node %d of cluster %s", assignment.node, assignment.cluster.hex())
+
+    def _store(self, assignment: pb.JoinResponse) -> None:
+        config = self._config
+        NodeIdentity(
+            self._filesystem,
+            config.data_dir,
+            cluster=assignment.cluster,
+            node=assignment.node,
+            uuid=self._uuid,
+            peers={},
+            activated=False,
+            joined=not assignment.founder,
+            listed=ClusterListing(assignment.terms, {**assignment.members, assignment.node: config.address}),
+            protocol=config.protocol,
+        ).save()
+        if assignment.HasField("directory"):  # The founders may all be gone.
+            directory.save(self._filesystem, config.data_dir, assignment.directory)
+
+    # --- calls
+
+    def handlers(self) -> tuple[grpc.GenericRpcHandler, ...]:
+        calls = MethodHandlers(Counters())
+        return (
+            grpc.method_handlers_generic_handler(admin.SERVICE, {"Init": calls.unary(pb.InitRequest, self._init)}),
+            grpc.method_handlers_generic_handler(
+                execute.SERVICE, {"Consult": calls.unary(pb.ConsultRequest, self._consulted)}
+            ),
+            _Waiting(),
+        )
+
+    async def _consulted(self, _request: pb.ConsultRequest, _context: Context) -> pb.ConsultResponse:
+        return pb.ConsultResponse(node_uuid=self._uuid)
+
+    async def _init(self, request: pb.InitRequest, _context: Context) -> pb.InitResponse:
+        config, now_s = self._config, asyncio.get_running_loop().time()
+        if request.ticket and not self._cluster:
+            if request.ticket != self._ticket and now_s < self._reserved_until_s:
+                raise Refusal(Reason.NOT_READY, "another paramserver cluster init is in progress")
+            self._ticket, self._reserved_until_s = request.ticket, now_s + RESERVATION_S
+            if request.members:
+                await self._accept(self._as_first_founder(list(request.members)))
+        token_digest = bootstrap.token_digest(config.token)
+        return pb.InitResponse(
+            cluster=self._cluster, address=config.address, token_digest=token_digest, protocol=config.protocol
+        )
+
+    def _as_first_founder(self, addresses: list[str]) -> pb.JoinResponse:
+        config, members = self._config, dict(enumerate(addresses, start=1))
+        are_valid = len(set(addresses)) == len(addresses) <= bootstrap.NODES_MAX and all(map(split_address, addresses))
+        if not are_valid or addresses[0] != config.address:
+            raise invalid(
+                "members", f"up to {bootstrap.NODES_MAX} different addresses, {config.address} first", addresses
+            )
+        groups = config.groups or (bootstrap.groups_for(len(members), config.grow_to) if config.grow_to else 0)
+        return pb.JoinResponse(
+            node=1,
+            founder=True,
+            cluster=bootstrap.cluster_id(members, config.token, groups),
+            terms=bootstrap.terms(members, config.token, groups),
+            members=members,
+        )
+
+
+class _Waiting(grpc.GenericRpcHandler):
+    """Rejects every other call with a temporary error, because a caller may know a former server at this address."""
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
+        return grpc.stream_stream_rpc_method_handler(self._reject)
+
+    async def _reject(self, _requests: Any, context: Context) -> None:
+        await abort(context, Refusal(Reason.NOT_READY, WAITING))
