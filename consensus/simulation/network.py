@@ -74,6 +74,9 @@ class Network:
     def join(self, host: Host) -> None:
         self._hosts[host.node] = host
 
+    def host(self, node: NodeId) -> Host:
+        return self._hosts[node]
+
     def started(self, node: NodeId, receiver: Receiver) -> None:
         self._receivers[node] = receiver
         self.connections.started(node, self._peers(node))

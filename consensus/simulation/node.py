@@ -1,15 +1,13 @@
 """Simulates one server process, which runs the real runtime, log and snapshot code on an in-memory disk.
 
-The process can crash and restart, and each run of it is called a life. An event scheduled in one life never runs in a
-later life. Nothing runs while the process is paused. A storage failure stops the process, as it would stop a real
-server. Any other exception is a bug and ends the simulation.
+A storage failure stops the process, as it would stop a real server. Any other exception is a bug and ends the
+simulation.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from typing import Protocol
 
 from paramserver.consensus.core.dataclass import dataclass
@@ -28,13 +26,14 @@ from paramserver.consensus.runtime.node import NodeRuntime
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.runtime.threads.flush_queue import DeferredSync
 from paramserver.consensus.simulation.claims import Claims
-from paramserver.consensus.simulation.disk import DiskLimits, DiskQueue
+from paramserver.consensus.simulation.disk import DiskLimits
 from paramserver.consensus.simulation.errors import Misused
+from paramserver.consensus.simulation.host import SimulatedHost
 from paramserver.consensus.simulation.network import Network, SimulatedTransport
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.roster import GroupSpec, Roster
 from paramserver.consensus.simulation.safety_monitor import DurableLog
-from paramserver.consensus.simulation.schedule import MS, DriftingClock, Scheduler, stream
+from paramserver.consensus.simulation.schedule import MS, Scheduler, stream
 from paramserver.consensus.simulation.threads import FLUSH_BYTES_MAX, SimulatedLogWriter, SimulatedThreads
 from paramserver.consensus.simulation.trace import Trace
 from paramserver.consensus.simulation.witness import Witness, WitnessedMachine
@@ -42,7 +41,7 @@ from paramserver.consensus.storage.clean_shutdown import open_log
 from paramserver.consensus.storage.errors import StorageFailed, StorageFull
 from paramserver.consensus.storage.identity import load_or_create
 from paramserver.consensus.storage.interface import GroupAppend, Recovery
-from paramserver.consensus.storage.memory import FaultPlan, MemoryFileSystem, PowerLost
+from paramserver.consensus.storage.memory import FaultPlan, PowerLost
 from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 
@@ -87,19 +86,15 @@ class Owner(Protocol):
     def after_event(self, node: SimulatedNode) -> None: ...
 
 
-class SimulatedNode:
+class SimulatedNode(SimulatedHost):
     def __init__(self, node: NodeId, context: SimulationContext, owner: Owner, disk: DiskLimits) -> None:
-        self.node = node
-        self._disk_limits = disk
-        self.filesystem = self._empty_disk()
-        self.cpu_running_ms = self.cpu_waiting_ms = 0.0
-        """The times that the event loop reports. A workload that models the CPU adds to them."""
+        source = stream(context.seed, f"node {node}")
+        super().__init__(node, context.scheduler, context.network, context.trace, disk, source)
         self.handles: dict[GroupId, GroupHandle] = {}
         self.machines: dict[GroupId, WitnessedMachine] = {}
         self._creating: set[GroupId] = set()
         """The groups for which a replica is being created here. A second request for the same group is rejected."""
         self.durable: dict[GroupId, DurableLog] = {}
-        self.disk_lag_us = 0
         self.read_back = 0
         """The number of entries read back from the log on disk. The cluster adds it to its counters and resets it.
         """
@@ -109,33 +104,8 @@ class SimulatedNode:
         """A description of disk corruption that may affect any replica on this node, or "" if there is none."""
         self._context = context
         self._owner = owner
-        self._random = stream(context.seed, f"node {node}")
         self._runtime: NodeRuntime | None = None
-        self._life = 1
         self._ticks = 0
-        self._paused = False
-        self._stalled = False
-        self._backlog: list[tuple[str, Callable[[], None]]] = []
-        """The main thread's events that wait while the process is paused or stalled."""
-        self._thread_backlog: list[Callable[[], None]] = []
-        self._name = f"n{node}"
-        drift_max = context.network.profile.drift_ppm_max
-        self.clock = DriftingClock(
-            context.scheduler,
-            origin_ms=self._random.randrange(10**6),
-            drift_ppm=self._random.randrange(-drift_max, drift_max + 1),
-        )
-
-    def _empty_disk(self) -> MemoryFileSystem:
-        filesystem = MemoryFileSystem(self._disk_limits.volume_bytes)
-        filesystem.quota_bytes = self._disk_limits.quota_bytes
-        return filesystem
-
-    def limit_disk_rate(self, bytes_per_s: int) -> None:
-        """Change the disk's rate, for this process and later ones."""
-        self._disk_limits = replace(self._disk_limits, bytes_per_s=bytes_per_s)
-        if self.running:
-            self.disk.bytes_per_s = bytes_per_s
 
     def check_recovered(self) -> None:
         """Mark corrupted replicas as recovered once they run and are no longer forgetful.
@@ -172,63 +142,14 @@ class SimulatedNode:
     # --- events -----------------------------------------------------------------------------------------------------
 
     @property
-    def running(self) -> bool:
-        return self._runtime is not None
-
-    @property
     def runtime(self) -> NodeRuntime:
         """The runtime of the running process."""
         if self._runtime is None:
             raise Misused(f"node {self.node} is not running")
         return self._runtime
 
-    @property
-    def frozen(self) -> bool:
-        """Whether all threads of the process are paused."""
-        return self._paused
-
-    @property
-    def life(self) -> int:
-        return self._life
-
-    @property
-    def paused(self) -> bool:
-        """Whether the process exists, but does nothing."""
-        return self._paused or self._stalled
-
-    def later(self, delay_us: int, what: str, action: Callable[[], None]) -> None:
-        """Run `action` on the process's main thread, unless the process exits first. A non-empty `what` is added to the
-        trace.
-        """
-        life = self._life
-
-        def fire() -> None:
-            if self._life != life or self._runtime is None:
-                return
-            if self._paused or self._stalled:
-                self._backlog.append((what, action))
-                return
-            if what:
-                self._context.trace.add(self._name, what)
-            self._guarded(action)
-            if self._runtime is not None:
-                self._owner.after_event(self)
-
-        self._context.scheduler.after(delay_us, fire)
-
-    def on_thread(self, delay_us: int, action: Callable[[], None]) -> None:
-        """Run `action` on a background thread, unless the process exits first. The action must not change a group."""
-        life = self._life
-
-        def fire() -> None:
-            if self._life != life or self._runtime is None:
-                return
-            if self._paused:
-                self._thread_backlog.append(action)
-            else:
-                self._guarded(action)
-
-        self._context.scheduler.after(delay_us, fire)
+    def _after_event(self) -> None:
+        self._owner.after_event(self)
 
     def _guarded(self, action: Callable[[], None]) -> None:
         try:
@@ -244,7 +165,7 @@ class SimulatedNode:
         """Start the process from the contents of its disk. If startup fails, the process stays down."""
         if self._runtime is not None:
             return
-        self._context.trace.add(self._name, f"starts life {self._life}")
+        self._context.trace.add(self._name, f"starts life {self.life}")
         before = self.filesystem.faults
         self.filesystem.faults = FaultPlan(capacity_bytes=before.capacity_bytes, copy_on_write=before.copy_on_write)
         try:
@@ -259,7 +180,7 @@ class SimulatedNode:
             self.kill(f"can't start: {failure}")
 
     def _start(self) -> None:
-        context, life = self._context, self._life
+        context, life = self._context, self.life
         identity = load_or_create(
             self.filesystem,
             DIRECTORY,
@@ -282,9 +203,7 @@ class SimulatedNode:
             ),
         )
         profile = self._profile
-        disk = self.disk = DiskQueue(
-            context.scheduler, self._disk_limits.bytes_per_s, lambda: self.filesystem.written_bytes
-        )
+        disk = self._open_disk()
         self.threads = SimulatedThreads(context.scheduler, self._stream("lanes"), profile, self, disk)
         transport = SimulatedTransport(context.network, self.node, context.claims.sent)
         writer = SimulatedLogWriter(
@@ -312,7 +231,7 @@ class SimulatedNode:
             cpu_times=lambda: (self.cpu_running_ms, self.cpu_waiting_ms),
         )
         writer.batch_scope = runtime.event_scope
-        self._runtime = runtime
+        self._runtime, self.running = runtime, True
         self.damaged = recovery.damage
         self.handles, self.machines = {}, {}
         for spec in context.groups:
@@ -408,7 +327,7 @@ class SimulatedNode:
     # --- ticks, crashes and pauses ---
 
     def _stream(self, name: str) -> random.Random:
-        return stream(self._context.seed, f"{name} {self.node}.{self._life}")
+        return stream(self._context.seed, f"{name} {self.node}.{self.life}")
 
     def _raft_random(self, group: GroupId) -> Randomness:
         return self._stream(f"raft {group}")
@@ -421,7 +340,7 @@ class SimulatedNode:
         ticks = self._ticks
 
         def tick() -> None:
-            if self._runtime is not None and self._life == life and self._ticks == ticks:
+            if self._runtime is not None and self.life == life and self._ticks == ticks:
                 self._ticks += 1
                 self._runtime.tick_soon = lambda: self._tick_later(life)
                 self._tick_later(life, self._runtime.tick())
@@ -459,19 +378,12 @@ class SimulatedNode:
         self.filesystem = self._empty_disk()
 
     def _gone(self, reason: str, *, silent: bool) -> None:
-        was_running = self._runtime is not None
-        if was_running:
+        if self.running:
             self._owner.stopped(self, reason)
         self._runtime = None
-        self._paused = self._stalled = False
-        self._backlog.clear()
-        self._thread_backlog.clear()
-        self._life += 1
         self.handles, self.machines = {}, {}
         self._creating.clear()
-        self._context.trace.add(self._name, f"is gone: {reason}")
-        if was_running:
-            self._context.network.gone(self.node, silent=silent)
+        self._end_life(reason, silent=silent)
 
     def heal(self) -> None:
         """End all faults of the disk, the machine and the process, and start it if it is down."""
@@ -481,35 +393,6 @@ class SimulatedNode:
         self.resume()
         self.unstall()
         self.start()
-
-    def pause(self) -> None:
-        if self._runtime is not None:
-            self._paused = True
-
-    def resume(self) -> None:
-        """Resume after a pause, and handle the events that arrived meanwhile."""
-        if self._paused:
-            self._paused = False
-            backlog, self._thread_backlog = self._thread_backlog, []
-            for action in backlog:
-                self.on_thread(0, action)
-            self._go_on()
-
-    def stall(self) -> None:
-        """Block the main thread while the other threads continue."""
-        if self._runtime is not None:
-            self._stalled = True
-
-    def unstall(self) -> None:
-        if self._stalled:
-            self._stalled = False
-            self._go_on()
-
-    def _go_on(self) -> None:
-        if not (self._paused or self._stalled):
-            backlog, self._backlog = self._backlog, []
-            for what, action in backlog:
-                self.later(0, what, action)
 
 
 def notices_damage(recovery: Recovery, group: GroupId) -> bool:

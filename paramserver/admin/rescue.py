@@ -57,13 +57,11 @@ MIXED = "add the directory of another server, or pass --mixed-steps"
 class Rescue:
     """One offline backup. With `mixed`, a model is saved even if its groups have no state in common."""
 
-    survivors_type: type[Survivors] = Survivors
-
     def __init__(self, paths: Sequence[str], to: BackupWriter, report: Callable[[str], None], *, mixed: bool) -> None:
         if to.manifest.files:
             raise WrongFolder(f"{str(to.folder)!r} contains an unfinished backup", "choose a new directory")
         self._to, self._report, self._mixed = to, report, mixed
-        self._survivors = self.survivors_type(paths, report)
+        self._survivors = Survivors(paths, report)
         self._machines: dict[int, ReplayedGroup] = {}
         self._models: dict[int, ModelRecord] = {}
         self._limits: dict[int, Limit] = {}

@@ -18,10 +18,9 @@ import grpc.aio
 
 from paramserver.common.errors import ERROR_METADATA_KEY, Refusal
 from paramserver.consensus.core.interface import NodeId
-from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.loop import VirtualLoop
 from paramserver.consensus.simulation.profile import between
-from paramserver.lab.simulation.line import Line
+from paramserver.lab.simulation.line import Hosts, Line
 from paramserver.net.identity import Metadata
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push
@@ -173,7 +172,7 @@ class Call:
 
     def _arrive(self, node: NodeId, method: str, timeout_s: float | None) -> None:
         service = self._caller.service(node)
-        handler = service.method(PREFIX + method) if service is not None else None
+        handler = service.method(method if method.startswith("/") else PREFIX + method) if service is not None else None
         if service is None or handler is None:
             self.say(lambda client: client.ended(unavailable("not serving yet")))
             return
@@ -221,7 +220,7 @@ class Caller:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: Hosts,
         name: str,
         source: random.Random,
         *,

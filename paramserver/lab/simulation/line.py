@@ -10,13 +10,15 @@ one direction either drops everything silently or becomes very slow.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Protocol
 
 from paramserver.consensus.core.interface import NodeId
-from paramserver.consensus.simulation.cluster import Cluster
-from paramserver.consensus.simulation.node import SimulatedNode
+from paramserver.consensus.simulation.host import SimulatedHost
+from paramserver.consensus.simulation.network import Network
 from paramserver.consensus.simulation.profile import between
-from paramserver.consensus.simulation.schedule import MS
+from paramserver.consensus.simulation.schedule import MS, Scheduler
 
 NOTICE_US = (50, 5 * MS)
 KEEPALIVE_US = (10_000 * MS, 15_000 * MS)
@@ -31,11 +33,22 @@ LINES_KEPT = 512
 """When more connections than this are tracked, the broken ones are discarded."""
 
 
+class Hosts(Protocol):
+    """The simulated machines and their network."""
+
+    scheduler: Scheduler
+    network: Network
+    counts: Counter[str]
+
+    @property
+    def nodes(self) -> Mapping[NodeId, SimulatedHost]: ...
+
+
 class Line:
     def __init__(
         self,
-        cluster: Cluster,
-        node: SimulatedNode,
+        cluster: Hosts,
+        node: SimulatedHost,
         source: random.Random,
         *,
         rank_told: Callable[[], None],
@@ -130,6 +143,12 @@ class Lines:
             if line.node.node == node:
                 line.node_gone(told=told)
         self._forget()
+
+    def node_vanished(self, node: NodeId) -> None:
+        """Break the connections to a machine that closes none of them, so that only keepalives notice."""
+        for line in self._lines:
+            if line.node.node == node:
+                line.break_off(told=False)
 
     def _forget(self) -> None:
         self._lines = [line for line in self._lines if not line.broken]

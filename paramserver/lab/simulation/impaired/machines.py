@@ -6,9 +6,12 @@ its share of a period, its event loop stands until the next period, and its writ
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.disk import DiskLimits
-from paramserver.consensus.simulation.node import SimulatedNode
+from paramserver.consensus.simulation.host import SimulatedHost
+from paramserver.consensus.simulation.network import Link
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.lab.simulation.impaired.scenario import (
     AMPLE_BYTES,
@@ -19,6 +22,7 @@ from paramserver.lab.simulation.impaired.scenario import (
     Scenario,
     Space,
 )
+from paramserver.lab.simulation.line import Hosts
 
 CPU_PERIOD_US = 100 * MS
 IDLE_CORES = 0.002
@@ -47,7 +51,7 @@ def disk_limits(scenario: Scenario, node: int) -> DiskLimits:
 class Processor:
     """The CPU of one node."""
 
-    def __init__(self, cluster: Cluster, host: SimulatedNode, core_bytes_per_s: int) -> None:
+    def __init__(self, cluster: Hosts, host: SimulatedHost, core_bytes_per_s: int) -> None:
         self._scheduler = cluster.scheduler
         self._host = host
         self.core_bytes_per_s = core_bytes_per_s
@@ -86,69 +90,96 @@ class Processor:
             self._scheduler.after(round(used_us), host.stall)
 
 
-class Machines:
-    """The machines of all servers."""
+class Victim:
+    """A machine that gets an `Impairment`. The seeds of `unattended` use this class too."""
 
-    def __init__(self, cluster: Cluster, scenario: Scenario) -> None:
+    def __init__(self, cluster: Hosts, host: SimulatedHost, processor: Processor, healthy: DiskLimits) -> None:
         self._cluster = cluster
-        self._scenario = scenario
-        self._victim = cluster.nodes[scenario.victim]
-        self._processors = {
-            node: Processor(cluster, host, bytes_per_s(scenario.core_mb_per_s[node]))
-            for node, host in cluster.nodes.items()
-        }
-        for node, rate in scenario.link_mb_per_s.items():
-            cluster.network.bandwidth.bytes_per_s[node] = bytes_per_s(rate)
+        self._host = host
+        self._processor = processor
+        self._healthy = healthy
+        self._link_bytes_per_s = cluster.network.bandwidth.bytes_per_s.get(host.node)
+        self._lost_links: Sequence[Link] = ()
         self.impaired = False
 
-    def impair(self) -> None:
-        scenario, victim = self._scenario, self._victim
-        self.impaired = True
-        # Healthy disks limit the job, so this is the rate at which the victim is `slowdown` times slower.
-        slow_rate = bytes_per_s(min(scenario.disk_mb_per_s.values()) / scenario.slowdown)
-        match scenario.impairment:
+    def impair(
+        self, impairment: Impairment, slow_rate: int, lost_links: Sequence[Link], pauses_s: tuple[float, float] | None
+    ) -> None:
+        """`slow_rate` is in bytes per second. `Scenario` describes the last two arguments."""
+        host, self.impaired = self._host, True
+        match impairment:
             case Impairment.SLOW_DISK:
-                victim.limit_disk_rate(slow_rate)
+                host.limit_disk_rate(slow_rate)
             case Impairment.SLOW_LINK:
-                self._cluster.network.bandwidth.bytes_per_s[victim.node] = slow_rate
+                self._cluster.network.bandwidth.bytes_per_s[host.node] = slow_rate
             case Impairment.CPU_QUOTA:
-                processor = self._processors[victim.node]
-                processor.quota_cores = slow_rate / processor.core_bytes_per_s
-                victim.limit_disk_rate(slow_rate)
+                self._processor.quota_cores = slow_rate / self._processor.core_bytes_per_s
+                host.limit_disk_rate(slow_rate)
             case Impairment.HUNG_DISK:
-                victim.disk_lag_us = 1000 * SECOND_US
+                host.disk_lag_us = 1000 * SECOND_US
             case Impairment.FILLED_VOLUME:
                 self._fill()
             case Impairment.DISK_QUOTA:
-                victim.filesystem.quota_bytes = victim.filesystem.used_bytes()
+                host.filesystem.quota_bytes = host.filesystem.used_bytes()
             case Impairment.ONE_WAY_LOSS:
-                self._cluster.network.cut(scenario.lost_links)
-        if scenario.pauses_s is not None:
-            self._pause(*scenario.pauses_s)
+                self._lost_links = lost_links
+                self._cluster.network.cut(lost_links)
+        if pauses_s is not None:
+            self._pause(*pauses_s)
 
     def repair(self) -> None:
         """End the impairment. A write that has already hung ends only with its process."""
         if not self.impaired:
             return
-        scenario, victim, self.impaired = self._scenario, self._victim, False
-        healthy = disk_limits(scenario, victim.node)
-        victim.limit_disk_rate(healthy.bytes_per_s)
-        victim.disk_lag_us = victim.filesystem.other_bytes = 0
-        victim.filesystem.quota_bytes = healthy.quota_bytes
-        victim.resume()
-        self._processors[victim.node].end_quota()
-        self._cluster.network.bandwidth.bytes_per_s[victim.node] = bytes_per_s(scenario.link_mb_per_s[victim.node])
-        self._cluster.network.heal(scenario.lost_links)
+        host, rates, self.impaired = self._host, self._cluster.network.bandwidth.bytes_per_s, False
+        host.limit_disk_rate(self._healthy.bytes_per_s)
+        host.disk_lag_us = host.filesystem.other_bytes = 0
+        host.filesystem.quota_bytes = self._healthy.quota_bytes
+        host.resume()
+        self._processor.end_quota()
+        if self._link_bytes_per_s is None:
+            rates.pop(host.node, None)
+        else:
+            rates[host.node] = self._link_bytes_per_s
+        self._cluster.network.heal(self._lost_links)
 
     def _fill(self) -> None:
         if self.impaired:
-            filesystem = self._victim.filesystem
+            filesystem = self._host.filesystem
             filesystem.other_bytes += filesystem.free_bytes("/")
             self._cluster.scheduler.after(FILL_US, self._fill)
 
     def _pause(self, pause_s: float, between_s: float) -> None:
         if self.impaired:
             scheduler = self._cluster.scheduler
-            self._victim.pause()
-            scheduler.after(round(pause_s * SECOND_US), self._victim.resume)
+            self._host.pause()
+            scheduler.after(round(pause_s * SECOND_US), self._host.resume)
             scheduler.after(round((pause_s + between_s) * SECOND_US), lambda: self._pause(pause_s, between_s))
+
+
+class Machines:
+    """The machines of all servers."""
+
+    def __init__(self, cluster: Cluster, scenario: Scenario) -> None:
+        self._scenario = scenario
+        processors = {
+            node: Processor(cluster, host, bytes_per_s(scenario.core_mb_per_s[node]))
+            for node, host in cluster.nodes.items()
+        }
+        for node, rate in scenario.link_mb_per_s.items():
+            cluster.network.bandwidth.bytes_per_s[node] = bytes_per_s(rate)
+        node = scenario.victim
+        self._victim = Victim(cluster, cluster.nodes[node], processors[node], disk_limits(scenario, node))
+
+    @property
+    def impaired(self) -> bool:
+        return self._victim.impaired
+
+    def impair(self) -> None:
+        scenario = self._scenario
+        # Healthy disks limit the job, so this is the rate at which the victim is `slowdown` times slower.
+        slow_rate = bytes_per_s(min(scenario.disk_mb_per_s.values()) / scenario.slowdown)
+        self._victim.impair(scenario.impairment, slow_rate, scenario.lost_links, scenario.pauses_s)
+
+    def repair(self) -> None:
+        self._victim.repair()

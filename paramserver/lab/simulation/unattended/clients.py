@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+import random
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import replace
-from types import SimpleNamespace
+from pathlib import Path
 from typing import Any, TypeVar
-from unittest.mock import patch
 
-from paramserver.admin import backup, cut, requests, status
+from paramserver.admin import status
 from paramserver.admin.requests import Admin
 from paramserver.consensus.core.interface import GroupId
-from paramserver.consensus.simulation.loop import VirtualLoop
 from paramserver.consensus.simulation.schedule import Scheduler, stream
-from paramserver.lab.simulation.calls import Call, Caller, SimulatedNetwork, SimulatedPushStream, address_of, node_of
-from paramserver.lab.simulation.interface import System
+from paramserver.lab.simulation.calls import Call, Caller, SimulatedNetwork, SimulatedPushStream, node_of
+from paramserver.lab.simulation.unattended.loop import threadless_loop
 from paramserver.lab.simulation.unattended.programs import VirtualTime, current_program
+from paramserver.lab.simulation.unattended.world import World
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PushFrame
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.cluster.session import Session
-from paramserver.worker.concurrency import user_threads
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.concurrency.event_loop import LoopTask, LoopThread
 from paramserver.worker.pull.replicas import PullPolicy
@@ -30,26 +28,6 @@ from paramserver.worker.transport.network import PushMethod
 from paramserver.worker.transport.retry import TIMEOUT_S
 
 T = TypeVar("T")
-
-
-@contextlib.contextmanager
-def on_virtual_time(scheduler: Scheduler) -> Iterator[None]:
-    """Give the backup code the scheduler's clock, and run the client's helper threads inline."""
-    clock = VirtualTime(scheduler)
-    inline = SimpleNamespace(Thread=lambda target, **_: SimpleNamespace(start=target))
-    with contextlib.ExitStack() as stack:
-        for module in (backup, cut, requests):
-            stack.enter_context(patch.object(module, "time", clock))
-        stack.enter_context(patch.object(user_threads, "threading", inline))
-        yield
-
-
-class _Loop(VirtualLoop):
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
-        async def call() -> T:
-            return func(*args)
-
-        return self.create_task(call())
 
 
 class _Task(LoopTask[T]):
@@ -75,7 +53,7 @@ class _Thread(LoopThread):
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._stopped = False
-        self.loop = _Loop(self.later, lambda: scheduler.now_us)  # type: ignore[abstract]
+        self.loop = threadless_loop(self.later, lambda: scheduler.now_us)
 
     def later(self, delay_us: int, action: Callable[[], None]) -> None:
         self._scheduler.after(delay_us, lambda: None if self._stopped else action())
@@ -118,17 +96,17 @@ class _Network(SimulatedNetwork):
 
 
 class SimulatedClient(Client):
-    """A client whose session depends on its name. `starts` counts the processes that have used that session."""
+    """A client whose random session id depends only on its name."""
 
-    def __init__(self, system: System, name: str, starts: int = 1) -> None:
-        cluster = system.cluster
-        self._thread = _Thread(cluster.scheduler)
-        self._random, self._starts = stream(cluster.seed, name), starts
-        source = stream(cluster.seed, f"calls of {name}.{starts}")
-        self.caller = Caller(cluster, name, source, later=self._thread.later, service=system.service, keep=system.line)
+    def __init__(self, world: World, name: str, servers: Sequence[str]) -> None:
+        self.clock = VirtualTime(world.scheduler)
+        self._thread = _Thread(world.scheduler)
+        self._random = stream(world.seed, name)
+        source = stream(world.seed, f"calls of {name} at {world.scheduler.now_us}")
+        self.caller = Caller(world, name, source, later=self._thread.later, service=world.service, keep=world.line)
         self._simulated_network = _Network(self.caller)
         super().__init__(
-            [address_of(node) for node in cluster.nodes],
+            servers,
             name=name,
             timeout=TIMEOUT_S,
             policy=PullPolicy.LEAST_OUTSTANDING,
@@ -137,8 +115,8 @@ class SimulatedClient(Client):
         )
         self._forget()  # The interpreter must not close this client when it exits.
 
-    def connect(self) -> None:
-        self._calls.result(self._start_open(None))
+    def connect(self, session_file: Path | None = None) -> None:
+        self._calls.result(self._start_open(session_file))
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         return self._thread.submit(work).result()
@@ -150,26 +128,37 @@ class SimulatedClient(Client):
     def kill(self) -> None:
         self._calls.closed = True
         self._thread.stop()
+        if self._file is not None:
+            self._file.close()  # The kernel releases the lock of a killed process.
 
     def _new_calls(self, timeout: float) -> Calls:
         return Calls(timeout, self._thread, self._thread.loop.time)
 
     async def _start(self, session: Session) -> None:
         client, secret = self._random.randbytes(len(session.client)), self._random.randbytes(len(session.secret))
-        await super()._start(replace(session, client=client, secret=secret, starts=self._starts))
+        await super()._start(replace(session, client=client, secret=secret))
 
     def _find_local_servers(self) -> None:
         """Do nothing, because the simulated addresses must not be resolved."""
 
 
 class SimulatedAdmin(Admin):
-    def __init__(self, client: SimulatedClient) -> None:
-        super().__init__(list(client.nodes.values()))
-        self._through = client
+    """Makes its calls from the client's process."""
 
-    def statuses(self, servers: Sequence[str], *, blocks: bool, model: int) -> list[status.Answer]:
-        """A mock of `status.ask_cluster`, for a cluster whose servers all run."""
-        request = pb.StatusRequest(blocks=blocks, model=model)
+    def __init__(self, client: SimulatedClient, servers: Sequence[str]) -> None:
+        super().__init__(servers, clock=client.clock)
+        self._through = client
+        self._client, self._secret = (
+            random.Random(f"admin {client.name}").randbytes(len(self._client)),
+            bytes(len(self._secret)),
+        )
+
+    def hosts(self) -> list[str]:
+        return list(self.servers)
+
+    def statuses(self, servers: Sequence[str], model: int) -> list[status.Answer]:
+        """All servers must run."""
+        request = pb.StatusRequest(blocks=True, model=model)
         return [status.read_node(self._call(one, "Status", request, status.ASK_TIMEOUT_S)) for one in servers]
 
     def _identity(self) -> None:
@@ -188,8 +177,8 @@ class SimulatedAdmin(Admin):
 class TracedProgress:
     """A `BackupProgress` that writes to the simulation's trace."""
 
-    def __init__(self, system: System) -> None:
-        self._trace = system.cluster.trace
+    def __init__(self, world: World) -> None:
+        self._trace = world.trace
 
     def line(self, text: str) -> None:
         self._trace.add("backup", text)

@@ -1,90 +1,111 @@
-"""A simulated system whose clients are programs."""
+"""A simulated world whose clients and faults are programs."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import traceback
+from collections.abc import Callable, Sequence
+from pathlib import Path
 
-from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.case import Case
-from paramserver.consensus.simulation.cluster import Cluster
+from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.report import Report
-from paramserver.lab.simulation.unattended.clients import SimulatedClient, on_virtual_time
+from paramserver.consensus.simulation.schedule import MS
+from paramserver.lab.simulation.unattended.clients import SimulatedClient
+from paramserver.lab.simulation.unattended.fleet import Fleet
 from paramserver.lab.simulation.unattended.programs import Program
-from paramserver.lab.simulation.unattended.scenario import LEASE_MS
-from paramserver.lab.simulation.unattended.servers import WipeableLoad
-from paramserver.server.catalogue.state import ModelRecord
-from paramserver.server.shard.options import LeaderOptions
+from paramserver.lab.simulation.unattended.scenario import Place
+from paramserver.lab.simulation.unattended.world import World
 from paramserver.worker.transport.retry import JITTER
 
+WATCH_US = 100 * MS
 
-class ProgramLoad(WipeableLoad):
-    """Runs `main` as a program. The run ends when all programs have ended and all replicas are equal."""
 
-    def __init__(self, case: Case, *, founders: int) -> None:
-        super().__init__(case.seed, nodes=case.nodes, founders=founders, groups=case.groups)
-        self.lease_ms, self.leader_options = LEASE_MS, LeaderOptions()
+class ProgramLoad:
+    """Starts a cluster on `places`, and then runs `main` as a program. The run ends when all programs have ended."""
+
+    def __init__(self, case: Case, places: Sequence[Place], *, founders: int) -> None:
         self._case = case
+        self.world = World(case, founders)
+        self.fleet = Fleet(self.world, places)
         self._programs: list[Program] = []
         self._clients: list[SimulatedClient] = []
 
     def main(self) -> None:
         raise NotImplementedError
 
-    def run(self) -> Report:
-        case = self._case
-        cluster = Cluster(
-            seed=case.seed,
-            nodes=self.nodes,
-            groups=self.groups,
-            application=self,
-            profile=case.profile,
-            plan=(),
-            options=case.options,
-        )
-        with on_virtual_time(cluster.scheduler):
-            try:
-                return cluster.run(self._load_ended)
-            finally:
-                self.close()
-
-    def start(self, name: str, work: Callable[[], None]) -> Program:
-        self._programs.append(program := Program(self.cluster.scheduler, name, work))
-        return program
-
-    def connect(self, name: str, starts: int = 1) -> SimulatedClient:
-        self._clients.append(client := SimulatedClient(self, name, starts))
-        client.connect()
-        return client
-
-    def _load_ended(self) -> bool:
-        return self.done()
-
-    # --- Application
-
-    def begin(self, cluster: Cluster) -> None:
-        JITTER.seed(f"{self._seed}/jitter")
-        self.cluster = cluster
-        self.start("main", self.main)
-
-    def stopped(self, node: NodeId) -> None:
-        """Close the node's connections at once, because the clients' keepalives are not scaled down."""
-        self._lines.node_gone(node, told=True)
-
-    def decided(self, model: ModelRecord) -> None:
-        """Do nothing, because the programs compare their results with the history."""
-
-    def done(self) -> bool:
-        return all(program.finished for program in self._programs)
-
-    def waits_for(self) -> str:
-        return ", ".join(program.name for program in self._programs if not program.finished)
+    def watch(self) -> None:
+        """Raise `Violated` if something has gone wrong. This is called ten times per simulated second."""
 
     def check(self) -> None:
-        """The programs have made their checks, and the cluster compares the replicas."""
+        """Make the last checks, after all programs have ended."""
 
-    def close(self) -> None:
+    def acknowledged(self) -> int:
+        return 0
+
+    def operations_checked(self) -> int:
+        return 0
+
+    def start(self, name: str, work: Callable[[], None]) -> Program:
+        self._programs.append(program := Program(self.world.scheduler, name, work))
+        return program
+
+    def connect(self, name: str, servers: Sequence[str] = (), session_file: Path | None = None) -> SimulatedClient:
+        """Connect a client to `servers`, or else to the hosts of the cluster's DNS name."""
+        self._clients.append(client := SimulatedClient(self.world, name, servers or self.world.resolve()))
+        client.connect(session_file)
+        return client
+
+    def run(self) -> Report:
+        """Return the report. A failure is recorded in it instead of being raised."""
+        world, failure = self.world, ""
+        JITTER.seed(f"{world.seed}/jitter")
+        with world.tracing_logs():
+            try:
+                self.start("main", self._main)
+                self._run_programs()
+                self.check()
+            except Exception as error:
+                failure = f"{type(error).__name__}: {error}"
+                world.trace.add("failure", "".join(traceback.format_exception(error)))
+            report = self._report(failure)
+            self._close()
+        return report
+
+    def _main(self) -> None:
+        self.fleet.start_cluster()
+        self.main()
+
+    def _run_programs(self) -> None:
+        scheduler, options = self.world.scheduler, self._case.options
+        while unfinished := [program.name for program in self._programs if not program.finished]:
+            if scheduler.now_us > options.load_ms * MS or scheduler.events > options.events_max:
+                raise Violated(f"{', '.join(unfinished)} did not end")
+            until_us = scheduler.now_us + WATCH_US
+            while scheduler.step(until_us):
+                pass
+            self.watch()
+
+    def _report(self, failure: str) -> Report:
+        world = self.world
+        return Report(
+            seed=world.seed,
+            failure=failure,
+            trace_hash=world.trace.hash(),
+            trace=world.trace.text() if failure or self._case.options.keep_trace else "",
+            plan=(),
+            events=world.scheduler.events,
+            simulated_ms=world.scheduler.now_us // MS,
+            healed_ms=0,
+            terms=world.terms,
+            acknowledged=self.acknowledged(),
+            operations_checked=self.operations_checked(),
+            faults=dict(world.faults),
+            counts=dict(+world.counts),
+        )
+
+    def _close(self) -> None:
         for program in self._programs:
             program.stop()
         for client in self._clients:
             client.kill()
-        super().close()
+        self.world.close()

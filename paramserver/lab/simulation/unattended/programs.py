@@ -98,7 +98,7 @@ def wait_until(condition: Callable[[], object], within_s: float, poll_s: float =
 
 
 class VirtualTime:
-    """A mock of the module `time`."""
+    """An `admin.requests.Clock` on virtual time."""
 
     sleep = staticmethod(sleep)
 

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from paramserver.admin import backup_folder
 from paramserver.admin.backup_folder import BackupError
 from paramserver.admin.rescue import Rescue
-from paramserver.admin.survivors import M, Survivors
 from paramserver.consensus.core.interface import GroupId
-from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import stream
-from paramserver.consensus.simulation.witness import Witness, WitnessedMachine
 from paramserver.lab.simulation.unattended.backups import MIXED, Backup
 from paramserver.lab.simulation.unattended.directories import DirectoryCopy
+from paramserver.lab.simulation.unattended.world import World
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 
 RANDOM_RESCUES = 3
@@ -25,24 +23,13 @@ SURPLUS_SHARE = 0.15
 """How often a rescue takes a directory although it has every data group already."""
 
 
-class _Survivors(Survivors):
-    def replay(self, group: int, new: Callable[[], M]) -> M | None:
-        """Wrap the state machine as a simulated node does, because the wrapper adds a prefix to each snapshot."""
-        found = super().replay(group, lambda: WitnessedMachine(new(), Witness(group), 0))
-        return None if found is None else found.inner  # type: ignore[return-value]
-
-
-class _Rescue(Rescue):
-    survivors_type = _Survivors
-
-
 class Rescues:
     """Writes rescues below `root`. The cluster's trace and counters record them."""
 
-    def __init__(self, cluster: Cluster, root: Path) -> None:
+    def __init__(self, cluster: World, root: Path) -> None:
         self._cluster, self._root = cluster, root
         self._random = stream(cluster.seed, "unattended rescues")
-        self._data_groups = {spec.group for spec in cluster.groups} - {CATALOGUE_GROUP}
+        self._data_groups = set(cluster.groups) - {CATALOGUE_GROUP}
         self._count = 0
 
     def of_stopped_cluster(self, copies: Sequence[DirectoryCopy]) -> Backup:
@@ -77,7 +64,7 @@ class Rescues:
         counts["rescues that omit the model"] += 1
         path = self._rescue(copies, mixed=True)
         is_complete = _union(copy.complete_groups for copy in copies) >= self._data_groups
-        if path is None and is_complete and _share_a_directory(copies):
+        if path is None and is_complete:
             raise Violated(f"rescue-{self._count} failed with mixed steps, although every data group survived")
         return path
 
@@ -93,7 +80,7 @@ class Rescues:
 
         with backup_folder.open_new(to) as writer:
             try:
-                _Rescue([copy.export(self._root) for copy in copies], writer, report, mixed=mixed).write()
+                Rescue([copy.export(self._root) for copy in copies], writer, report, mixed=mixed).write()
             except BackupError as error:
                 report(error.cause)
                 return None
@@ -104,8 +91,3 @@ class Rescues:
 
 def _union(sets: Iterable[frozenset[GroupId]]) -> set[GroupId]:
     return {group for groups in sets for group in groups}
-
-
-def _share_a_directory(copies: Sequence[DirectoryCopy]) -> bool:
-    """Return whether every two copies know a common directory. Otherwise, they look like different clusters."""
-    return all(set(one.uuids.values()) & set(other.uuids.values()) for one in copies for other in copies)

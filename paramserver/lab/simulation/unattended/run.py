@@ -1,4 +1,4 @@
-"""Runs one seed: a month with faults, and then its aftermath."""
+"""Runs one seed: a run with faults, and then its verification."""
 
 from __future__ import annotations
 
@@ -9,18 +9,20 @@ from pathlib import Path
 
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.report import Report
-from paramserver.lab.simulation.unattended.aftermath import Aftermath
+from paramserver.lab.simulation.impaired.scenario import Impairment
 from paramserver.lab.simulation.unattended.backups import SOURCES
-from paramserver.lab.simulation.unattended.faults import DURING_REPAIR, FAULT_KINDS, TARGET_LOST
+from paramserver.lab.simulation.unattended.episodes import EPISODES
+from paramserver.lab.simulation.unattended.faulty_run import FaultyRun
 from paramserver.lab.simulation.unattended.history import MODES, History
-from paramserver.lab.simulation.unattended.month import Month
-from paramserver.lab.simulation.unattended.scenario import draw_scenario
+from paramserver.lab.simulation.unattended.scenario import Scenario, draw_scenario
+from paramserver.lab.simulation.unattended.verification import Verification
 
 UNATTENDED_STATES = (
-    *FAULT_KINDS,
-    *(fault + DURING_REPAIR for fault in FAULT_KINDS),
-    *TARGET_LOST.values(),
-    *("too few servers", "redundancy restored", "voters replaced", "voters dropped", "snapshots sent"),
+    *EPISODES,
+    *(f"impairment: {one.value}" for one in Impairment if one is not Impairment.NONE),
+    *("a server is killed", "a machine vanishes", "a repair's target fails", "a death beside an impairment"),
+    *("clusters founded by init", "a new machine joins", "nodes expired", "directories set aside"),
+    *("too few servers", "redundancy restored", "voters moved", "voters rebuilt", "voters added", "snapshots sent"),
     *("ticks during a repair", "backups during a repair", "backups during a tick"),
     *("backups of a job that died in a step", "rescues from different ages", "rescues that omit the model"),
     *("half steps restored", "half pushes restored"),
@@ -29,25 +31,25 @@ UNATTENDED_STATES = (
 """The counters that a sweep must reach."""
 
 
-def run_unattended_case(case: Case) -> Report:
-    """Run the seed's scenario. The same case always gives the same report and trace hash."""
-    scenario = draw_scenario(case)
+def run_unattended_case(case: Case, scenario: Scenario | None = None) -> Report:
+    """Run a scenario, or else the seed's own. The same arguments always give the same report and trace hash."""
+    scenario = scenario or draw_scenario(case)
     with tempfile.TemporaryDirectory(prefix="paramserver-sim-") as directory:
         root = Path(directory)
         history = History(case.seed, scenario.kinds, root)
-        month = Month(case, scenario, history, root)
-        report = month.run()
+        faulty = FaultyRun(case, scenario, history, root)
+        report = faulty.run()
         if report.ok:
-            report = _joined(report, Aftermath(case, month, scenario.mode, history).run())
+            report = _joined(report, Verification(case, faulty, scenario.mode, history).run())
     return replace(report, plan=(scenario.describe(),))
 
 
-def _joined(month: Report, aftermath: Report) -> Report:
+def _joined(faulty: Report, verification: Report) -> Report:
     return replace(
-        month,
-        failure=aftermath.failure,
-        trace="\n".join(filter(None, (month.trace, aftermath.trace))),
-        events=month.events + aftermath.events,
-        operations_checked=aftermath.operations_checked,
-        counts=dict(Counter(month.counts) + Counter(aftermath.counts)),
+        faulty,
+        failure=verification.failure,
+        trace="\n".join(filter(None, (faulty.trace, verification.trace))),
+        events=faulty.events + verification.events,
+        operations_checked=verification.operations_checked,
+        counts=dict(Counter(faulty.counts) + Counter(verification.counts)),
     )

@@ -1,4 +1,4 @@
-"""Checks a month on a new cluster without faults (W11 rescued-state-existed).
+"""Checks a run with faults on a new cluster without faults (W11 rescued-state-existed).
 
 The cluster first repeats the job from the start, and records the history. Each backup and rescue must be
 a state of that history. It restores some of them, which must continue the history.
@@ -7,17 +7,17 @@ a state of that history. It restores some of them, which must continue the histo
 from __future__ import annotations
 
 from dataclasses import replace
-from unittest.mock import patch
 
-from paramserver.admin import backup, backup_folder, status
+from paramserver.admin import backup, backup_folder
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import stream
 from paramserver.lab.simulation.unattended.backups import BACKUP, MIXED, Backup
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient, TracedProgress
+from paramserver.lab.simulation.unattended.faulty_run import BACKUP_TIMEOUT_S, FaultyRun
 from paramserver.lab.simulation.unattended.history import History, Job, has_half_a_push
 from paramserver.lab.simulation.unattended.load import ProgramLoad
-from paramserver.lab.simulation.unattended.month import BACKUP_TIMEOUT_S, Month
+from paramserver.lab.simulation.unattended.scenario import Place
 from paramserver.worker.checkpoint.contents import Checkpoint
 
 
@@ -25,34 +25,34 @@ def _is_unfinished(checkpoint: Checkpoint) -> bool:
     return checkpoint.unfinished is not None or has_half_a_push(checkpoint)
 
 
-class Aftermath(ProgramLoad):
+class Verification(ProgramLoad):
     """The new cluster has one server, and often another number of groups."""
 
-    def __init__(self, case: Case, month: Month, mode: str, history: History) -> None:
-        self._random = stream(case.seed, "unattended aftermath")
+    def __init__(self, case: Case, faulty: FaultyRun, mode: str, history: History) -> None:
+        self._random = stream(case.seed, "unattended verification")
         runtime = replace(case.options.runtime, snapshot_log_bytes_min=1 << 30)
         options = replace(case.options, runtime=runtime)
         # The rows of half a push can be completed only in the same number of groups (`clocks.of_parts`).
-        has_half_pushes = any(len(set(made.checkpoint.part_clocks)) > 1 for made in month.backups)
+        has_half_pushes = any(len(set(made.checkpoint.part_clocks)) > 1 for made in faulty.backups)
         groups = case.groups if has_half_pushes else stream(case.seed, "new cluster").choice((1, 1, 1, 1, 2, 3))
-        super().__init__(replace(case, nodes=1, groups=groups, options=options), founders=1)
-        self._month, self._mode, self._history = month, mode, history
+        super().__init__(replace(case, nodes=1, groups=groups, options=options), [Place()], founders=1)
+        self._faulty, self._mode, self._history = faulty, mode, history
         self._checked = 0
 
     def operations_checked(self) -> int:
         return self._checked
 
     def main(self) -> None:
-        month, backups = self._month, self._month.backups
-        client = self.connect("aftermath")
+        faulty, backups = self._faulty, self._faulty.backups
+        client = self.connect("verification")
         restored = self._draw_restored(backups)
         self._record_history(client, backups, restored)
-        if month.last_state != self._history.states[self._mode][month.tick]:
-            raise Violated(f"after {month.tick} ticks, the model differs from the same job without faults")
+        if faulty.last_state != self._history.states[self._mode][faulty.tick]:
+            raise Violated(f"after {faulty.tick} ticks, the model differs from the same job without faults")
         for made in backups:
             self._compare(made)
         for made in restored:
-            self.cluster.trace.add("aftermath", f"restores {made.path.name}")
+            self.world.trace.add("verification", f"restores {made.path.name}")
             client.delete(self._mode, force=True)
             self._restore_and_train(client, made)
 
@@ -63,13 +63,13 @@ class Aftermath(ProgramLoad):
 
     def _record_history(self, client: SimulatedClient, backups: list[Backup], restored: list[Backup]) -> None:
         """Run the job, and record only the states that a comparison needs."""
-        history, needed = self._history, {self._month.tick}
+        history, needed = self._history, {self._faulty.tick}
         for made in backups:
             if made.source != MIXED:
                 needed.update(history.ticks_at(made.checkpoint.step))
                 if made in restored:
                     needed.add(history.resumed_until(made.checkpoint.step))
-        with Job(client, self._mode, self._seed) as job:
+        with Job(client, self._mode, self.world.seed) as job:
             for tick in range(max(needed) + 1):
                 if tick:
                     job.run(tick - 1, history.kinds[tick - 1])
@@ -77,7 +77,7 @@ class Aftermath(ProgramLoad):
                     history.record(job, tick)
 
     def _compare(self, made: Backup) -> None:
-        self.cluster.trace.add("aftermath", f"compares {made.path.name}")
+        self.world.trace.add("verification", f"compares {made.path.name}")
         if made.source == MIXED:
             return
         if (tick := self._history.tick_of(made.checkpoint, half_edit=made.source == BACKUP)) < made.acknowledged:
@@ -85,11 +85,10 @@ class Aftermath(ProgramLoad):
         self._checked += 1
 
     def _restore_and_train(self, client: SimulatedClient, made: Backup) -> None:
-        history, manifest, checkpoint, counts = self._history, made.manifest, made.checkpoint, self.cluster.counts
+        history, manifest, checkpoint, counts = self._history, made.manifest, made.checkpoint, self.world.counts
         backup_folder.check(made.path, manifest, lambda _done, _total: None)
-        admin = SimulatedAdmin(client)
-        with patch.object(status, "ask_cluster", admin.statuses):
-            backup.restore(client, admin, made.path, manifest, timeout_s=BACKUP_TIMEOUT_S, report=TracedProgress(self))
+        admin, report = SimulatedAdmin(client, self.world.resolve()), TracedProgress(self.world)
+        backup.restore(client, admin, made.path, manifest, timeout_s=BACKUP_TIMEOUT_S, report=report)
         if made.source == MIXED:
             history.resume_mixed(client, checkpoint)
         else:

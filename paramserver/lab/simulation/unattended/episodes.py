@@ -1,0 +1,551 @@
+"""The episodes of a seed. Each injects faults, and states what must and must not come of them.
+
+An episode starts on a settled cluster, and returns False at once if that cluster does not allow it. It may leave
+machines stopped, so that the faults of a seed add up. No episode loses a majority for good.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from itertools import combinations
+
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.storage.memory import MemoryFileSystem
+from paramserver.lab.simulation.impaired.machines import Processor, Victim
+from paramserver.lab.simulation.impaired.scenario import Impairment
+from paramserver.lab.simulation.unattended.fleet import HEALING_S, Fleet
+from paramserver.lab.simulation.unattended.machines import DISK, Machine
+from paramserver.lab.simulation.unattended.programs import sleep, wait_until
+from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S
+from paramserver.lab.simulation.unattended.world import DATA_DIRECTORY
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
+from paramserver.server.catalogue.state import NodeState
+from paramserver.v1 import paramserver_pb2 as pb
+
+Episode = Callable[[Fleet], bool]
+EPISODES: dict[str, Episode] = {}
+BRIEF_S = HEAL_AFTER_S / 4
+"""A fault of this length stays below the delay, even with the restart and the reconnection that follow it."""
+SLOW_BYTES_PER_S = 100_000
+DAY_S = 24 * 3600
+CERTAIN_IMPAIRMENTS = (Impairment.HUNG_DISK, Impairment.FILLED_VOLUME, Impairment.DISK_QUOTA)
+"""A server with one of these soon stores nothing at all. With any other, it may still keep up with the small job."""
+
+
+def episode(function: Episode) -> Episode:
+    EPISODES[function.__name__] = function
+    return function
+
+
+# --- servers that stop
+
+
+@episode
+def a_server_dies(fleet: Fleet) -> bool:
+    if (victim := fleet.expendable()) is None:
+        return False
+    fleet.stop(victim)
+    return True
+
+
+@episode
+def a_server_is_wiped(fleet: Fleet) -> bool:
+    if (victim := fleet.expendable()) is None:
+        return False
+    fleet.stop(victim)
+    fleet.start_empty(victim)
+    return True
+
+
+@episode
+def stopped_servers_return(fleet: Fleet) -> bool:
+    """Some have their old directories, which are out of date by now, and some are empty."""
+    for machine in (stopped := fleet.stopped()):
+        if fleet.random.random() < 0.5:
+            fleet.note("a server returns", machine)
+            machine.start()
+        else:
+            fleet.start_empty(machine)
+    return bool(stopped)
+
+
+@episode
+def several_servers_die_at_once(fleet: Fleet) -> bool:
+    """They are a zone, the servers of one machine, or any two."""
+    domains: dict[str, list[Machine]] = {}
+    for machine in fleet.oracle.sound():
+        for domain in filter(None, (machine.config.zone, f"machine {machine.config.machine}")):
+            domains.setdefault(domain, []).append(machine)
+    candidates = [*domains.values(), *map(list, combinations(fleet.holders(), 2))]
+    victims = next((some for some in candidates if len(some) > 1 and fleet.oracle.survives_loss_of(some)), None)
+    for machine in victims or ():
+        fleet.stop(machine)
+    return victims is not None
+
+
+@episode
+def a_zone_has_an_outage(fleet: Fleet) -> bool:
+    """Healing may have to crowd the other zones, and must separate the voters again afterwards."""
+    zone = fleet.random.choice(fleet.holders()).config.zone
+    victims = [machine for machine in fleet.oracle.sound() if machine.config.zone == zone]
+    if not zone or not fleet.oracle.survives_loss_of(victims):
+        return False
+    for machine in victims:
+        fleet.stop(machine)
+    fleet.settle()
+    for machine in victims:
+        machine.start()
+    return True
+
+
+@episode
+def the_target_of_a_repair_fails(fleet: Fleet) -> bool:
+    world = fleet.world
+
+    def targets() -> list[Machine]:
+        numbers = {move.to_node for move in placement.moves.values()} if (placement := world.placement()) else set()
+        return [machine for machine, server in world.servers().items() if server.config.node in numbers]
+
+    if not fleet.random.choice((a_server_dies, a_server_is_wiped))(fleet):
+        return False
+    wait_until(targets, 3 * HEAL_AFTER_S, poll_s=0.02)
+    sleep(fleet.random.uniform(0, 0.15))
+    for target in targets()[:1]:
+        if fleet.oracle.survives_loss_of([target]):
+            fleet.note("a repair's target fails", target)
+            fleet.stop(target)
+            if fleet.random.random() < 0.5:
+                fleet.start_empty(target)
+    return True
+
+
+@episode
+def the_metadata_leader_keeps_changing(fleet: Fleet) -> bool:
+    """No term lasts as long as the delay, and a dead server must be replaced all the same."""
+    if (victim := fleet.expendable()) is None:
+        return False
+    fleet.stop(victim)
+    for _ in range(HEALING_S):
+        sleep(HEAL_AFTER_S / 2)
+        if not fleet.oracle.shortfall():
+            return True
+        leader, voters = fleet.world.leader(CATALOGUE_GROUP), fleet.oracle.healthy_voters(CATALOGUE_GROUP)
+        if others := [machine for machine in voters if machine.server is not leader]:
+            fleet.try_request(transfer=pb.TransferTo(group=CATALOGUE_GROUP, to_node=fleet.number_of(others[0])))
+    raise Violated(f"healing made no progress while its leader kept changing: {fleet.oracle.shortfall()}")
+
+
+# --- servers that fail without stopping
+
+
+@episode
+def a_fault_is_brief(fleet: Fleet) -> bool:
+    if (victim := fleet.expendable()) is None:
+        return False
+    fleet.calm_down()
+    with fleet.changing_nothing("the fault was shorter than the delay"):
+        match fleet.random.choice(("restart", "pause", "partition")):
+            case "restart":
+                fleet.stop(victim)
+                sleep(BRIEF_S)
+                victim.start()
+            case "pause":
+                fleet.note("a pause", victim)
+                victim.pause()
+                sleep(2 * BRIEF_S)
+                victim.resume()
+            case _:
+                with fleet.cut_off([victim]):
+                    sleep(BRIEF_S)
+        sleep(HEAL_AFTER_S)
+    return True
+
+
+@episode
+def a_server_is_cut_off(fleet: Fleet) -> bool:
+    if (victim := fleet.expendable()) is None:
+        return False
+    with fleet.cut_off([victim]), fleet.marked(fleet.conditions.failing, [victim]):
+        fleet.settle()
+    return True
+
+
+@episode
+def only_the_metadata_leader_loses_a_server(fleet: Fleet) -> bool:
+    """The voters of the other groups keep up with their own leaders, so they must stay."""
+    world, leader = fleet.world, fleet.world.leader(CATALOGUE_GROUP)
+    (here,) = (machine for machine, server in world.servers().items() if server is leader)
+    victim = fleet.expendable()
+    if victim is None or victim is here:
+        return False
+    fleet.calm_down()
+    leaders = {group: world.leader(group) for group in victim.handles}
+    kept = [group for group, server in leaders.items() if server not in (leader, victim.server)]
+    links = [(here.node, victim.node), (victim.node, here.node)]
+    fleet.note("a broken link", here, victim)
+    world.network.cut(links)
+    for _ in range(10 * HEAL_AFTER_S):
+        sleep(0.25)
+        kept = [group for group in kept if world.leader(group) is leaders[group]]
+        if moved := [group for group in kept if victim not in fleet.oracle.healthy_voters(group)]:
+            raise Violated(f"healing moved a voter of group {moved[0]} that kept up with its leader")
+    world.network.heal(links)
+    return True
+
+
+@episode
+def a_server_crashes_in_a_loop(fleet: Fleet) -> bool:
+    """It is never down for as long as the delay."""
+    if (victim := fleet.expendable()) is None:
+        return False
+    fleet.note("a crash loop", victim)
+    with fleet.marked(fleet.conditions.failing, [victim]):
+        for _ in range(HEALING_S // HEAL_AFTER_S + 2):
+            victim.kill("it crashes")
+            sleep(0.8 * HEAL_AFTER_S)
+            if not fleet.oracle.shortfall():
+                return True
+            victim.start()
+            sleep(0.3 * HEAL_AFTER_S)
+        raise Violated(f"a server that crashes in a loop was not replaced: {fleet.oracle.shortfall()}")
+
+
+def impair(fleet: Fleet, impairment: Impairment) -> bool:
+    """Give a server an impairment of the `impaired` seeds. Another server may die once that one is replaced."""
+    if (machine := fleet.expendable()) is None:
+        return False
+    world, conditions = fleet.world, fleet.conditions
+    victim = Victim(world, machine, Processor(world, machine, 4 * SLOW_BYTES_PER_S), DISK)
+    lost_links = [(machine.node, other) for other in world.nodes if other != machine.node]
+    fleet.note(f"impairment: {impairment.value}", machine)
+    victim.impair(impairment, SLOW_BYTES_PER_S, lost_links, (8, 2) if impairment is Impairment.PAUSES else None)
+    is_certain = impairment is Impairment.ONE_WAY_LOSS
+    if impairment in CERTAIN_IMPAIRMENTS:
+        # The log may have room left, so the server fails only once it says so itself.
+        is_certain = wait_until(lambda: _is_unfit(machine), HEALING_S, poll_s=0.25)
+    with fleet.marked(conditions.failing if is_certain else conditions.doubtful, [machine]):
+        sleep(0 if is_certain else 2 * HEAL_AFTER_S)
+        fleet.settle()
+        if fleet.random.random() < 0.4 and a_server_dies(fleet):
+            fleet.note("a death beside an impairment")
+            fleet.settle()
+    victim.repair()
+    machine.kill("its repair needs a restart")
+    machine.start()
+    return True
+
+
+def _is_unfit(machine: Machine) -> bool:
+    return machine.server is None or not machine.server.runtime.fitness.verdict.awaited
+
+
+@episode
+def a_server_is_impaired(fleet: Fleet) -> bool:
+    return impair(fleet, fleet.random.choice([one for one in Impairment if one is not Impairment.NONE]))
+
+
+# --- an operator
+
+
+@episode
+def a_server_is_in_maintenance(fleet: Fleet) -> bool:
+    """It keeps its replicas while it is down. Once it runs, a forgotten flag stops no other repair, but is reported."""
+    if (machine := fleet.expendable()) is None:
+        return False
+    number = fleet.number_of(machine)
+    fleet.note("maintenance", machine)
+    fleet.calm_down()
+    fleet.request(drain=pb.DrainNode(node=number, leaders_only=True))
+    fleet.conditions.in_maintenance[number] = machine
+    fleet.stop(machine)
+    sleep(2 * HEAL_AFTER_S)
+    fleet.settle()
+    machine.start()
+    fleet.wait(lambda: machine.server and machine.server.is_ready, "the restart")
+    fleet.settle()
+    fleet.random.choice((a_server_dies, a_server_is_wiped))(fleet)
+    fleet.settle()
+    fleet.world.skipped_s += DAY_S
+    fleet.wait(lambda: any("in maintenance for" in one for one in fleet.health().problems), "reporting the maintenance")
+    del fleet.conditions.in_maintenance[number]
+    fleet.request(drain=pb.DrainNode(node=number, undo=True))
+    return True
+
+
+@episode
+def an_operator_moves_a_replica(fleet: Fleet) -> bool:
+    """Healing leaves the result alone, because the group is as safe as before."""
+    group = fleet.random.choice(fleet.world.groups)
+    voters = fleet.oracle.healthy_voters(group)
+    source = fleet.random.choice(voters)
+    others = [machine for machine in voters if machine is not source]
+    targets = [one for one in fleet.oracle.sound() if one not in voters and not one.memory]
+    domains = [(one.config.zone, one.config.machine) for one in others]
+    targets = [one for one in targets if _is_as_spread(one, source, domains)]
+    if not targets or any(map(fleet.oracle.lagging_nodes, fleet.world.groups)):
+        return False
+    fleet.calm_down()
+    move = pb.MoveReplica(group=group, from_node=fleet.number_of(source), to_node=fleet.number_of(targets[0]))
+    if not fleet.try_request(move=move):
+        return False
+    fleet.note("an operator's move", source, targets[0])
+    fleet.settle()
+    with fleet.changing_nothing("an operator had chosen an equally safe placement"):
+        sleep(HEAL_AFTER_S)
+    return True
+
+
+def _is_as_spread(target: Machine, source: Machine, others: list[tuple[str, str]]) -> bool:
+    def sharing(machine: Machine) -> tuple[int, int]:
+        zone, host = machine.config.zone, machine.config.machine
+        return sum(one == zone for one, _ in others), sum(one == host for _, one in others)
+
+    return sharing(target) <= sharing(source) and sharing(target)[1] <= sharing(source)[1]
+
+
+# --- data directories
+
+
+@episode
+def a_volume_is_mounted_late(fleet: Fleet) -> bool:
+    """The server is rebuilt below the mount point, and then starts with its former directory, which must be kept."""
+    if (machine := fleet.expendable()) is None or machine.server is None:
+        return False
+    former = machine.server.disk.identity.uuid
+    fleet.note("a late mount", machine)
+    fleet.stop(machine)
+    volume = machine.mount()
+    machine.start()
+    fleet.settle()
+    machine.kill("it restarts")
+    machine.mount(volume)
+    machine.start()
+    excluded = machine.server
+    fleet.settle()
+    if excluded is None or excluded.is_ready:
+        raise Violated("a server reported that it is ready, although its data directory had been replaced")
+    if not volume.listdir(f"{DATA_DIRECTORY}/former-{former.hex()[:12]}/wal"):
+        raise Violated("the former data directory was not kept")
+    return True
+
+
+@episode
+def a_stopped_group_needs_a_late_volume(fleet: Fleet) -> bool:
+    """One voter is down, and another starts without its volume. Its directory must still count when it returns."""
+    for group in fleet.world.groups[1:]:
+        for down, late in combinations(fleet.oracle.healthy_voters(group), 2):
+            metadata = fleet.oracle.healthy_voters(CATALOGUE_GROUP)
+            if fleet.stopped() or 2 * len(set(metadata) - {down, late}) <= len(metadata):
+                continue
+            fleet.note("a lost majority", down, late)
+            with fleet.stalling():
+                fleet.stop(down)
+                fleet.stop(late)
+                volume = late.mount()
+                late.start()
+                sleep(2.5 * HEAL_AFTER_S)
+                late.kill("it restarts")
+                late.mount(volume)
+                late.start()
+                fleet.settle()
+            return True
+    return False
+
+
+@episode
+def a_server_starts_on_an_old_copy(fleet: Fleet) -> bool:
+    """The copy lacks acknowledged entries, so the server must exit."""
+    if (machine := fleet.expendable()) is None:
+        return False
+    machine.kill("its directory is copied")
+    old: MemoryFileSystem = copy.deepcopy(machine.filesystem)
+    machine.start()
+    fleet.settle()
+    fleet.note("an old copy", machine)
+    machine.kill("its directory is replaced by the copy")
+    machine.mount(old)
+    machine.start()
+    fleet.wait(lambda: "older copy" in machine.last_words, "the exit of the server")
+    fleet.start_empty(machine)
+    return True
+
+
+@episode
+def a_stale_server_must_vote(fleet: Fleet) -> bool:
+    """A server misses the rebuild of another. When the third stops, the first two must accept each other."""
+    voters = fleet.oracle.healthy_voters(CATALOGUE_GROUP)
+    if len(voters) != 5 or fleet.stopped():
+        return False
+    stale, rebuilt, *others = fleet.random.sample(voters, len(voters))
+    if not fleet.oracle.survives_loss_of([stale, rebuilt]):
+        return False
+    number = fleet.number_of(stale)
+    fleet.note("a stale node list", stale, rebuilt)
+    fleet.calm_down()
+    fleet.request(drain=pb.DrainNode(node=number, leaders_only=True))
+    fleet.conditions.in_maintenance[number] = stale
+    fleet.stop(stale)
+    fleet.stop(rebuilt)
+    fleet.start_empty(rebuilt)
+    fleet.settle()
+    with fleet.stalling():
+        for machine in others[:2]:
+            machine.kill("it restarts")
+        stale.start()
+        fleet.wait(fleet.world.placement, "an election with the stale server's vote", within_s=2 * HEAL_AFTER_S)
+        for machine in others[:2]:
+            machine.start()
+        del fleet.conditions.in_maintenance[number]
+        fleet.request(drain=pb.DrainNode(node=number, undo=True))
+        fleet.settle()
+    return True
+
+
+# --- the cluster outlives its machines
+
+
+def _lose_founders(fleet: Fleet) -> list[Machine] | None:
+    """Stop the founders one at a time, if the other machines can hold the cluster."""
+    founders = [fleet.world.nodes[number] for number in fleet.world.founders]
+    others = [machine for machine in fleet.oracle.sound() if machine not in founders and not machine.memory]
+    if len(others) < 3 or any(one not in fleet.places or fleet.places[one].joins_automatically for one in founders):
+        return None
+    for machine in founders:
+        if machine.running:
+            fleet.stop(machine)
+            fleet.settle()
+    return founders
+
+
+@episode
+def the_founders_return_empty(fleet: Fleet) -> bool:
+    """The cluster reaches only the first of them, which must keep the others from founding a second one."""
+    if (founders := _lose_founders(fleet)) is None:
+        return False
+    world = fleet.world
+    fleet.start_empty(founders[0])
+    fleet.wait(
+        lambda: founders[0].server and founders[0].server.disk.identity.joined, "noticing the cluster", within_s=3
+    )
+    with fleet.cut_off(founders):
+        for machine in founders[1:]:
+            fleet.start_empty(machine)
+        sleep(HEAL_AFTER_S)
+    world.counts["founders returned empty"] += 1
+    return True
+
+
+@episode
+def the_founders_found_a_second_cluster(fleet: Fleet) -> bool:
+    """They return empty behind a partition. A worker that restarts meanwhile still has only their addresses."""
+    if (founders := _lose_founders(fleet)) is None:
+        return False
+    world = fleet.world
+
+    def impostors() -> list[Machine]:
+        return [
+            one
+            for one in founders
+            if one.server and world.is_impostor(one.server) and one.server.disk.identity.founding
+        ]
+
+    fleet.harm.may_found_again = True
+    with fleet.cut_off(founders):
+        for machine in founders:
+            fleet.start_empty(machine)
+        fleet.wait(lambda: impostors() == founders, "the second founding")
+        fleet.note("a second cluster", *founders)
+        fleet.restart_worker()
+    fleet.wait(lambda: not impostors(), "stopping the younger cluster", within_s=3 * HEAL_AFTER_S)
+    fleet.harm.may_found_again = False
+    return True
+
+
+@episode
+def every_server_is_replaced_twice(fleet: Fleet) -> bool:
+    """A machine is wiped, or gives way to a new one with another address. The worker then restarts."""
+    if fleet.stopped() or any(machine.memory for machine in fleet.places):
+        return False
+    for _ in range(2):
+        for machine in list(fleet.places):
+            if not fleet.oracle.survives_loss_of([machine]):
+                raise Violated(f"the settled cluster cannot lose machine {machine.node}")
+            fleet.stop(machine)
+            if fleet.places[machine].joins_automatically and fleet.random.random() < 0.7:
+                fleet.replace_machine(machine)
+            else:
+                fleet.start_empty(machine)
+            fleet.settle()
+    fleet.world.counts["every server replaced twice"] += 1
+    fleet.restart_worker()
+    return True
+
+
+@episode
+def a_machine_expires_and_returns(fleet: Fleet) -> bool:
+    """A new machine takes its replicas. When it returns after its removal, it joins again."""
+    world, machine = fleet.world, fleet.expendable()
+    if machine is None or not fleet.places[machine].joins_automatically or machine.memory:
+        return False
+    number, place = fleet.number_of(machine), fleet.places[machine]
+    fleet.stop(machine)
+    fleet.replace_machine(machine)
+    fleet.settle()
+
+    def is_removed() -> bool:
+        placement = world.placement()
+        return placement is not None and placement.nodes[number].state is NodeState.REMOVED
+
+    if not any(number in fleet.oracle.lagging_nodes(group) for group in world.groups):
+        fleet.wait(is_removed, "the removal of the silent node")
+    fleet.places[machine] = place
+    records = len(fleet.placement().nodes)
+    machine.start()
+    fleet.settle()
+    if len(fleet.placement().nodes) > records:
+        raise Violated("a machine that joined got a new number, although an expired one was free")
+    return True
+
+
+@episode
+def a_dead_server_without_a_spare_stays_a_member(fleet: Fleet) -> bool:
+    """However long it is silent, its voters keep it from expiring."""
+    machine = fleet.expendable()
+    if machine is None or not fleet.places[machine].joins_automatically or len(fleet.oracle.sound()) > 3:
+        return False
+    fleet.stop(machine)
+    sleep(8 * HEAL_AFTER_S)
+    return True
+
+
+@episode
+def a_worker_restarts(fleet: Fleet) -> bool:
+    fleet.restart_worker()
+    return True
+
+
+LONG = (
+    "every_server_is_replaced_twice",
+    "a_machine_expires_and_returns",
+    "a_dead_server_without_a_spare_stays_a_member",
+)
+COMMON = ("a_server_is_impaired", "a_server_is_impaired", "several_servers_die_at_once", "stopped_servers_return")
+
+
+def play(fleet: Fleet, name: str) -> bool:
+    """Run an episode if the cluster allows it, and then wait for healing."""
+    if not EPISODES[name](fleet):
+        return False
+    fleet.world.trace.add("episode", f"{name} has injected its faults")
+    fleet.settle()
+    fleet.world.counts[name] += 1
+    return True
+
+
+def play_at_random(fleet: Fleet) -> None:
+    """Run two or three episodes, or one long one."""
+    names, left = [*EPISODES, *COMMON], fleet.random.choice((2, 2, 3))
+    while left > 0:
+        if play(fleet, name := fleet.random.choice(names)):
+            left -= 3 if name in LONG else 1
