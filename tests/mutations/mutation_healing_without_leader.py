@@ -2,14 +2,12 @@
 
 import pytest
 
-from paramserver.server.catalogue.placement import healing
+from paramserver.server.catalogue.placement.healing import Planner
 
 NAME = "healing_without_leader"
 HAZARD = "23: healing excludes the directory that a stopped group needs"
-CAUGHT_BY = [
-    "tests/unit/server/catalogue/test_catalogue_healing.py::test_healing_waits[leaderless group]",
-]
+CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_script[stopped group]"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(healing, "_require_leader", lambda survey, group: None)
+    monkeypatch.setattr(Planner, "_stopped_groups_on", lambda self, node: [])

@@ -46,7 +46,7 @@ with paramserver.connect(servers) as client:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("commit", ["344465b", "fcea335f"])
+@pytest.mark.parametrize("commit", ["344465b", pytest.param("fcea335f", marks=pytest.mark.long), "3beeab81"])
 def test_fault_33_rolling_upgrade_with_old_and_new_workers(commit: str, tmp_path: Path) -> None:
     """The servers are upgraded in turn while one old and one new worker train. Both match the NumPy reference."""
     unpack(COMPAT / f"release-{commit}.tar.xz", tmp_path / "release")
@@ -73,6 +73,12 @@ def test_fault_33_rolling_upgrade_with_old_and_new_workers(commit: str, tmp_path
         # An old worker can also train a new model on the upgraded cluster.
         assert final_digest(start_worker(cluster, "afterwards", 1, older)) == reference_digest()
         assert {server.code for server in cluster.servers.values()} == {None}
+        cluster.wait_for(lambda: "recorded the cluster's random id" in logs_of(cluster), "the random id")
+        assert "healing:" not in logs_of(cluster)
+
+
+def logs_of(cluster: Cluster) -> str:
+    return "".join(server.output() for server in cluster.servers.values())
 
 
 def train(model: Model, steps: int) -> None:

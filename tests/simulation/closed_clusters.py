@@ -14,13 +14,13 @@ from paramserver.consensus.simulation.cluster import SimulationOptions, small_ru
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.lab.simulation.server import SimulatedServer
-from paramserver.lab.simulation.unattended.servers import WipeableServer
 from paramserver.net.access import Access
 from paramserver.server import assembly
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.features import STARTS_OPEN
 from paramserver.v1 import paramserver_pb2 as pb
+from tests.simulation.wipeable_servers import WipeableServer
 from tests.simulation.wiping import ScriptedLoad
 
 FLAGGED = ((1, 2, 3), (3,), (1,), (2, 3))
@@ -41,7 +41,7 @@ class FlaggedServer(WipeableServer):
         self._has_flag = node in system.flagged
         super().__init__(system, node, layout)
         peers = [peer for peer in system.flagged if peer != node]
-        self._parts.catalogue_leader.lacking = lambda name: peers if name == STARTS_OPEN else []
+        self._parts.catalogue_leader.opening._lacking = lambda name: peers if name == STARTS_OPEN else []
         machine: Any = self.catalogue
         leader: Any = self._parts.catalogue_leader
         restore, leading = machine.restore, leader.leading

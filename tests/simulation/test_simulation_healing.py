@@ -1,16 +1,26 @@
-"""Healing never acts on a doubt (I6 cautious-healing).
+"""A cluster stays itself (I8 one-founding) and keeps its groups safe (I6 healing) in each scripted situation.
 
-Training continues in every seed, and stays bit-identical to the reference run.
+Training continues in every run, and stays bit-identical to the reference run.
 """
 
 import pytest
 
-from tests.sampling import sample
-from tests.simulation.restraints import RESTRAINTS, run_restrained_seed
+from tests.simulation.scripted_faults import SCRIPTS
 
 
-@pytest.mark.parametrize("seed", sample(range(30), len(RESTRAINTS)))
-def test_healing_waits_and_reports_why(seed):
-    report = run_restrained_seed(seed)
+def check(name, seed):
+    report = SCRIPTS[name].run(seed)
     report.raise_if_failed()
-    assert report.counts[f"script: {RESTRAINTS[seed % len(RESTRAINTS)]}"] == 1
+    assert {*SCRIPTS[name].episodes, *SCRIPTS[name].reaches} <= report.counts.keys()
+
+
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_script(name):
+    check(name, seed=0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_script_with_other_timing(name, seed):
+    check(name, seed)

@@ -1,4 +1,4 @@
-"""A cluster without an operator restores its redundancy (I6 cautious-healing), and its backups and rescues are states
+"""A cluster without an operator restores its redundancy (I6 healing), and its backups and rescues are states
 that existed (R4 pinned-step, W11 rescued-state-existed).
 """
 
@@ -9,14 +9,15 @@ import pytest
 
 from paramserver.admin import backup, backup_folder
 from paramserver.lab.simulation import campaign
-from paramserver.lab.simulation.server import SimulatedUnaryClient
 from paramserver.lab.simulation.unattended.backups import Backup
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, TracedProgress
 from paramserver.lab.simulation.unattended.history import MODES, STEP, WRITE, History, Job
 from paramserver.lab.simulation.unattended.load import ProgramLoad
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.lab.simulation.unattended.scenario import draw_unattended_case
+from paramserver.lab.simulation.unattended.transport import MachineCalls
 from tests.sampling import rotating
+from tests.simulation.scripted_faults import servers
 
 
 def run(seed):
@@ -43,7 +44,7 @@ class EditsDuringBackup(ProgramLoad):
     KINDS = (STEP, *[WRITE] * 8)
 
     def __init__(self, root, holds_rank):
-        super().__init__(replace(draw_unattended_case(0, nodes=3), groups=2), founders=3)
+        super().__init__(replace(draw_unattended_case(0, nodes=3), groups=2), servers(3), founders=3)
         self._root, self._holds_rank = root, holds_rank
 
     def main(self):
@@ -69,8 +70,14 @@ class EditsDuringBackup(ProgramLoad):
     def _back_up(self):
         client = self.connect("backup")
         with backup_folder.open_new(self._root / "backup") as to, pytest.MonkeyPatch.context() as patch:
-            patch.setattr(SimulatedUnaryClient, "call", delayed(SimulatedUnaryClient.call, group=2))
-            backup.create(client, SimulatedAdmin(client), to, timeout_s=30, report=TracedProgress(self))
+            patch.setattr(MachineCalls, "call", delayed(MachineCalls.call, group=2))
+            backup.create(
+                client,
+                SimulatedAdmin(client, self.world.resolve()),
+                to,
+                timeout_s=30,
+                report=TracedProgress(self.world),
+            )
 
 
 def delayed(call, group):

@@ -15,9 +15,9 @@ from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.operator import SimulatedOperator
-from paramserver.lab.simulation.unattended.servers import WipeableLoad
 from paramserver.lab.simulation.worker import SimulatedWorker
 from paramserver.worker.types.tensors import Tensors
+from tests.simulation.wipeable_servers import WipeableLoad
 
 STEP_PAUSE_MS = 400
 

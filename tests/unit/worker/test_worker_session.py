@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.worker.cluster.session import SessionFile, default_path, new
+from paramserver.net.identity import ClusterIdentity
+from paramserver.worker.cluster.session import SessionFile, default_path, new, remembered_in
 from paramserver.worker.errors import SessionFileError
 
 CLUSTER = "ab" * 16
@@ -235,3 +236,17 @@ def test_a_session_file_that_an_editor_saved_is_read(tmp_path: Path) -> None:
     path.write_bytes(b'{"model": "Z\xfcrich"}')
     with pytest.raises(SessionFileError, match=r"cannot be read: line 1, column 13 .*0xfc is not valid UTF-8"):
         SessionFile.open(path, CLUSTER)
+
+
+def test_a_file_follows_its_cluster_through_the_replacement_of_every_directory(tmp_path: Path) -> None:
+    """The file begins as one of 0.9.0, without the cluster's random id."""
+    path, founding, old, rebuilt = tmp_path / "a.session", b"f" * 16, [b"o" * 16], [b"n" * 16]
+    first = SessionFile.open(path, CLUSTER, old)
+    first.follow(ClusterIdentity(bytes.fromhex(CLUSTER), frozenset(old), founding), ["new:7101"])
+    first.close()
+    assert remembered_in(path).addresses == ("new:7101",)
+    second = SessionFile.open(path, CLUSTER, rebuilt, founding=founding)
+    second.close()
+    assert second.session.client == first.session.client
+    with pytest.raises(SessionFileError, match="was recreated"):
+        SessionFile.open(path, CLUSTER, rebuilt, founding=b"g" * 16)

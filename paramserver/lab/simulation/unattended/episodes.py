@@ -59,6 +59,20 @@ def a_server_is_wiped(fleet: Fleet) -> bool:
 
 
 @episode
+def the_metadata_leader_is_wiped(fleet: Fleet) -> bool:
+    """Once it is rebuilt, it leads again, although it has never met the servers that are down."""
+    victim = fleet.metadata_leader()
+    if not fleet.oracle.survives_loss_of([victim]):
+        return False
+    fleet.stop(victim)
+    fleet.start_empty(victim)
+    fleet.settle()
+    if victim in fleet.oracle.healthy_voters(CATALOGUE_GROUP):
+        fleet.try_request(transfer=pb.TransferTo(group=CATALOGUE_GROUP, to_node=fleet.number_of(victim)))
+    return True
+
+
+@episode
 def stopped_servers_return(fleet: Fleet) -> bool:
     """Some have their old directories, which are out of date by now, and some are empty."""
     for machine in (stopped := fleet.stopped()):
@@ -125,9 +139,10 @@ def the_metadata_leader_keeps_changing(fleet: Fleet) -> bool:
     """No term lasts as long as the delay, and a dead server must be replaced all the same."""
     if (victim := fleet.expendable()) is None:
         return False
-    fleet.stop(victim)
-    for _ in range(HEALING_S):
-        sleep(HEAL_AFTER_S / 2)
+    # A vanished machine would delay each check by a timeout, which is not scaled down like the delay.
+    victim.kill("a fault")
+    for _ in range(HEALING_S // HEAL_AFTER_S):
+        sleep(0.8 * HEAL_AFTER_S)
         if not fleet.oracle.shortfall():
             return True
         leader, voters = fleet.world.leader(CATALOGUE_GROUP), fleet.oracle.healthy_voters(CATALOGUE_GROUP)
@@ -174,41 +189,71 @@ def a_server_is_cut_off(fleet: Fleet) -> bool:
 @episode
 def only_the_metadata_leader_loses_a_server(fleet: Fleet) -> bool:
     """The voters of the other groups keep up with their own leaders, so they must stay."""
-    world, leader = fleet.world, fleet.world.leader(CATALOGUE_GROUP)
-    (here,) = (machine for machine, server in world.servers().items() if server is leader)
-    victim = fleet.expendable()
-    if victim is None or victim is here:
-        return False
     fleet.calm_down()
+    world, here = fleet.world, fleet.metadata_leader()
+    victim = next((one for one in fleet.holders() if one is not here and fleet.oracle.survives_loss_of([one])), None)
+    if victim is None:
+        return False
     leaders = {group: world.leader(group) for group in victim.handles}
-    kept = [group for group, server in leaders.items() if server not in (leader, victim.server)]
+    kept = [group for group, server in leaders.items() if server not in (here.server, victim.server)]
     links = [(here.node, victim.node), (victim.node, here.node)]
     fleet.note("a broken link", here, victim)
     world.network.cut(links)
-    for _ in range(10 * HEAL_AFTER_S):
-        sleep(0.25)
-        kept = [group for group in kept if world.leader(group) is leaders[group]]
-        if moved := [group for group in kept if victim not in fleet.oracle.healthy_voters(group)]:
-            raise Violated(f"healing moved a voter of group {moved[0]} that kept up with its leader")
+    with fleet.stalling():  # Opening a model needs a link from the metadata leader to each group's leader.
+        for _ in range(10 * HEAL_AFTER_S):
+            sleep(0.25)
+            kept = [group for group in kept if world.leader(group) is leaders[group]]
+            if moved := [group for group in kept if victim not in fleet.oracle.healthy_voters(group)]:
+                raise Violated(f"healing moved a voter of group {moved[0]} that kept up with its leader")
     world.network.heal(links)
     return True
 
 
 @episode
 def a_server_crashes_in_a_loop(fleet: Fleet) -> bool:
-    """It is never down for as long as the delay."""
+    """It is never down for as long as the delay. Once it is replaced, no replica may return to it."""
     if (victim := fleet.expendable()) is None:
         return False
+
+    def crash() -> None:
+        victim.start()
+        sleep(0.3 * HEAL_AFTER_S)
+        victim.kill("it crashes")
+        sleep(0.8 * HEAL_AFTER_S)
+
     fleet.note("a crash loop", victim)
     with fleet.marked(fleet.conditions.failing, [victim]):
         for _ in range(HEALING_S // HEAL_AFTER_S + 2):
-            victim.kill("it crashes")
-            sleep(0.8 * HEAL_AFTER_S)
+            crash()
             if not fleet.oracle.shortfall():
-                return True
-            victim.start()
-            sleep(0.3 * HEAL_AFTER_S)
-        raise Violated(f"a server that crashes in a loop was not replaced: {fleet.oracle.shortfall()}")
+                break
+        else:
+            raise Violated(f"a server that crashes in a loop was not replaced: {fleet.oracle.shortfall()}")
+        victim.start()
+        with fleet.changing_nothing("the only change was that a server which keeps crashing had started again"):
+            sleep(0.6 * HEAL_AFTER_S)
+    return True
+
+
+@episode
+def a_leader_cannot_reach_a_spare(fleet: Fleet) -> bool:
+    """The metadata leader reaches it, but a repair must choose the other spare."""
+    fleet.calm_down()
+    world, group = fleet.world, fleet.world.groups[-1]
+    voters = fleet.oracle.healthy_voters(group)
+    spares = [machine for machine in fleet.oracle.sound() if not machine.handles and not machine.memory]
+    others = [machine for machine in voters if machine is not fleet.metadata_leader()]
+    if len(spares) < 2 or not fleet.oracle.survives_loss_of([others[1]]):
+        return False
+    fleet.try_request(transfer=pb.TransferTo(group=group, to_node=fleet.number_of(others[0])))
+    links = [(others[0].node, spares[0].node), (spares[0].node, others[0].node)]
+    fleet.note("a broken link", others[0], spares[0])
+    world.network.cut(links)
+    with fleet.marked(fleet.conditions.doubtful, spares[:1]):
+        fleet.stop(others[1])
+        fleet.settle()
+    world.network.heal(links)
+    return True
 
 
 def impair(fleet: Fleet, impairment: Impairment) -> bool:
@@ -238,6 +283,11 @@ def impair(fleet: Fleet, impairment: Impairment) -> bool:
 
 def _is_unfit(machine: Machine) -> bool:
     return machine.server is None or not machine.server.runtime.fitness.verdict.awaited
+
+
+@episode
+def a_disk_is_full(fleet: Fleet) -> bool:
+    return impair(fleet, Impairment.FILLED_VOLUME)
 
 
 @episode
@@ -509,10 +559,9 @@ def a_machine_expires_and_returns(fleet: Fleet) -> bool:
 
 
 @episode
-def a_dead_server_without_a_spare_stays_a_member(fleet: Fleet) -> bool:
-    """However long it is silent, its voters keep it from expiring."""
-    machine = fleet.expendable()
-    if machine is None or not fleet.places[machine].joins_automatically or len(fleet.oracle.sound()) > 3:
+def a_server_is_down_for_long(fleet: Fleet) -> bool:
+    """It stays a member if it has a number from an operator, or still has voters."""
+    if (machine := fleet.expendable()) is None:
         return False
     fleet.stop(machine)
     sleep(8 * HEAL_AFTER_S)
@@ -525,11 +574,7 @@ def a_worker_restarts(fleet: Fleet) -> bool:
     return True
 
 
-LONG = (
-    "every_server_is_replaced_twice",
-    "a_machine_expires_and_returns",
-    "a_dead_server_without_a_spare_stays_a_member",
-)
+LONG = ("every_server_is_replaced_twice", "a_machine_expires_and_returns", "a_server_is_down_for_long")
 COMMON = ("a_server_is_impaired", "a_server_is_impaired", "several_servers_die_at_once", "stopped_servers_return")
 
 

@@ -23,6 +23,7 @@ from paramserver.lab.simulation.unattended.oracle import Conditions, Oracle
 from paramserver.lab.simulation.unattended.programs import Program, sleep, wait_until
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S, Place
 from paramserver.lab.simulation.unattended.world import World
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.observe import verdict
 from paramserver.server.observe.node_status import Answer, UnreachableNode, read_node
@@ -108,6 +109,11 @@ class Fleet:
     def expendable(self) -> Machine | None:
         """Return a machine with replicas that every group can lose."""
         return next((machine for machine in self.holders() if self.oracle.survives_loss_of([machine])), None)
+
+    def metadata_leader(self) -> Machine:
+        self.placement()
+        leader = self.world.leader(CATALOGUE_GROUP)
+        return next(machine for machine, server in self.world.servers().items() if server is leader)
 
     def stopped(self) -> list[Machine]:
         return [machine for machine in self.places if not machine.running]

@@ -15,6 +15,7 @@ from paramserver.consensus.core.configuration import node_of
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.world import World
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.shard.machine.machine import ShardMachine
 
 REPLICAS, LARGE_GROUP = 3, 5
@@ -126,12 +127,18 @@ class Oracle:
                 yield f"{where}, and keeps the useless voters of nodes {due}"
         elif not self._conditions.doubtful:
             present, fixed = safety_of(healthy), [machine for machine in healthy if machine in protected.values()]
-            # Only a metadata group that was founded with five voters must return to five.
-            is_large = len(self._world.founders) >= LARGE_GROUP and group == 0
+            is_large = group == CATALOGUE_GROUP and self._may_be_large(healthy, free)
             for size in sorted({REPLICAS, len(configuration.voters), LARGE_GROUP if is_large else REPLICAS}):
                 for machines in combinations(healthy + free, size):
                     if safety_of(machines) > present and all(machine in machines for machine in fixed):
                         yield f"{where}, although it would be safer on {[machine.node for machine in machines]}"
+
+    def _may_be_large(self, voters: list[Machine], free: list[Machine]) -> bool:
+        """The metadata group returns to five voters. It grows to five on several machines, if four are as safe."""
+        if len(self._world.founders) >= LARGE_GROUP:
+            return True
+        has_machines = len({machine.config.machine for machine in voters + free}) > 1
+        return has_machines and any(safety_of([*voters, one]).is_at_least(safety_of(voters)) for one in free)
 
     def _has_data(self, group: GroupId) -> bool:
         leader = self._world.leader(group)

@@ -57,6 +57,7 @@ class FakeCluster:
             group: FakeGroup(configuration, leader=configuration.voters[0])
             for group, configuration in layout(members, groups).items()
         }
+        self._initial_sizes = {group: len(state.configuration.voters) for group, state in self.groups.items()}
         self.replicas: dict[bytes, set[tuple[int, int]]] = {uuid(node): set() for node in members}
         for group, state in self.groups.items():
             for voter in state.configuration.voters:
@@ -121,7 +122,8 @@ class FakeCluster:
             volumes=self.volumes,
             full=up & self.full,
             unfit=up & self.full,
-            without_verdict=up & self.older,
+            successors={node.node: self._unregistered(node.node) for node in known if self._is_succeeded(node)},
+            initial_sizes=self._initial_sizes,
             older=up & self.older,
         )
 
@@ -153,7 +155,7 @@ class FakeCluster:
     async def identify(self, address: str) -> UnregisteredNode:
         for node, at in self.addresses.items():
             if at == address and node not in self.down:
-                return UnregisteredNode(node, self.folders[node], b"c", address, True, volume=self.volumes.get(node, 0))
+                return self._unregistered(node)
         raise Refusal(Reason.NOT_READY, f"nobody answers at {address}")
 
     async def tell(self, node: NodeRecord, placement: Placement) -> None:
@@ -230,6 +232,14 @@ class FakeCluster:
 
     def _is_current(self, node: NodeRecord) -> bool:
         return node.state is not NodeState.REMOVED and self.folders.get(node.node) == node.node_uuid
+
+    def _is_succeeded(self, node: NodeRecord) -> bool:
+        is_running = node.node in self.folders and node.node not in self.down
+        return is_running and node.state is not NodeState.REMOVED and not self._is_current(node)
+
+    def _unregistered(self, node: int) -> UnregisteredNode:
+        volume = self.volumes.get(node, 0)
+        return UnregisteredNode(node, self.folders[node], b"c", self.addresses[node], True, volume=volume)
 
     def _voters_up(self, group: int) -> list[int]:
         state = self.groups[group]

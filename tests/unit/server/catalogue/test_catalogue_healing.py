@@ -1,12 +1,14 @@
-"""What healing decides in each situation, with the default delays (I6 cautious-healing)."""
+"""What healing decides in each situation, with the default delays (I6 healing)."""
 
 import asyncio
 from dataclasses import dataclass, field, replace
 
 import pytest
 
-from paramserver.server.catalogue.placement import healing
+from paramserver.server.catalogue.placement import absences, healing
+from paramserver.server.catalogue.placement.absences import Delays
 from paramserver.server.catalogue.placement.administration import Administration, DrainNode, MoveReplica, ReplaceNode
+from paramserver.server.catalogue.placement.facts import Absences
 from paramserver.server.catalogue.placement.healer import Healer
 from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.state import NodeState
@@ -14,7 +16,7 @@ from tests.unit import skipping
 from tests.unit.server.catalogue.shape import FakeCluster
 
 HEAL_AFTER_S, SHORT_DELAY_S = 600, 45
-MOVES_AWAY, REBUILDS = "moving the replicas of node 3 to other nodes", "rebuilding node 3"
+MOVES_AWAY, ADMITS = "moving the replicas of node 3 to other nodes", "admitting the empty data directory of node {}"
 
 
 @dataclass
@@ -27,7 +29,6 @@ class Situation:
     founders: int = 3
     spares: tuple = (4,)
     before: object = None
-    repairs: int = 0
     leaderless: int | None = None
     survey: dict = field(default_factory=dict)
 
@@ -50,63 +51,53 @@ async def decided(situation):
         group: replace(one, leader=1, serving=group != situation.leaderless) for group, one in survey.groups.items()
     }
     survey = replace(survey, groups=groups, **situation.survey)
-    waiting = {node: await admin.successor_of(placement.nodes[node]) for node in situation.wiped}
-    absences = {}
-    for elapsed_s in (0, situation.for_s):
-        absences = healing.follow_absences(
-            absences, placement, survey, waiting=waiting, repairs={3: situation.repairs}, elapsed_s=elapsed_s
-        )
-    return healing.decide(placement, survey, absences, HEAL_AFTER_S)
+    delays, sample = Delays.of(HEAL_AFTER_S), absences.sample(placement, survey)
+    counted = absences.counted(placement, Absences(), sample, sample, situation.for_s * 1000, delays)
+    return healing.decide(placement, survey, counted, delays)
 
 
 REPAIRS = {
-    "empty": (Situation(30, wiped=(3,)), REBUILDS),
-    "empty for the second time": (Situation(60, wiped=(3,), repairs=1), REBUILDS),
-    "empty spare": (Situation(30, wiped=(4,)), "rebuilding node 4"),
-    "empty and full": (Situation(600, wiped=(3,), survey={"full": frozenset({3})}), MOVES_AWAY),
+    "empty": (Situation(30, wiped=(3,)), ADMITS.format(3)),
+    "empty spare": (Situation(30, wiped=(4,)), ADMITS.format(4)),
+    "empty beside maintenance": (Situation(30, wiped=(3,), before=DrainNode(2, leaders_only=True)), ADMITS.format(3)),
     "silent": (Situation(600, dead=(3,)), MOVES_AWAY),
+    "unfit": (Situation(600, survey={"unfit": frozenset({3})}), MOVES_AWAY),
     "silent, like one of two spares": (Situation(600, dead=(3, 4), spares=(4, 5)), MOVES_AWAY),
-    "silent after many repairs": (Situation(4800, dead=(3,), repairs=20), MOVES_AWAY),
+    "silent beside an operator's move": (Situation(600, dead=(3,), before=MoveReplica(1, 2, 4)), MOVES_AWAY),
+    "two silent": (Situation(600, dead=(3, 6), founders=6, spares=()), MOVES_AWAY),
     "one of five": (Situation(600, dead=(3,), founders=5, spares=()), MOVES_AWAY),
-    "one of four": (Situation(600, dead=(3,), founders=4, spares=()), "only the voters of group 0 on nodes 1, 2, 4"),
+    "one of four": (Situation(600, dead=(3,), founders=4, spares=()), "three voters of group 0, on nodes 1, 2, 4"),
 }
 WAITS = {
     "healthy": (Situation(9999), ""),
     "restarting": (Situation(29, dead=(3,)), ""),
     "just wiped": (Situation(29, wiped=(3,)), ""),
     "silent spare": (Situation(9999, dead=(4,)), ""),
+    "heard by the leader": (Situation(9999, dead=(3,), survey={"connected": {1: {2, 3, 4}}}), ""),
     "not silent for long": (Situation(599, dead=(3,)), "only after --heal-after"),
-    "empty again": (Situation(59, wiped=(3,), repairs=1), "repaired recently"),
     "no spare": (Situation(600, dead=(3,), spares=()), "no other node can take its replicas"),
     "unfit spare": (Situation(600, dead=(3,), survey={"unfit": frozenset({4})}), "no other node can take"),
     "small spare": (
         Situation(600, dead=(3,), survey={"volumes": {4: 10**9}, "stored": dict.fromkeys(range(4), 10**9)}),
         "node 4 would need a volume",
     ),
-    "two silent": (Situation(9999, dead=(3, 6), founders=6, spares=()), "nodes 3, 6 are silent together"),
-    "heard by a leader": (Situation(600, dead=(3,), survey={"connected": {1: {3}}}), "node 1 still reaches it"),
     "leaderless group": (Situation(30, wiped=(3,), leaderless=2), "group 2 has no leader"),
     "silent in maintenance": (Situation(9999, dead=(3,), before=DrainNode(3, leaders_only=True)), "maintenance"),
-    "empty in maintenance": (Situation(9999, wiped=(3,), before=DrainNode(2, leaders_only=True)), "maintenance"),
-    "operator's move": (Situation(9999, dead=(3,), before=MoveReplica(1, 2, 4)), "an operator's move"),
-    "upgrade": (
-        Situation(9999, wiped=(3,), survey={"without_verdict": frozenset({2})}),
-        "older release runs on node 2",
-    ),
+    "empty in maintenance": (Situation(9999, wiped=(3,), before=DrainNode(3, leaders_only=True)), "maintenance"),
 }
 
 
 @pytest.mark.parametrize("case", REPAIRS)
 def test_healing_repairs(case):
     situation, expected = REPAIRS[case]
-    assert expected in asyncio.run(decided(situation)).repair.description
+    assert any(expected in repair.description for repair in asyncio.run(decided(situation)).repairs)
 
 
 @pytest.mark.parametrize("case", WAITS)
 def test_healing_waits(case):
     situation, reason = WAITS[case]
     decision = asyncio.run(decided(situation))
-    assert decision.repair is None
+    assert not decision.repairs
     assert reason in decision.waiting[0] if reason else not decision.waiting
 
 
@@ -114,8 +105,11 @@ def healing_run(cluster, admin, scenario):
     async def commit(reshape):
         return cluster.reshape(reshape)
 
+    async def record(counted):
+        await cluster.commit(counted)
+
     async def run():
-        healer = Healer(admin, lambda: cluster.placement, commit, SHORT_DELAY_S)
+        healer = Healer(admin, lambda: cluster.placement, commit=commit, record=record, heal_after_s=SHORT_DELAY_S)
         task = asyncio.create_task(healer.run())
         try:
             await scenario(healer)

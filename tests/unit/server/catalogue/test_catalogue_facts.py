@@ -1,0 +1,59 @@
+"""The metadata group records the cluster's id, features and absences, and bounds its node records (I8, I9)."""
+
+from dataclasses import replace
+from pathlib import Path
+
+from paramserver.server.catalogue.commands import CommandEnvelope, RegisterNode
+from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.placement import joining
+from paramserver.server.catalogue.placement.facts import Absence, Absences, ClusterFacts, Founding, NodeFacts
+from paramserver.server.catalogue.placement.records import Reshape
+from paramserver.server.catalogue.state import NodeState
+from tests.unit.server.catalogue.shape import FakeCluster
+from tests.unit.server.catalogue.test_catalogue_opening import FIRST, after, snapshot_of
+
+STORED = Path(__file__).parents[3] / "compat" / "catalogue-facts.snapshot"
+FACTS = ClusterFacts(Founding(b"f" * 16, 1234), (NodeFacts(1, FIRST.node_uuid, frozenset({"locks", "cut"}), 56),))
+ABSENCES = Absences((Absence(1, 7000, 800),))
+
+
+def test_a_snapshot_keeps_the_facts():
+    assert snapshot_of(after(RegisterNode(FIRST), FACTS, ABSENCES)) == STORED.read_bytes()
+    machine = CatalogueMachine((1,))
+    machine.restore(iter([memoryview(STORED.read_bytes())]))
+    assert (machine.placement.facts, machine.placement.absences) == (FACTS, ABSENCES)
+
+
+def test_facts_change_nothing_that_an_older_replica_also_stores():
+    with_facts = after(RegisterNode(FIRST), FACTS, ABSENCES).placement
+    assert replace(with_facts, facts=ClusterFacts(), absences=Absences()) == after(RegisterNode(FIRST)).placement
+
+
+def test_facts_of_an_earlier_data_directory_do_not_apply_to_its_successor():
+    assert FACTS.of(FIRST).features == {"locks", "cut"}
+    assert not FACTS.of(replace(FIRST, node_uuid=b"n" * 16)).features
+
+
+def join(cluster, machine):
+    number, reshape = joining.assign(cluster.placement, (1, 2, 3), f"machine-{machine}:7101", machine.to_bytes(16))
+    assert reshape is None or cluster.reshape(reshape).ok
+    return number
+
+
+def test_a_repeated_request_to_join_gets_the_same_number():
+    cluster = FakeCluster(3)
+    assert [join(cluster, machine) for machine in (1, 2, 1, 2)] == [4, 5, 4, 5]
+
+
+def test_records_stay_bounded_after_a_thousand_replacements():
+    cluster, sizes = FakeCluster(3), []
+    former = join(cluster, 1)
+    for machine in range(2, 1002):
+        successor = join(cluster, machine)
+        expired = replace(cluster.placement.nodes[former], state=NodeState.REMOVED)
+        assert cluster.reshape(Reshape("expires", (expired,))).ok
+        cluster.apply(CommandEnvelope(Absences((Absence(successor, 1000),))))
+        former = successor
+        sizes.append(len(snapshot_of(cluster.machine)))
+    assert sorted(cluster.placement.nodes) == [1, 2, 3, 4, 5]
+    assert sizes[-1] < 1.1 * sizes[200]
