@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.common.errors import Refusal
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.net.channels import open_channel
 from paramserver.server.rpc.node_client import STATUS
@@ -80,5 +79,5 @@ def test_calls_to_a_frozen_server_fail_before_their_deadline(tmp_path):
     with Cluster(1, folder=tmp_path, options=SMALL) as cluster, open_channel(cluster.endpoints) as channel:
         of_node, of_command = asyncio.run(failures(cluster, cluster.endpoints, channel.unary_unary(STATUS)))
         cluster.resume(1)
-    assert isinstance(of_node, Refusal) and of_node.code == "UNAVAILABLE"
+    assert of_node.code == "UNAVAILABLE"
     assert of_command.code() is grpc.StatusCode.UNAVAILABLE

@@ -41,7 +41,7 @@ def test_a_power_cut_at_any_call_loses_no_entry():
         disk = opened(filesystem, "/data")
         outcomes.add(is_set_aside := disk.identity.uuid != former)
         if is_set_aside:
-            assert disk.identity.joined and not disk.recovery.groups
+            assert (disk.identity.joined, list(disk.recovery.groups)) == (True, [])
             disk = opened(filesystem, place)
         assert (disk.identity.uuid, list(disk.recovery.groups)) == (former, [1])
         if not was_interrupted:
