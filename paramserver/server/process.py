@@ -14,6 +14,7 @@ import sys
 import threading
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import grpc.aio
 
@@ -39,7 +40,7 @@ from paramserver.server.security.credentials import credentials
 from paramserver.server.security.gate import Gate
 from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens
-from paramserver.server.start_errors import CannotStart, bind
+from paramserver.server.start_errors import CannotStart, NewCredentials, bind
 from paramserver.server.waiting_room import get_number
 from paramserver.text import escape
 
@@ -147,7 +148,9 @@ async def _serve(config: NodeConfig) -> int:
         sockets = SocketSecurity(certificates)
         if certificates is not None:
             handshakes.follow(lambda problem: loop.call_soon_threadsafe(sockets.tell, problem))
-        shown = None if certificates is None else credentials(certificates, config.address)
+        shown = None if certificates is None else partial(credentials, certificates, config.address)
+        if shown is not None:
+            shown()  # Report an unsuitable certificate before anything else.
     except tls.BadCertificates as error:
         raise CannotStart(str(error)) from None
     injection = _injection(config)
@@ -168,7 +171,7 @@ async def _serve_directory(
     config: NodeConfig,
     stop: asyncio.Event,
     sockets: SocketSecurity,
-    shown: grpc.ServerCredentials | None,
+    shown: NewCredentials | None,
     injection: Injection | None,
 ) -> None:
     """Serve until `stop` is set, or until the data directory has been set aside and the server must start again."""

@@ -5,17 +5,23 @@ gRPC does not report why it cannot bind a port, so this module finds the cause.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import TypeAlias
+
 import grpc
 import grpc.aio
 
 from paramserver.consensus.transport import addresses
+
+NewCredentials: TypeAlias = Callable[[], grpc.ServerCredentials]
+"""gRPC hands out the first certificate of its credentials only once, so each port needs new credentials."""
 
 
 class CannotStart(Exception):
     """The server cannot start, and exits with code 2. The message gives the cause and the remedy in one line."""
 
 
-def bind(server: grpc.aio.Server, address: str, credentials: grpc.ServerCredentials | None = None) -> None:
+def bind(server: grpc.aio.Server, address: str, credentials: NewCredentials | None = None) -> None:
     """Bind `server` to `address`, with TLS if `credentials` is given. Raises `CannotStart`.
 
     Each resolved address is tested first, because gRPC would log a long error without returning the cause.
@@ -29,7 +35,7 @@ def bind(server: grpc.aio.Server, address: str, credentials: grpc.ServerCredenti
             if credentials is None:
                 bound = server.add_insecure_port(place)
             else:
-                bound = server.add_secure_port(place, credentials)
+                bound = server.add_secure_port(place, credentials())
             if not bound:
                 break
         else:

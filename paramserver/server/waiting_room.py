@@ -23,7 +23,7 @@ from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.security.gate import Gate
 from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens
-from paramserver.server.start_errors import bind
+from paramserver.server.start_errors import NewCredentials, bind
 
 log = logging.getLogger("paramserver")
 
@@ -33,7 +33,7 @@ MESSAGE_BYTES_MAX = 64 << 10
 
 
 async def get_number(
-    config: NodeConfig, stop: asyncio.Event, sockets: SocketSecurity, shown: grpc.ServerCredentials | None
+    config: NodeConfig, stop: asyncio.Event, sockets: SocketSecurity, shown: NewCredentials | None
 ) -> NodeConfig:
     """Return the complete configuration. If `stop` is set meanwhile, the result is of no use.
 
@@ -66,9 +66,7 @@ async def _own_address(config: NodeConfig, stop: asyncio.Event) -> str:
     return address
 
 
-async def _wait(
-    config: NodeConfig, stop: asyncio.Event, sockets: SocketSecurity, shown: grpc.ServerCredentials | None
-) -> None:
+async def _wait(config: NodeConfig, stop: asyncio.Event, sockets: SocketSecurity, shown: NewCredentials | None) -> None:
     certificates = sockets.certificates
     open_channel = partial(open_async_channel, certificates=certificates)
     unary = UnaryClient(config.dial, patience=config.patience, open_channel=open_channel)
