@@ -18,6 +18,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
+import math
 import os
 import random
 import sys
@@ -47,8 +49,8 @@ from paramserver.net.tls import SERVER_NAME
 from paramserver.processes.errors import ProcessError
 from paramserver.worker.errors import ParameterServerError
 
-POLL_S = 0.5
-CALM_STEPS = 5
+POLL_S = 1.0
+CALM_STEPS = 3
 """How many steps are timed before the first fault, to which the later steps are compared."""
 HEALTH_WAIT_S = 120
 SEGMENTS = f"--segment-bytes={16 << 20}"
@@ -65,18 +67,23 @@ class Trial:
         options, job, result = self._options, self._job, self._result
         self._await_redundancy("the founding")
         job.start()
-        job.await_steps(CALM_STEPS + 1)
+        job.await_step(CALM_STEPS + 1)
         calm_s = report.durations(job.completions(), options.pause)
-        source = random.Random(options.seed)
-        for fault in faults:
-            # The previous wait has ended with a step, so the fault hits a random phase of the next one.
-            time.sleep(options.pause + source.uniform(0, max(0, median(calm_s))))
+        source, end_s = random.Random(options.seed), time.monotonic() + (options.duration or math.inf)
+        firsts = []
+        for fault in itertools.takewhile(lambda _: time.monotonic() < end_s, faults):
+            # If the workers are pausing, wait for a random phase of their next step.
+            due_s = job.completions()[-1] + options.pause + source.uniform(0, median(calm_s))
+            time.sleep(max(0, due_s - time.monotonic()))
+            firsts.append(len(job.completions()) - 1)
             self._endure(fault)
-        all_s = report.durations(job.completions(), options.pause)
         result["steps"] = job.finish()
+        all_s = report.durations(job.completions(), options.pause)
+        for record, (first, end) in zip(result["faults"], itertools.pairwise([*firsts, len(all_s)]), strict=True):
+            record |= {"steps": end - first, "longest_step_s": round(max(all_s[first:end]), 1)}
         result |= {"step_s": report.spread(all_s), "calm_step_s": report.spread(calm_s)}
         result["lost_share"] = report.lost_share(calm_s, all_s[len(calm_s) :], options.pause)
-        result["machines_lost"] = sum(len(fault.places) for fault in faults)
+        result["machines_lost"] = sum(len(record["places"]) for record in result["faults"])
         result["load_average"] = round(os.getloadavg()[1], 1)
 
     def _endure(self, fault: Fault) -> None:
@@ -94,9 +101,7 @@ class Trial:
         view = self._await_redundancy(f"fault {len(self._result['faults'])}")
         record |= {"redundant_after_s": round(time.monotonic() - began_s, 1), "node_records": len(view.nodes)}
         job.await_restarts()
-        job.await_steps(1)
-        steps_s = report.durations(job.completions()[steps - 1 :], self._options.pause)
-        record |= {"steps": len(steps_s), "longest_step_s": round(max(steps_s), 1)}
+        job.await_step(steps + 1)
         print(record, file=sys.stderr, flush=True)
 
     def _await_redundancy(self, event: str) -> ClusterView:
@@ -169,6 +174,7 @@ def parser() -> argparse.ArgumentParser:
     flags.add_argument("--mb", type=float, default=100, help="the size of the dense weights [100]")
     flags.add_argument("--replacements", type=int, default=5, help="how often every machine is replaced [5]")
     flags.add_argument("--faults", type=int, help="end after this many faults instead")
+    flags.add_argument("--duration", type=float, metavar="SECONDS", help="inject faults for at most this long")
     flags.add_argument("--heal-after", type=int, default=3, metavar="SECONDS", help="the servers' flag [3]")
     flags.add_argument("--protocol", choices=(RAFT, PAXOS), default=RAFT, help=f"[{RAFT}]")
     flags.add_argument("--tls", action=argparse.BooleanOptionalAction, default=True, help="use mutual TLS [on]")
@@ -181,8 +187,8 @@ def parser() -> argparse.ArgumentParser:
 
 def main() -> int:
     options = parser().parse_args()
-    if options.replacements < 1 or (options.faults is not None and options.faults < 1):
-        parser().error("--replacements and --faults must be at least 1")
+    if any(value is not None and value < 1 for value in (options.replacements, options.faults, options.duration)):
+        parser().error("--replacements, --faults and --duration must be at least 1")
     faults = scenarios.plan(options.scenario, options.seed, replacements=options.replacements, faults=options.faults)
     machines = scenarios.SERVER_COUNTS[options.scenario] + sum(len(one.places) for one in faults if one.has_successors)
     if machines > HOSTS_MAX:

@@ -65,9 +65,7 @@ class Job:
             if one.code:
                 raise ProcessError(f"{one.name} exited with {one.code}", one.last_words())
 
-    def await_steps(self, count: int) -> None:
-        wanted = len(self.completions()) + count
-
+    def await_step(self, wanted: int) -> None:
         def is_reached() -> bool:
             self.check_running()
             return len(self.completions()) >= wanted
@@ -83,10 +81,10 @@ class Job:
         write_atomically(self._limit_file, str(steps).encode())
 
     def finish(self) -> int:
-        """End the job after a step that no worker has begun, and return the number of steps."""
+        """End the job after the step that the workers may have begun, and return the number of steps."""
         for one in self._workers:
             one.pause()
-        steps = len(self.completions()) + 2
+        steps = len(self.completions()) + 1
         self.limit(steps)
         for one in self._workers:
             one.resume()

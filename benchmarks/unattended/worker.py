@@ -24,15 +24,16 @@ def train(client: paramserver.Client, options: argparse.Namespace) -> None:
     tables = {"t": paramserver.table(DIM, paramserver.adagrad(0.1), max_rows=2 * KEYS)}
     optimizer = paramserver.adamw(1e-3)
     model = client.model(MODEL, optimizer=optimizer, rank=options.rank, ranks=RANKS, initial=initial, tables=tables)
-    weights = model.pull()
+    weights, pause_s = model.pull(), 0.0
     while not options.limit_file.exists() or model.step < int(options.limit_file.read_text()):
+        time.sleep(pause_s)
         draw = np.random.default_rng([options.seed, options.rank, model.step])
         keys = draw.integers(KEYS, size=ROWS_PER_STEP)
         rows = model.tables["t"].lookup(keys) - draw.standard_normal((ROWS_PER_STEP, DIM), np.float32)
         gradient = weights["w"] - target * np.float32(draw.uniform(0.5, 1.5))
         weights = model.push_pull({"w": gradient}, rows={"t": (keys, rows)}).result()
         print(f"step {model.step} {time.monotonic()}", flush=True)
-        time.sleep(options.pause)
+        pause_s = options.pause
 
 
 def main() -> None:
