@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: b2ad97869641f67746b43ccd77851670fcee193737aeb54b874937ebb19a28b3
+# chart: e2970a53d50b93a627952c88291441ea4d3403aa78dfd971eee766094cee3111
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
@@ -33,6 +33,38 @@ metadata:
 spec:
   accessModes: [ReadWriteOnce]
   resources: {requests: {storage: "20Gi"}}
+---
+# Source: paramserver/templates/access.yaml
+# Lets a stopping server read its own pod, to tell a rollout, which can wait, from a node's shutdown, which cannot.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: paramserver
+  labels:
+    app.kubernetes.io/name: paramserver
+    app.kubernetes.io/instance: paramserver
+rules:
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [get]
+    resourceNames:
+      - paramserver-1
+      - paramserver-2
+      - paramserver-3
+---
+# Source: paramserver/templates/access.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: paramserver
+  labels:
+    app.kubernetes.io/name: paramserver
+    app.kubernetes.io/instance: paramserver
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: paramserver}
+# The pods keep the default account, which may hold the namespace's image pull secrets.
+subjects:
+  - {kind: ServiceAccount, name: default}
+
 ---
 # Source: paramserver/templates/service.yaml
 # Gives each server pod a DNS name. Servers must find each other before they are ready.
@@ -84,7 +116,8 @@ spec:
         prometheus.io/port: "7191"
     spec:
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 60
+      # This limits how long the preStop hook may hold up a rollout.
+      terminationGracePeriodSeconds: 86400
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -100,12 +133,37 @@ spec:
                   matchLabels:
                     app.kubernetes.io/name: paramserver
                     app.kubernetes.io/instance: paramserver
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: topology.kubernetes.io/zone
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: paramserver
+                    app.kubernetes.io/instance: paramserver
       containers:
         - name: server
           image: "paramserver:latest"
           imagePullPolicy: IfNotPresent
-          args: [server]
+          command:
+            - sh
+            - -c
+            - |
+              # A pod beyond the founders gets its number from the cluster, so the member list never changes.
+              if [ "$PARAMSERVER_NODE" -gt "$FOUNDERS" ]; then
+                  unset PARAMSERVER_NODE PARAMSERVER_MEMBERS
+                  export PARAMSERVER_JOIN_CLUSTER="$PARAMSERVER_SERVERS" PARAMSERVER_JOIN="$POD_ADDRESS"
+              fi
+              # The pod's grace period is long for the sake of its hook. The server itself gets 14 s after SIGTERM.
+              exec timeout --foreground --kill-after=14 0 paramserver server
           env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: POD_ADDRESS, value: "$(POD_NAME).paramserver:7101"}
+            - {name: FOUNDERS, value: "3"}
+            - name: PARAMSERVER_MACHINE
+              valueFrom: {fieldRef: {fieldPath: "spec.nodeName"}}
+            - name: PARAMSERVER_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: PARAMSERVER_NODE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - {name: PARAMSERVER_MEMBERS, value: "1=paramserver-1.paramserver:7101,2=paramserver-2.paramserver:7101,3=paramserver-3.paramserver:7101"}
@@ -116,8 +174,6 @@ spec:
             - {name: PARAMSERVER_PEER_LISTEN, value: "0.0.0.0:7102"}
             - {name: PARAMSERVER_LANE_LISTEN, value: "0.0.0.0:7103"}
             - {name: PARAMSERVER_METRICS_LISTEN, value: "0.0.0.0:7191"}
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: PARAMSERVER_TLS_CA, value: /certs/ca.crt}
             - {name: PARAMSERVER_TLS_CERT, value: "/certs/$(POD_NAME).paramserver.crt"}
             - {name: PARAMSERVER_TLS_KEY, value: "/certs/$(POD_NAME).paramserver.key"}
@@ -145,8 +201,69 @@ spec:
           lifecycle:
             preStop:
               exec:
-                # Waits up to 30 s until the cluster can lose this server. The server then transfers its leadership.
-                command: [sh, -c, 'paramserver health --quiet --wait 30 --without "$PARAMSERVER_NODE" || true']
+                command:
+                  - python
+                  - -c
+                  - |
+                    """Delays the stop of a server while a group would halt without it. A rolling update does not check that itself."""
+
+                    import json
+                    import math
+                    import os
+                    import ssl
+                    import subprocess
+                    import time
+                    from http.client import HTTPSConnection
+                    from pathlib import Path
+
+                    ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+                    STOP_S = 15
+                    UNAVAILABLE_S = 30
+                    """How long to wait for a cluster that is unavailable, as it is after `helm uninstall`."""
+
+
+                    def seconds_left():
+                        """Return the grace period of this pod's deletion, or infinity if it cannot be read.
+
+                        If the pod was not deleted, the kubelet is stopping it, perhaps because the node shuts down. No time is left then.
+                        """
+                        try:
+                            path = f"/api/v1/namespaces/{(ACCOUNT / 'namespace').read_text()}/pods/{os.environ['POD_NAME']}"
+                            context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+                            host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+                            connection = HTTPSConnection(host, port, timeout=3, context=context)
+                            connection.request("GET", path, headers={"Authorization": f"Bearer {(ACCOUNT / 'token').read_text()}"})
+                            response = connection.getresponse()
+                            if response.status == 200:
+                                return json.load(response)["metadata"].get("deletionGracePeriodSeconds", 0)
+                            return 0 if response.status == 404 else math.inf
+                        except (OSError, KeyError, ValueError):
+                            return math.inf
+
+
+                    def own_number():
+                        """Return the number in the data directory, which may differ from the pod's index, or None before it has joined."""
+                        from paramserver.consensus.storage.filesystem import ReadOnlyFileSystem
+                        from paramserver.consensus.storage.identity import read_identity
+
+                        directory = os.environ["PARAMSERVER_DATA_DIR"]
+                        return read_identity(ReadOnlyFileSystem(), directory)["node"] if Path(directory, "identity").exists() else None
+
+
+                    def wait_while_needed(node, deadline_s):
+                        needed_s = time.monotonic()
+                        while time.monotonic() < min(deadline_s, needed_s + UNAVAILABLE_S):
+                            command = ["paramserver", "health", "--json", f"--without={node}"]
+                            check = subprocess.run(command, stdout=subprocess.PIPE, check=False)
+                            if check.returncode == 0:
+                                return
+                            if check.stdout and json.loads(check.stdout)["need_node"]:
+                                needed_s = time.monotonic()
+                            time.sleep(1)
+
+
+                    if (left_s := seconds_left() - STOP_S) > 0 and (number := own_number()):
+                        wait_while_needed(number, time.monotonic() + left_s)
           resources:
             requests:
               cpu: "2"

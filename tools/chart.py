@@ -38,7 +38,8 @@ def is_current() -> bool:
 def render() -> str:
     values = "job.enabled=true,backup.enabled=true,qualifiedNames=false"  # the namespace is not known here
     command = ["helm", "template", "paramserver", str(CHART), "--set", values]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    rendered = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    return "".join(f"{line.rstrip()}\n" for line in rendered.splitlines())
 
 
 def write() -> None:

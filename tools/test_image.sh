@@ -5,7 +5,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 STORE=$1
-declare -A PREVIOUS=([0.6.0]=bf8fb775 [0.8.0]=fcea335f)
+declare -A PREVIOUS=([0.6.0]=bf8fb775 [0.9.0]=3beeab81)
 mkdir -p "$STORE"
 export CONTAINERS_STORAGE_CONF=$STORE/storage.conf CONTAINERS_CONF=$STORE/containers.conf
 cat > "$CONTAINERS_STORAGE_CONF" <<END

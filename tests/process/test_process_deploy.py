@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -17,7 +19,7 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
 from configparser import ConfigParser
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,6 +36,7 @@ PAGE = DEPLOY.parent / "docs" / "operate" / "deploy.md"
 NODES = (1, 2, 3)
 STEPS = "10"
 """The value for the STEPS variable in the deployment files."""
+ZONE_LABEL = "metadata.labels['topology.kubernetes.io/zone']"
 BIN = Path(sys.executable).parent
 PLACE = re.compile(r"(0\.0\.0\.0|127\.0\.0\.1|(?:server|paramserver|ps)-(\d)(?:\.paramserver|\.default\.svc)*)(:\d+)?")
 SMALL = {
@@ -72,12 +75,15 @@ class Machines:
 
     def start(self, node: int, name: str, command: Sequence[str], environment: Mapping[str, str]) -> Child:
         env = {key: self.localize(node, value) for key, value in environment.items()}
-        program = [sys.executable, "-m", "paramserver"] if command[0] == "paramserver" else [str(BIN / command[0])]
+        path = f"{BIN}:{os.environ['PATH']}"
+        program = [str(shutil.which(command[0], path=path))]
+        if command[0] == "paramserver":
+            program = [sys.executable, "-m", "paramserver"]
         child = self.children[name] = Child(
             name,
             [*program, *(self.localize(node, word) for word in command[1:])],
             self.directory / f"{name}.log",
-            environment={**SMALL, "PATH": f"{BIN}:{os.environ['PATH']}", **env},
+            environment={**SMALL, "PATH": path, **env},
         )
         child.start()
         return child
@@ -100,6 +106,9 @@ class Machines:
 
     def close(self) -> None:
         for child in self.children.values():
+            if child.running:  # A pod's server is a child of its first process.
+                with suppress(ProcessLookupError):
+                    os.killpg(child.pid, signal.SIGKILL)
             child.kill()
         self._reserved.close()
 
@@ -157,8 +166,9 @@ def variables(container: Mapping[str, Any], index: int) -> dict[str, str]:
     environment = {}
     for variable in container["env"]:
         path = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath", "")
-        if path == "metadata.name":
-            environment[variable["name"]] = f"paramserver-{index}"
+        fields = {"metadata.name": f"paramserver-{index}", "spec.nodeName": f"node-{index}", ZONE_LABEL: ""}
+        if path in fields:
+            environment[variable["name"]] = fields[path]
         else:
             assert ("value" in variable) != path.endswith(("pod-index']", "job-completion-index']"))
             environment[variable["name"]] = variable.get("value", str(index))
@@ -168,8 +178,8 @@ def variables(container: Mapping[str, Any], index: int) -> dict[str, str]:
 
 
 def test_kubernetes_manifests_start_train_back_up_and_stop(machines: Machines) -> None:
-    """The manifests' servers pass all probes, the Job trains, and the CronJob takes a backup. After one pod stops,
-    `health --without` reports that a second cannot be spared.
+    """The manifests' servers pass all probes, the Job trains, and the CronJob takes a backup. After one pod stops, the
+    hook of a second waits until the first is back. A fourth pod then joins without a command.
     """
     kinds = manifests()
     servers = kinds["StatefulSet"]["spec"]
@@ -178,10 +188,10 @@ def test_kubernetes_manifests_start_train_back_up_and_stop(machines: Machines) -
     nodes = range(first, first + servers["replicas"])
     env = {node: variables(container, node) for node in nodes}
     create = re.findall(r"paramserver (certs create .*)", PAGE.read_text().replace("\\\n", ""))[0]
-    create = create.replace("create certs", "create /certs")
-    await_success(machines.start(1, "certs", ["paramserver", *create.split()], {}))
+    create = subprocess.check_output(["bash", "-c", f"echo {create.replace('{1..12}', '{1..4}')}"], text=True)
+    await_success(machines.start(1, "certs", ["paramserver", *create.replace(" certs ", " /certs ").split()], {}))
     for node in nodes:
-        machines.start(node, f"pod-{node}", ["paramserver", *container["args"]], env[node])
+        machines.start(node, f"pod-{node}", container["command"], env[node])
     machines.await_ready(*(f"pod-{node}" for node in nodes))
     await_success(machines.start(1, "health", ["paramserver", "health", "--wait", "600"], env[1]))
     # Poll, because a node waits only one second for the others to respond.
@@ -211,16 +221,24 @@ def test_kubernetes_manifests_start_train_back_up_and_stop(machines: Machines) -
     assert (result.returncode, f"digits: version {STEPS}" in result.stdout) == (0, True), result.stderr
 
     stop = container["lifecycle"]["preStop"]["exec"]["command"]
-    last = machines.children["pod-3"]
-    environment = {key: machines.localize(3, value) for key, value in env[3].items()}
-    result = subprocess.run(stop, env={**os.environ, **environment, **path}, capture_output=True, text=True)
-    assert (result.returncode, result.stderr) == (0, "")
-    assert last.terminate() == 0
+    # There is no Kubernetes API here, so the hook assumes a rollout. It must not find this machine's service account.
+    stop = [word.replace("/var/run/secrets", f"{machines.directory}/absent") for word in stop]
+    await_success(machines.start(3, "hook-3", stop, env[3]))
+    assert machines.children["pod-3"].terminate(60) == 0
     wait_for(lambda: all(machines.passes(node, "/readyz") for node in (1, 2)), "the others to lead", 60, 0.1)
     # Only two of three nodes remain, so neither may be stopped.
     command = [str(BIN / "paramserver"), "health", "--without", "2", "--timeout", "60"]
-    result = subprocess.run(command, env={**os.environ, **environment}, capture_output=True, text=True)
-    assert (result.returncode, "group 1 would stop without node 2" in result.stdout) == (1, True), result.stdout
+    hook = machines.start(2, "hook-2", stop, env[2])
+    environment = {key: machines.localize(2, value) for key, value in env[2].items()}
+    for _ in range(2):  # This takes longer than the hook's first check.
+        result = subprocess.run(command, env={**os.environ, **environment}, capture_output=True, text=True)
+        assert (result.returncode, "group 1 would stop without node 2" in result.stdout) == (1, True), result.stdout
+    assert hook.running, hook.last_words()
+    machines.children["pod-3"].start()
+    await_success(hook)
+
+    added = machines.start(4, "pod-4", container["command"], variables(container, 4))
+    added.await_line("ready node=4 ", 60)
 
 
 @contextmanager

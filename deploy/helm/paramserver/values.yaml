@@ -4,8 +4,16 @@ image:
   tag: latest
   pullPolicy: IfNotPresent
 
-# The initial number of servers. It cannot change after the installation; add servers with `paramserver node add`.
+# The number of servers. An upgrade can raise it, and later lower it to the initial number (see docs/operate/deploy.md).
 replicas: 3
+
+# The initial number of servers, which never changes. Unset: `helm upgrade` keeps it, and anything else uses `replicas`.
+# Once the cluster has grown, set it for `helm template`, and for `helm install` on the volumes of an earlier release.
+founders:
+
+# true: a Role lets the namespace's default service account read the servers' pods. A server then stops immediately
+# when its node shuts down. false: it cannot tell that from a rollout, and waits while a group needs it.
+readOwnPod: true
 
 # A new cluster gets enough data groups to grow to this many servers. An existing cluster keeps its groups.
 growTo: 12

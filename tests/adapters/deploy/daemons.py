@@ -15,6 +15,8 @@ import pytest
 from paramserver.processes.child import Child
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
+PREVIOUS = DEPLOY.parent / ".venv-deploy-images"
+"""The files of each previous release, from tools/test_image.sh."""
 
 
 class Daemons:

@@ -12,10 +12,12 @@ import pytest
 import yaml
 
 from paramserver.lab.cluster import wait_for
-from tests.adapters.deploy.daemons import DEPLOY, Daemons, daemons
+from tests.adapters.deploy.daemons import DEPLOY, PREVIOUS, Daemons, daemons
 from tools import chart
 
 pytestmark = pytest.mark.timeout(300)
+
+PLAIN = {"tls": {"nodes": "", "clients": ""}}
 
 
 @pytest.fixture(scope="module")
@@ -38,6 +40,7 @@ def api() -> Iterator[Daemons]:
             f"--tls-cert-file={directory}/api/127.0.0.1.crt",
             f"--tls-private-key-file={key}",
             f"--token-auth-file={directory}/tokens.csv",
+            "--authorization-mode=RBAC",
             "--service-account-issuer=test",
             f"--service-account-key-file={directory}/api/127.0.0.1.crt",
             f"--service-account-signing-key-file={key}",
@@ -68,6 +71,13 @@ class Release:
 
     def upgrade(self, **values: Any) -> None:
         self.run("helm", "upgrade", "--install", "paramserver", str(chart.CHART), "-f", "-", stdin=yaml.dump(values))
+
+    def rejection(self, **values: Any) -> str:
+        """Return the error of an upgrade that must fail."""
+        command = ["helm", "upgrade", "paramserver", str(chart.CHART), "-f", "-", self._namespace]
+        done = self._api.attempt(*command, stdin=yaml.dump(values))
+        assert done.returncode, done.stdout
+        return done.stderr
 
     def objects(self, kind: str) -> dict[str, Any]:
         items = json.loads(self.run("kubectl", "get", kind, "-o", "json"))["items"]
@@ -177,3 +187,70 @@ def test_an_upgrade_keeps_short_names_until_asked(api: Daemons) -> None:
         release.upgrade(**values)
         members = release.container("statefulset")["env"]["PARAMSERVER_MEMBERS"]
         assert members.startswith(f"1=paramserver-1.paramserver{domain}:7101,")
+
+
+def test_growing_changes_neither_the_pods_nor_the_job(api: Daemons) -> None:
+    """Only the number of pods and their Services change, so the member list stays and nothing restarts."""
+    release = Release(api, "grow")
+    release.upgrade(**PLAIN, job={"enabled": True})
+    servers, job = release.objects("statefulset")["paramserver"], release.objects("job")
+    for _ in range(2):
+        release.upgrade(**PLAIN, job={"enabled": True}, replicas=5)
+        assert release.objects("statefulset")["paramserver"] == {**servers, "replicas": 5}
+    assert (release.objects("job"), "paramserver-5" in release.objects("service")) == (job, True)
+    assert "founded by 3 servers" in release.rejection(**PLAIN, replicas=5, founders=5)
+    rendered = release.run("helm", "template", "paramserver", str(chart.CHART), "--set", "replicas=5,founders=3")
+    assert ("3=paramserver-3." in rendered, "4=paramserver-4." in rendered) == (True, False)
+
+
+def test_shrinking_is_rejected_until_the_volumes_are_released(api: Daemons) -> None:
+    release = Release(api, "shrink")
+    release.upgrade(**PLAIN, replicas=5, founders=3)
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    for number in (4, 5):
+        # The finalizer stands for the pod that uses the claim.
+        metadata = {"name": f"data-paramserver-{number}", "finalizers": ["test.example/pod"]}
+        claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}
+        release.run("kubectl", "create", "-f", "-", stdin=yaml.dump(claim))
+    for number, pods in ((5, ["4", "5"]), (4, ["4"])):
+        steps = release.rejection(**PLAIN, replicas=3)
+        assert re.findall(r"exec paramserver-(\d) -- paramserver node drain", steps) == pods
+        release.run("kubectl", "delete", "pvc", f"data-paramserver-{number}", "--wait=false")
+    assert "its 3 founders" in release.rejection(**PLAIN, replicas=2)
+    release.upgrade(**PLAIN, replicas=3)
+    assert release.objects("statefulset")["paramserver"]["replicas"] == 3
+
+
+def test_an_installation_of_0_9_0_keeps_its_members_and_grows_after_its_upgrade(api: Daemons) -> None:
+    """It has four founders. Growth needs the new chart first, and then a certificate for the new pod."""
+    release = Release(api, "previous")
+    release.run("helm", "install", "paramserver", f"{PREVIOUS}/0.9.0/deploy/helm/paramserver", "--set", "replicas=4")
+    members = release.container("statefulset")["env"]["PARAMSERVER_MEMBERS"]
+    assert "upgrade with replicas=4" in release.rejection(replicas=5)
+    release.run("helm", "upgrade", "paramserver", str(chart.CHART), "--reuse-values")
+    release.run("kubectl", "get", "role", "paramserver")
+    assert "lacks paramserver-5.paramserver.crt" in release.rejection(replicas=5)
+    certificate = "--from-literal=paramserver-5.paramserver.crt=text"
+    release.run("kubectl", "create", "secret", "generic", "paramserver-nodes", certificate)
+    release.upgrade(replicas=5)
+    assert release.container("statefulset")["env"]["PARAMSERVER_MEMBERS"] == members
+
+
+def test_a_server_may_read_only_the_pods_of_servers(api: Daemons) -> None:
+    release = Release(api, "access")
+
+    def may(verb: str, what: str) -> bool:
+        account = "--as=system:serviceaccount:access:default"
+        return api.attempt("kubectl", "auth", "can-i", verb, what, account, "--namespace=access").returncode == 0
+
+    release.upgrade()
+    wait_for(lambda: may("get", "pod/paramserver-3"), "the permission", 60, 0.1)
+    assert not any([may("get", "pod/other"), may("list", "pods"), may("delete", "pod/paramserver-3")])
+    release.upgrade(readOwnPod=False)
+    wait_for(lambda: not may("get", "pod/paramserver-3"), "the end of the permission", 60, 0.1)
+
+
+def test_a_zone_in_the_values_replaces_the_label(api: Daemons) -> None:
+    release = Release(api, "zone")
+    release.upgrade(environment={"PARAMSERVER_ZONE": "here"})
+    assert release.container("statefulset")["env"]["PARAMSERVER_ZONE"] == "here"

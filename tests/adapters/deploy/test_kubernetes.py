@@ -17,14 +17,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.adapters.deploy.daemons import DEPLOY
+from tests.adapters.deploy.daemons import DEPLOY, PREVIOUS
 from tests.adapters.deploy.kubernetes import PATIENCE_S, Namespace, running_node
 from tests.adapters.deploy.runs import RANKS, HeldRun
 
 pytestmark = pytest.mark.timeout(1800)
 
-PREVIOUS = DEPLOY.parent / ".venv-deploy-images"
-"""The files of each previous release, from tools/test_image.sh."""
 STEPS = 150
 SMALL = {"PARAMSERVER_SEGMENT_BYTES": str(4 << 20)}
 SERVERS, WORKERS = "app.kubernetes.io/name=paramserver", "app.kubernetes.io/name=paramserver-workers"
@@ -65,9 +63,9 @@ def expected(node):
     return undisturbed(node, 2, STEPS)
 
 
-def manual(root, page, heading):
-    """Return the first block of commands under a heading of the manual."""
-    return (root / "docs" / page).read_text().split(f"## {heading}\n")[1].split("```sh\n")[1].split("```")[0]
+def manual(root, page, heading, block=1):
+    """Return a block of commands under a heading of the manual, by default the first."""
+    return (root / "docs" / page).read_text().split(f"## {heading}\n")[1].split("```sh\n")[block].split("```")[0]
 
 
 class Release:
@@ -92,6 +90,17 @@ class Release:
     def upgrade(self):
         (self.space.directory / "values.yaml").write_text(yaml.dump(self.values))
         self.space.shell(f"helm upgrade paramserver {DEPLOY}/helm/paramserver -f values.yaml")
+
+    def follow(self, page, heading, block=1):
+        self.space.shell(manual(DEPLOY.parent, page, heading, block).replace("deploy/", f"{DEPLOY}/"))
+
+    def uids(self):
+        return {name: pod["metadata"]["uid"] for name, pod in self.space.pods(SERVERS).items()}
+
+    def replicas(self):
+        """Map each server's pod to the number of its replicas."""
+        nodes = json.loads(self.command("node list --json --timeout 120"))["nodes"]
+        return {node["address"].partition(".")[0]: node["replicas"] for node in nodes}
 
     def await_servers(self):
         self.space.kubectl("rollout", "status", "statefulset/paramserver", f"--timeout={PATIENCE_S}s")
@@ -225,9 +234,10 @@ def test_each_server_is_rebuilt_after_losing_its_volume(node, expected):
         assert release.finish() == [expected] * 2
 
 
-def upgraded_during_training(space, version):
+def upgraded_during_training(space, version, pace_ms=2000, **values):
     release = Release(space, PREVIOUS / version)
-    release.values["job"]["command"][-1] = "2000"
+    release.values |= values
+    release.values["job"]["command"][-1] = str(pace_ms)
     release.install("--set", f"image.tag={version}")
     release.await_training()
     names = release.addresses()
@@ -239,17 +249,62 @@ def upgraded_during_training(space, version):
     return release
 
 
-def test_an_upgrade_from_the_previous_release_during_training(node, expected):
+def upgrade_during_a_rebuild(release):
+    """Server 1 is down and has lost its volume. The rollout deletes pod 3, which serves until server 1 is rebuilt."""
+    space, before = release.space, release.uids()
+    space.kubectl("cordon", "node")
+    space.kubectl("delete", "pvc", "data-paramserver-1", "--wait=false")
+    space.kubectl("delete", "pod", "paramserver-1")
+    release.values["environment"] = {**SMALL, "PARAMSERVER_HEAL_AFTER": "30"}
+    release.upgrade()
+    space.wait(lambda: "deletionTimestamp" in space.pods(SERVERS)["paramserver-3"]["metadata"], "the rollout")
+    # Pod 2 is needed too, but was not deleted. Its hook returns, as it must when its node shuts down.
+    hook = space.pods(SERVERS)["paramserver-2"]["spec"]["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    space.kubectl("exec", "paramserver-2", "--", "timeout", "60", *hook)
+    space.kubectl("uncordon", "node")
+    space.wait(lambda: "admitted to the cluster\n" in space.log("paramserver-1"), "the admission of server 1")
+    assert release.uids()["paramserver-3"] == before["paramserver-3"]
+    release.await_servers()
+    assert set(before.values()).isdisjoint(release.uids().values())
+
+
+def grow_lose_a_pod_and_shrink(release):
+    space, before = release.space, release.uids()
+    release.follow("operate/deploy.md", "Grow and shrink", block=2)
+    release.follow("operate/deploy.md", "Grow and shrink")
+    assert before.items() <= release.uids().items()
+    assert len([count for count in release.replicas().values() if count]) == 5
+    space.kubectl("cordon", "node")
+    space.kubectl("delete", "pod", "paramserver-2")
+    space.wait(lambda: release.replicas()["paramserver-2"] == 0, "the healing of the pending pod's replicas")
+    assert space.pods(SERVERS)["paramserver-2"]["status"]["phase"] == "Pending"
+    release.await_training()
+    space.kubectl("uncordon", "node")
+    release.await_servers()
+    release.follow("operate/deploy.md", "Grow and shrink", block=3)
+    space.wait(lambda: len(release.uids()) == 3, "the end of the last pods")
+    assert [name for name, count in release.replicas().items() if count] == list(before)
+
+
+def test_the_previous_release_is_upgraded_and_resized_during_training(node, expected, report):
+    """After its upgrade, an installation of 0.9.0 is upgraded again during a rebuild. It grows to five servers, heals
+    while a pod stays pending, and shrinks to three. The job ends bit-identically.
+    """
     with Namespace(node, "upgrade") as space:
-        assert upgraded_during_training(space, "0.8.0").finish() == [expected] * 2
+        release = upgraded_during_training(space, "0.9.0", pace_ms=6000, growTo=6)
+        for change in (upgrade_during_a_rebuild, grow_lose_a_pod_and_shrink):
+            start_s = time.monotonic()
+            change(release)
+            release.await_training()
+            report(f"{change.__name__}: the longest step took {release.longest_stall(start_s):.1f} s, at a pace of 6 s")
+        assert release.finish() == [expected] * 2
 
 
 def test_an_upgrade_from_pod_names_during_training(node, expected):
     """The upgrade keeps the names that the old certificates cover. The manual's steps then switch to Services."""
     with Namespace(node, "dns-1") as space:
         release = upgraded_during_training(space, "0.6.0")
-        renewal = manual(DEPLOY.parent, "operate/upgrade.md", "Switch to stable addresses")
-        space.shell(renewal.replace("deploy/", f"{DEPLOY}/"))
+        release.follow("operate/upgrade.md", "Switch to stable addresses")
         release.await_servers()
         assert release.addresses().startswith("paramserver-1.dns-1.svc:7101,")
         release.await_training()

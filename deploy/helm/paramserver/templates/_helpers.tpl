@@ -43,9 +43,10 @@ Services if its certificates cover their names. `helm template` can look nothing
 {{- end }}
 {{- end }}
 
+{{- /* The founders' addresses. They do not depend on `replicas`, so resizing restarts no server and no worker. */}}
 {{- define "paramserver.servers" -}}
 {{- $domain := include "paramserver.domain" . -}}
-{{- range $at := until (int .Values.replicas) }}{{ if $at }},{{ end }}{{ $.Release.Name }}-{{ add1 $at }}.{{ $domain }}:7101{{ end }}
+{{- range $at := until (include "paramserver.founders" . | int) }}{{ if $at }},{{ end }}{{ $.Release.Name }}-{{ add1 $at }}.{{ $domain }}:7101{{ end }}
 {{- end }}
 
 {{- define "paramserver.members" -}}

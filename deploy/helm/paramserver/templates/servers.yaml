@@ -1,3 +1,4 @@
+{{- include "paramserver.checkReplicas" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -19,7 +20,8 @@ spec:
         prometheus.io/port: "7191"
     spec:
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 60
+      # This limits how long the preStop hook may hold up a rollout.
+      terminationGracePeriodSeconds: 86400
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -28,17 +30,33 @@ spec:
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
             - weight: 100
               podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
+                topologyKey: {{ . }}
                 labelSelector:
-                  matchLabels: {{- include "paramserver.labels" . | nindent 20 }}
+                  matchLabels: {{- include "paramserver.labels" $ | nindent 20 }}
+            {{- end }}
       containers:
         - name: server
           image: {{ include "paramserver.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [server]
+          command:
+            - sh
+            - -c
+            - | {{- .Files.Get "files/start.sh" | trim | nindent 14 }}
           env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: POD_ADDRESS, value: "$(POD_NAME).{{ include "paramserver.domain" . }}:7101"}
+            - {name: FOUNDERS, value: "{{ include "paramserver.founders" . }}"}
+            {{- /* Kubernetes 1.35 copies a node's zone to its pods. Without that label, the variable is empty. */}}
+            {{- range $name, $field := dict "PARAMSERVER_MACHINE" "spec.nodeName" "PARAMSERVER_ZONE" "metadata.labels['topology.kubernetes.io/zone']" }}
+            {{- if not (hasKey ($.Values.environment | default dict) $name) }}
+            - name: {{ $name }}
+              valueFrom: {fieldRef: {fieldPath: {{ $field | quote }}}}
+            {{- end }}
+            {{- end }}
             - name: PARAMSERVER_NODE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - {name: PARAMSERVER_MEMBERS, value: "{{ include "paramserver.members" . }}"}
@@ -56,8 +74,6 @@ spec:
             - {name: PARAMSERVER_LANE_LISTEN, value: "0.0.0.0:7103"}
             - {name: PARAMSERVER_METRICS_LISTEN, value: "0.0.0.0:7191"}
             {{- if .Values.tls.nodes }}
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: PARAMSERVER_TLS_CA, value: /certs/ca.crt}
             - {name: PARAMSERVER_TLS_CERT, value: "/certs/$(POD_NAME).{{ .Release.Name }}.crt"}
             - {name: PARAMSERVER_TLS_KEY, value: "/certs/$(POD_NAME).{{ .Release.Name }}.key"}
@@ -86,11 +102,16 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 5
             timeoutSeconds: 5
+          {{- /* With fewer than three servers, every group always needs all of them. */}}
+          {{- if ge (int .Values.replicas) 3 }}
           lifecycle:
             preStop:
               exec:
-                # Waits up to 30 s until the cluster can lose this server. The server then transfers its leadership.
-                command: [sh, -c, 'paramserver health --quiet --wait 30 --without "$PARAMSERVER_NODE" || true']
+                command:
+                  - python
+                  - -c
+                  - | {{- .Files.Get "files/pre_stop.py" | trim | nindent 20 }}
+          {{- end }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /data}
