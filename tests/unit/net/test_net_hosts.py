@@ -1,0 +1,57 @@
+"""Resolving the names of `--join-cluster`, and a server's own address. The resolver is a mock."""
+
+from __future__ import annotations
+
+import socket
+
+import pytest
+
+from paramserver.net import hosts
+
+V4, V6 = socket.AF_INET, socket.AF_INET6
+RECORDS = {
+    "many": [(V4, "10.0.0.2"), (V4, "10.0.0.1"), (V4, "10.0.0.2")],
+    "one": [(V4, "10.0.0.1")],
+    "dual": [(V6, "fd00::1"), (V4, "10.0.0.1")],
+    "many-dual": [(V6, "fd00::2"), (V6, "fd00::1"), (V4, "10.0.0.1"), (V4, "10.0.0.2")],
+    "10.0.0.1": [(V4, "10.0.0.1")],
+}
+NOT_A_NAME = "x" * 70
+"""A label of this length is rejected before any query is sent."""
+
+
+def resolve(host: str, port: str, **_: object) -> list[tuple]:
+    if host not in RECORDS:
+        raise socket.gaierror(socket.EAI_NONAME, "unknown")
+    return [(family, socket.SOCK_STREAM, 0, "", (ip, int(port))) for family, ip in RECORDS[host]]
+
+
+@pytest.mark.parametrize(
+    ("addresses", "expected"),
+    [
+        (["many:7"], ["10.0.0.1:7", "10.0.0.2:7"]),
+        (["one:7", "dual:7", "unknown:7"], ["one:7", "dual:7", "unknown:7"]),
+        (["many-dual:7"], ["[fd00::1]:7", "[fd00::2]:7"]),
+        (["10.0.0.1:7", "many:7", "many:8"], ["10.0.0.1:7", "10.0.0.2:7", "10.0.0.1:8", "10.0.0.2:8"]),
+    ],
+)
+def test_only_a_name_with_several_hosts_is_expanded(
+    monkeypatch: pytest.MonkeyPatch, addresses: list[str], expected: list[str]
+) -> None:
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    assert hosts.expanded(addresses) == expected
+
+
+def test_an_invalid_name_stays() -> None:
+    assert hosts.expanded([f"{NOT_A_NAME}:7"]) == [f"{NOT_A_NAME}:7"]
+
+
+@pytest.mark.parametrize("listen", ["10.0.0.1:7", "ps-1:7", "[fd00::1]:7"])
+def test_a_specific_address_is_the_servers_own(listen: str) -> None:
+    assert hosts.own_address(listen, []) == listen
+
+
+def test_a_wildcard_becomes_the_address_of_the_first_usable_route() -> None:
+    unusable = f"é{NOT_A_NAME}:9"
+    assert hosts.own_address("0.0.0.0:7", [unusable, "127.0.0.1:9"]) == "127.0.0.1:7"
+    assert hosts.own_address("0.0.0.0:7", [unusable]) == ""
