@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from paramserver.admin.requests import PAUSE_S, Admin, RequestRejected, Unreachable
 from paramserver.common.errors import Refusal
 from paramserver.common.listing import listed
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.v1 import paramserver_pb2 as pb
 
 TICKET_BYTES = 16

@@ -159,7 +159,7 @@ def ask_cluster(
     cluster = identity_of(described) if described is not None else None
     answers = ask_all(addresses, blocks=blocks, model=model, timeout_s=timeout_s, cluster=cluster)
     # A DNS name for the whole cluster leads to a node that also responds at its own address.
-    distinct = {one.node_uuid if isinstance(one, NodeReport) else one.address: one for one in answers}
+    distinct = {(one.node, one.node_uuid) if isinstance(one, NodeReport) else one.address: one for one in answers}
     return named(tuple(distinct.values()), timeout_s=timeout_s)
 
 

@@ -64,10 +64,12 @@ HEALING = {
     "brief fault": Script(servers(4), ("a_fault_is_brief",)),
     "full disk": Script(servers(4), ("a_disk_is_full",), reaches=("voters moved",)),
     "crash loop": Script(servers(4), ("a_server_crashes_in_a_loop",)),
-    "crash loop in its own zone": Script(in_zones("abca"), ("a_server_crashes_in_a_loop",)),
+    "crash loop among five": Script(servers(5), ("a_server_crashes_in_a_loop",), founders=5),
     "unreachable spare": Script(servers(5), ("a_leader_cannot_reach_a_spare",)),
     "crowded founders": Script(in_zones("aaabc"), ("a_worker_restarts",), founders=5),
-    "former voter": Script(in_zones("aabbc"), ("a_server_dies", "a_server_dies"), founders=5),
+    "former voter": Script(
+        servers(5), ("a_server_dies", "a_server_dies", "the_first_stopped_server_returns"), founders=5
+    ),
     "changing leader": Script(servers(4), ("the_metadata_leader_keeps_changing",)),
     "broken link": Script(servers(4), ("only_the_metadata_leader_loses_a_server",), groups=3),
     "zone outage": Script(in_zones("abcab"), ("a_zone_has_an_outage",)),

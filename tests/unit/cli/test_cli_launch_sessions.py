@@ -13,7 +13,7 @@ from paramserver.lab.cluster import PARAMSERVER, Cluster
 WARNING = "warning: ranks 0, 1 exited without using their session files"
 CONNECTS = (
     "import os; from paramserver.worker.cluster.session import SessionFile; "
-    "SessionFile.open(os.environ['PARAMSERVER_SESSION'], 'cluster')"
+    "SessionFile.open(os.environ['PARAMSERVER_SESSION'], 'cafe')"
 )
 
 

@@ -17,6 +17,7 @@ from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import Configuration, Home
 from paramserver.consensus.runtime.interface import Refused
 from paramserver.consensus.storage.errors import StorageFull
+from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.bootstrap import layout
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 from paramserver.server.hosting import Hosting
@@ -62,8 +63,9 @@ class Joined:
     uuid: bytes = b"u" * 16
     joined: bool = True
     activated: bool = False
+    founding: bytes = b""
 
-    def activate(self) -> None:
+    def activate(self, admitted_at: int) -> None:
         self.activated = True
 
 
@@ -91,6 +93,10 @@ class Harness:
     def _new_replica(self, group: int, replica: int) -> Any:
         self.created.append((group, replica))
         return object(), object()
+
+
+def directory_of(version, records, *, repeats=False) -> pb.Directory:
+    return pb.Directory(version=version, nodes=map(protos.from_node, records), repeats=repeats)
 
 
 async def run_pending_tasks() -> None:
@@ -192,7 +198,7 @@ def test_nodes_marked_no_leaders_are_avoided_as_leaders() -> None:
             (3, NodeState.NO_LEADERS),
             (4, NodeState.ACTIVE),
         )
-        await harness.hosting.directory(2, nodes(*states), {})
+        await harness.hosting.adopt(directory_of(2, nodes(*states)))
         assert harness.runtime.avoided == (2, 3)
 
     asyncio.run(scenario())
@@ -223,7 +229,7 @@ def test_node_directory_update_is_applied_despite_a_full_disk(caplog: pytest.Log
         harness.hosting.begin()
         nodes = tuple(NodeRecord(node, f"h:{node}", b"u" * 16) for node in (1, 2, 3))
         me = NodeRecord(4, "h:4", b"u" * 16, NodeState.DRAINING)
-        await harness.hosting.directory(7, (*nodes, me), {})
+        await harness.hosting.adopt(directory_of(7, (*nodes, me)))
         assert harness.groups.directory == 7
         assert harness.runtime.avoided == (4,)
 
@@ -241,7 +247,7 @@ def test_node_persists_that_the_leader_sends_periodic_updates() -> None:
     async def scenario() -> None:
         harness = Harness(save=saved.append)
         for repeats in (False, True, True):
-            await harness.hosting.directory(2, nodes((4, NodeState.ACTIVE)), {}, repeats=repeats)
+            await harness.hosting.adopt(directory_of(2, nodes((4, NodeState.ACTIVE)), repeats=repeats))
 
     asyncio.run(scenario())
     assert [record.repeats for record in saved] == [False, True]

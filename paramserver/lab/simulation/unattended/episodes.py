@@ -25,7 +25,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 
 Episode = Callable[[Fleet], bool]
 EPISODES: dict[str, Episode] = {}
-BRIEF_S = HEAL_AFTER_S / 4
+BRIEF_S = HEAL_AFTER_S / 3
 """A fault of this length stays below the delay, even with the restart and the reconnection that follow it."""
 SLOW_BYTES_PER_S = 100_000
 DAY_S = 24 * 3600
@@ -61,7 +61,7 @@ def a_server_is_wiped(fleet: Fleet) -> bool:
 @episode
 def the_metadata_leader_is_wiped(fleet: Fleet) -> bool:
     """Once it is rebuilt, it leads again, although it has never met the servers that are down."""
-    victim = fleet.metadata_leader()
+    victim = fleet.leader(CATALOGUE_GROUP)
     if not fleet.oracle.survives_loss_of([victim]):
         return False
     fleet.stop(victim)
@@ -81,6 +81,14 @@ def stopped_servers_return(fleet: Fleet) -> bool:
             machine.start()
         else:
             fleet.start_empty(machine)
+    return bool(stopped)
+
+
+@episode
+def the_first_stopped_server_returns(fleet: Fleet) -> bool:
+    for machine in (stopped := fleet.stopped())[:1]:
+        fleet.note("a server returns", machine)
+        machine.start()
     return bool(stopped)
 
 
@@ -159,16 +167,22 @@ def a_fault_is_brief(fleet: Fleet) -> bool:
     if (victim := fleet.expendable()) is None:
         return False
     fleet.calm_down()
+    with fleet.changing_nothing("a restart was shorter than the delay"):
+        victim.kill("it restarts")
+        sleep(BRIEF_S)
+        victim.start()
+        sleep(HEAL_AFTER_S)
+    fleet.calm_down()
     with fleet.changing_nothing("the fault was shorter than the delay"):
-        match fleet.random.choice(("restart", "pause", "partition")):
-            case "restart":
-                fleet.stop(victim)
+        match fleet.random.choice(("power cut", "pause", "partition")):
+            case "power cut":
+                victim.cut_power("a fault")
                 sleep(BRIEF_S)
                 victim.start()
             case "pause":
                 fleet.note("a pause", victim)
                 victim.pause()
-                sleep(2 * BRIEF_S)
+                sleep(1.5 * BRIEF_S)
                 victim.resume()
             case _:
                 with fleet.cut_off([victim]):
@@ -190,7 +204,7 @@ def a_server_is_cut_off(fleet: Fleet) -> bool:
 def only_the_metadata_leader_loses_a_server(fleet: Fleet) -> bool:
     """The voters of the other groups keep up with their own leaders, so they must stay."""
     fleet.calm_down()
-    world, here = fleet.world, fleet.metadata_leader()
+    world, here = fleet.world, fleet.leader(CATALOGUE_GROUP)
     victim = next((one for one in fleet.holders() if one is not here and fleet.oracle.survives_loss_of([one])), None)
     if victim is None:
         return False
@@ -240,17 +254,16 @@ def a_leader_cannot_reach_a_spare(fleet: Fleet) -> bool:
     """The metadata leader reaches it, but a repair must choose the other spare."""
     fleet.calm_down()
     world, group = fleet.world, fleet.world.groups[-1]
-    voters = fleet.oracle.healthy_voters(group)
+    leader, metadata_leader = fleet.leader(group), fleet.leader(CATALOGUE_GROUP)
     spares = [machine for machine in fleet.oracle.sound() if not machine.handles and not machine.memory]
-    others = [machine for machine in voters if machine is not fleet.metadata_leader()]
-    if len(spares) < 2 or not fleet.oracle.survives_loss_of([others[1]]):
+    victim = next(one for one in fleet.oracle.healthy_voters(group) if one not in (leader, metadata_leader))
+    if len(spares) < 2 or leader is metadata_leader or not fleet.oracle.survives_loss_of([victim]):
         return False
-    fleet.try_request(transfer=pb.TransferTo(group=group, to_node=fleet.number_of(others[0])))
-    links = [(others[0].node, spares[0].node), (spares[0].node, others[0].node)]
-    fleet.note("a broken link", others[0], spares[0])
+    links = [(leader.node, spares[-1].node), (spares[-1].node, leader.node)]
+    fleet.note("a broken link", leader, spares[-1])
     world.network.cut(links)
-    with fleet.marked(fleet.conditions.doubtful, spares[:1]):
-        fleet.stop(others[1])
+    with fleet.marked(fleet.conditions.doubtful, spares[-1:]):
+        fleet.stop(victim)
         fleet.settle()
     world.network.heal(links)
     return True

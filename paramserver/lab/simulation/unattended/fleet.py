@@ -12,7 +12,7 @@ from functools import partial
 
 from paramserver.admin import founding
 from paramserver.admin.requests import RequestRejected
-from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import address_of
@@ -23,7 +23,6 @@ from paramserver.lab.simulation.unattended.oracle import Conditions, Oracle
 from paramserver.lab.simulation.unattended.programs import Program, sleep, wait_until
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S, Place
 from paramserver.lab.simulation.unattended.world import World
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.observe import verdict
 from paramserver.server.observe.node_status import Answer, UnreachableNode, read_node
@@ -110,13 +109,14 @@ class Fleet:
         """Return a machine with replicas that every group can lose."""
         return next((machine for machine in self.holders() if self.oracle.survives_loss_of([machine])), None)
 
-    def metadata_leader(self) -> Machine:
+    def leader(self, group: GroupId) -> Machine:
         self.placement()
-        leader = self.world.leader(CATALOGUE_GROUP)
+        leader = self.world.leader(group)
         return next(machine for machine, server in self.world.servers().items() if server is leader)
 
     def stopped(self) -> list[Machine]:
-        return [machine for machine in self.places if not machine.running]
+        """Return the machines that are down, in the order in which they stopped."""
+        return sorted((one for one in self.places if not one.running), key=lambda one: one.stopped_us)
 
     def number_of(self, machine: Machine) -> NodeId:
         assert machine.server is not None

@@ -8,7 +8,7 @@ from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation.unattended.oracle import Conditions
 from paramserver.lab.simulation.unattended.world import World
 from paramserver.server.catalogue.placement.records import Move, Placement
-from paramserver.server.catalogue.state import NodeState
+from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 COPIES_MAX = 4
 
@@ -17,7 +17,7 @@ class Harm:
     def __init__(self, world: World, conditions: Conditions) -> None:
         self._world = world
         self._conditions = conditions
-        self._directories: dict[NodeId, bytes] = {}
+        self._members: dict[NodeId, NodeRecord] = {}
         self._next_move = 1
         self.may_found_again = False
         """Whether the cluster is cut off from its empty founders, which then cannot know that it exists."""
@@ -56,17 +56,17 @@ class Harm:
 
     def _watch_nodes(self, placement: Placement) -> None:
         members = {number: node for number, node in placement.nodes.items() if node.state is not NodeState.REMOVED}
-        for number, before in self._directories.items():
-            if number in members and members[number].node_uuid == before:
+        for number, before in self._members.items():
+            if number in members and members[number].node_uuid == before.node_uuid:
                 continue
             if number in self._conditions.in_maintenance:
                 raise Violated(f"healing excluded the data directory of node {number}, which is in maintenance")
-            if number not in members and not placement.nodes[number].expires:
+            if number not in members and not before.expires:
                 raise Violated(f"healing removed node {number}, which did not join automatically")
             if number not in members and self._is_member(number):
                 raise Violated(f"healing removed node {number}, which still has a replica")
             self._world.counts["directories replaced" if number in members else "nodes expired"] += 1
-        self._directories = {number: node.node_uuid for number, node in members.items()}
+        self._members = members
 
     def _is_member(self, node: NodeId) -> bool:
         configurations = filter(None, map(self._world.configuration, self._world.groups))

@@ -48,6 +48,7 @@ class Machine(SimulatedHost):
         self.process: Process | None = None
         self.has_vanished = False
         """Whether the machine is down and responds to nothing, not even with a refusal."""
+        self.stopped_us = 0
         self.last_words = ""
         """Why the server exited on its own, if it has."""
 
@@ -144,7 +145,7 @@ class Machine(SimulatedHost):
 
     def _stop(self, reason: str, *, silent: bool) -> None:
         self._world.counts["snapshots sent"] += sum(one.status().snapshots_sent for one in self.handles.values())
-        self.process = None
+        self.process, self.stopped_us = None, self._scheduler.now_us
         self._end_life(reason, silent=silent)
 
     def mount(self, filesystem: MemoryFileSystem | None = None) -> MemoryFileSystem:

@@ -87,7 +87,7 @@ class FullNode:
     async def start(self) -> None:
         await self.server.start()
         self.transport.start()
-        await self.transport.introduced()
+        await self.transport.introductions.introduced()
         self.runtime.start()
         self.ticker.start()
 

@@ -31,6 +31,8 @@ class MockIdentity:
         self.uuid = uuid or bytes([node]) * 16
         self.peers: dict[NodeId, bytes] = {}
         self.activated = activated
+        self.joined = False
+        self.founding = b""
         self.lives: dict[NodeId, tuple[int, bytes]] = {}
         self.features: dict[NodeId, frozenset[str]] = {}
 

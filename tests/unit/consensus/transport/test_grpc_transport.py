@@ -275,7 +275,7 @@ def test_new_node_waits_for_all_members_and_reports_missing_ones() -> None:
         waiting: list[list[int]] = []
         for end in started:
             await end.start()
-        introduced = [asyncio.create_task(end.transport.introduced(waiting.append)) for end in started]
+        introduced = [asyncio.create_task(end.transport.introductions.introduced(waiting.append)) for end in started]
         try:
             await until(lambda: [3] in waiting)
             assert not any(task.done() for task in introduced)
@@ -283,7 +283,7 @@ def test_new_node_waits_for_all_members_and_reports_missing_ones() -> None:
             third = Endpoint(MockIdentity(3), members)
             started.append(third)
             await third.start()
-            introduced.append(asyncio.create_task(third.transport.introduced()))
+            introduced.append(asyncio.create_task(third.transport.introductions.introduced()))
             await asyncio.wait_for(asyncio.gather(*introduced), 30)
             assert all(end.identity.activated for end in started)
             assert third.identity.peers == {1: bytes([1]) * 16, 2: bytes([2]) * 16}
@@ -333,7 +333,7 @@ def test_durability_mismatch_warns_but_allows_connection(caplog: pytest.LogCaptu
 def test_activated_node_does_not_wait_for_peers() -> None:
     async def main() -> None:
         one = Endpoint(MockIdentity(1, activated=True), addresses(3))
-        await asyncio.wait_for(one.transport.introduced(), 30)
+        await asyncio.wait_for(one.transport.introductions.introduced(), 30)
         await one.transport.close()
 
     asyncio.run(main())
@@ -365,7 +365,7 @@ def test_incompatible_node_is_rejected_with_reason(stranger: MockIdentity, kerne
         await two.start()
         try:
             with pytest.raises(IntroductionRefused) as caught:
-                await asyncio.wait_for(two.transport.introduced(), 30)
+                await asyncio.wait_for(two.transport.introductions.introduced(), 30)
             assert expected_text in str(caught.value)
             assert "\n" not in str(caught.value)
             assert not stranger.activated
@@ -379,9 +379,7 @@ def test_incompatible_node_is_rejected_with_reason(stranger: MockIdentity, kerne
 
 
 def test_nodes_with_different_feature_sets_can_connect() -> None:
-    """Nodes compare only the features that both support, which allows a rolling upgrade. `lacking` lists the peers
-    without a feature.
-    """
+    """Nodes compare only the features that both support, which allows a rolling upgrade."""
 
     async def main() -> None:
         members = addresses(3)
@@ -391,9 +389,9 @@ def test_nodes_with_different_feature_sets_can_connect() -> None:
         await older.start()
         try:
             await until(lambda: newer.transport.connected == {2} and older.transport.connected == {1})
-            assert newer.transport.introductions.lacking("adam") == [3]  # Node 3 has never connected.
-            assert newer.transport.introductions.lacking("later") == [2, 3]
-            assert older.transport.introductions.lacking("adam") == [3]
+            assert newer.transport.introductions.features_of(2) == {"adam"}
+            assert older.transport.introductions.features_of(1) == {"adam", "later"}
+            assert newer.transport.introductions.features_of(3) is None
         finally:
             await older.stop()
             await newer.stop()
@@ -402,10 +400,6 @@ def test_nodes_with_different_feature_sets_can_connect() -> None:
 
 
 def test_the_features_of_a_dead_peer_survive_a_restart() -> None:
-    """A restarted node still knows the features of a stopped peer. A feature in use is assumed to be supported
-    everywhere.
-    """
-
     async def main() -> None:
         members, identity = addresses(3), MockIdentity(1)
         answers = {"adam": b"same", "later": b"new", "used": b"too"}
@@ -419,8 +413,7 @@ def test_the_features_of_a_dead_peer_survive_a_restart() -> None:
             await two.stop()
             await one.stop()
         restarted = Introductions(identity, incarnation=2, members=members, known_answers=answers)
-        restarted.in_use = lambda: {"used"}
-        assert [restarted.lacking(name) for name in answers] == [[3], [2, 3], []]
+        assert [restarted.features_of(node) for node in (2, 3)] == [{"adam", "used"}, None]
 
     asyncio.run(main())
 
@@ -476,14 +469,14 @@ def test_rolled_back_data_directory_is_rejected(shown: int) -> None:
         for end in (one, old):
             await end.start()
         try:
-            error = await asyncio.wait_for(old.transport.outdated(), 10)
+            await asyncio.wait_for(old.transport.introductions.outdated.wait(), 10)
+            error = old.transport.introductions.refused()
             assert f"now reports {'only' if shown == 4 else 'a different process with'} incarnation {shown}" in str(
                 error
             )
             assert f"paramserver node replace 2 2={members[2]} --servers {members[1]}" in str(error)
             assert "\n" not in str(error)
-            with pytest.raises(FolderOutdated):
-                old.transport.check_folder()
+            assert isinstance(error, FolderOutdated)
             assert one.inbox.connections == []
             assert one.transport.connected == frozenset()
             assert not one.transport.introductions.outdated.is_set()
@@ -495,24 +488,20 @@ def test_rolled_back_data_directory_is_rejected(shown: int) -> None:
 
 
 def test_directory_from_before_cluster_recreation_is_rejected() -> None:
-    """A cluster is recreated, but node 3 starts with its old directory. Both peers reject it, and only node 3 is
-    marked outdated.
-    """
+    """Node 3 starts with its old directory. Each side reports the dispute, and `membership/standing.py` settles it."""
 
     async def main() -> None:
         members = addresses(3)
         recreated = [Endpoint(MockIdentity(node, uuid=bytes([10 + node]) * 16), members) for node in (1, 2)]
         for end in recreated:
             end.identity.peers = {node: bytes([10 + node]) * 16 for node in members if node != end.identity.node}
-            end.identity.activated = True
+            end.identity.activated, end.identity.founding = True, b"n" * 16
         old = Endpoint(MockIdentity(3, activated=True), members)
-        old.identity.peers = {1: bytes([1]) * 16, 2: bytes([2]) * 16}
+        old.identity.peers, old.identity.founding = {1: bytes([1]) * 16, 2: bytes([2]) * 16}, b"o" * 16
         for end in (*recreated, old):
             await end.start()
         try:
-            error = await asyncio.wait_for(old.transport.outdated(), 10)
-            assert str(error).count("the cluster was recreated, and one of the two directories is from") == 2
-            assert "\n" not in str(error)
+            await until(lambda: old.transport.introductions.disputes == {members[1], members[2]})
             for end in recreated:
                 refusals = end.transport.introductions.refusals
                 await until(lambda refusals=refusals: "the cluster was recreated" in refusals.get(3, ""))

@@ -67,7 +67,7 @@ def test_a_leader_serves_no_call_until_it_has_closed_the_cluster():
 
     async def main():
         world = World()
-        world.leader.lacking = lambda name: [2] if name == STARTS_OPEN else []
+        world.leader.opening._lacking = lambda name: [2] if name == STARTS_OPEN else []
 
         async def busy(_payload):
             return Refused(1, 1, busy=True)
@@ -91,5 +91,5 @@ def test_a_leader_serves_no_call_until_it_has_closed_the_cluster():
 
 def test_an_older_peer_does_not_close_a_new_cluster():
     world = World()
-    world.leader.lacking = lambda name: [2] if name in (STARTS_OPEN, CLOSED_CLUSTERS) else []
+    world.leader.opening._lacking = lambda name: [2] if name in (STARTS_OPEN, CLOSED_CLUSTERS) else []
     assert not world.leader.opening.is_closed
