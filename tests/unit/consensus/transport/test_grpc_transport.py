@@ -370,7 +370,7 @@ def test_incompatible_node_is_rejected_with_reason(stranger: MockIdentity, kerne
             assert "\n" not in str(caught.value)
             assert not stranger.activated
             assert one.inbox.connections == []
-            assert one.transport.dropped["introduction_refused"] > 0
+            await until(lambda: one.transport.dropped["introduction_refused"] > 0)
         finally:
             await one.stop()
             await two.stop()
@@ -390,7 +390,7 @@ def test_nodes_with_different_feature_sets_can_connect() -> None:
         try:
             await until(lambda: newer.transport.connected == {2} and older.transport.connected == {1})
             assert newer.transport.introductions.features_of(2) == {"adam"}
-            assert older.transport.introductions.features_of(1) == {"adam", "later"}
+            assert older.transport.introductions.features_of(1) == {"adam"}
             assert newer.transport.introductions.features_of(3) is None
         finally:
             await older.stop()

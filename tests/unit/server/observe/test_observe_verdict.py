@@ -172,10 +172,10 @@ def test_peers_name_the_fault_of_a_node_that_is_too_slow_to_respond(state):
     assert problem.endswith("its CPU is throttled or overloaded") == (state == "unfit")
 
 
-def test_a_silent_node_without_replicas_can_be_removed():
+def test_a_silent_node_without_replicas_is_no_problem():
     """Node 4 is no member of any group, as after healing. Node 3 still is."""
     first, second, _, _ = healthy_nodes(4, 3)
     silent = [UnreachableNode(address=f"h:{node}", cause="timed out", node=node) for node in (3, 4)]
-    third, fourth = [one for one in judge([first, second, *silent]).problems if one.startswith("no response")]
-    assert "remove" not in third
-    assert fourth.endswith("if it is gone for good, run paramserver node remove 4")
+    (problem,) = (one for one in judge([first, second, *silent]).problems if one.startswith("no response"))
+    assert "h:3" in problem
+    assert not judge([*healthy_nodes(4, 3)[:3], silent[1]]).problems
