@@ -65,7 +65,7 @@ def test_calls_to_a_frozen_server_fail_before_their_deadline(tmp_path):
 
         def call_twice():
             return asyncio.gather(
-                between_nodes.call(address, STATUS, pb.StatusRequest(), pb.StatusResponse, LONG_S),
+                between_nodes.call(address, STATUS, pb.StatusRequest(), pb.NodeStatus, LONG_S),
                 asyncio.to_thread(blocking, b"", timeout=LONG_S),
                 return_exceptions=True,
             )
