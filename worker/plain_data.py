@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.worker.device.arrays import check_plain
-from paramserver.worker.device.caller import download, is_cupy
+from paramserver.worker.device.caller import copy_to_host, is_cupy
 from paramserver.worker.errors import InvalidArgument
 
 SUPPORTED = "None, numbers, strings, bytes, lists, tuples, sets, dictionaries, NumPy arrays and dense PyTorch tensors"
@@ -116,7 +116,7 @@ class _Writer:
             device = [str(value.device)] if self._devices and value.device.type != "cpu" else []
             return ["tensor", place, str(value.dtype).removeprefix("torch."), list(value.shape), *device]
         if self._cupy and is_cupy(value):
-            value = download(value, path)
+            value = copy_to_host(value, path)
         if hasattr(value, "__array__") and not is_cupy(value) and (array := np.asarray(value)).dtype.kind in "biufc":
             place = self.reserve(array.nbytes)
             self.blobs.append(array.tobytes())

@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.worker.device.backend import Backend
-from paramserver.worker.device.caller import download, is_cupy, on_gpu
+from paramserver.worker.device.caller import copy_to_host, is_cupy, on_gpu
 from paramserver.worker.device.cuda import Cuda
 from paramserver.worker.device.guard import guarded
 from paramserver.worker.device.host import HostBackend
@@ -77,7 +77,7 @@ class Device:
 
     def to_host(self, array: Any, out: npt.NDArray[Any] | None = None) -> npt.NDArray[Any]:
         """Wait for the device and return the values as a host array, which is `out` if that is given."""
-        host = download(array, "an array") if is_cupy(array) else np.asarray(array)
+        host = copy_to_host(array, "an array") if is_cupy(array) else np.asarray(array)
         if out is None:
             return host
         np.copyto(out, host, casting="no")

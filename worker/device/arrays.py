@@ -22,7 +22,7 @@ import numpy.typing as npt
 
 from paramserver.common.listing import listed
 from paramserver.numerics.codecs import Codec, encode
-from paramserver.worker.device.caller import Caller, download, import_dlpack, is_cupy, upload
+from paramserver.worker.device.caller import Caller, copy_to_host, import_dlpack, is_cupy, upload
 from paramserver.worker.device.dlpack import DlpackWrapper
 from paramserver.worker.device.guard import guarded
 from paramserver.worker.errors import DeviceFailed, InvalidArgument
@@ -128,7 +128,7 @@ def bits_of(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
 
 def _fetched(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
     if is_cupy(value):
-        return download(value, f"tensor {name!r}"), False
+        return copy_to_host(value, f"tensor {name!r}"), False
     check_plain(name, value)
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(value, torch.Tensor) and not value.is_cpu:
@@ -201,7 +201,7 @@ def _exchanged(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
             "pip install 'paramserver[gpu]', or copy it to the host first (for PyTorch, use tensor.cpu())",
         ) from None
     array, bfloat16 = _on_device(name, value)
-    return download(array, f"tensor {name!r}"), bfloat16
+    return copy_to_host(array, f"tensor {name!r}"), bfloat16
 
 
 def _on_device(name: str, value: Any) -> tuple[Any, bool]:

@@ -91,7 +91,7 @@ def order(first: Any, then: Any) -> None:
     then.wait_event(event)  # CUDA keeps the event alive until it fires, even if Python drops it.
 
 
-def download(array: Any, what: str) -> npt.NDArray[Any]:
+def copy_to_host(array: Any, what: str) -> npt.NDArray[Any]:
     """Copy a CuPy array to host memory, after the work that the caller has queued. Raises DeviceFailed."""
     import cupy
 
@@ -105,8 +105,8 @@ def download(array: Any, what: str) -> npt.NDArray[Any]:
 
 
 def on_host_if_cupy(value: Any, what: str) -> Any:
-    """Return the `download` of a CuPy array, and any other value unchanged."""
-    return download(value, what) if is_cupy(value) else value
+    """Return the `copy_to_host` of a CuPy array, and any other value unchanged."""
+    return copy_to_host(value, what) if is_cupy(value) else value
 
 
 def upload(values: npt.NDArray[Any], array: Any) -> None:

@@ -38,7 +38,7 @@ from paramserver.worker.checkpoint.safetensors_format import (
     parse_header,
 )
 from paramserver.worker.device.arrays import bits_of, check_plain, widened
-from paramserver.worker.device.caller import download, is_cupy
+from paramserver.worker.device.caller import copy_to_host, is_cupy
 from paramserver.worker.errors import InvalidArgument, ProtocolError
 from paramserver.worker.publish.deltas import WORD_BYTES, WORTH, DeltaBuilder
 
@@ -183,7 +183,7 @@ def _bits_of(name: str, value: Any) -> tuple[Array, str]:
     if of_torch:
         value = value.detach().view(sys.modules["torch"].uint8)
     elif is_cupy(value):
-        value = download(value.view(np.uint8), f"tensor {name!r}")
+        value = copy_to_host(value.view(np.uint8), f"tensor {name!r}")
     return np.asarray(value).view(np.uint8), FLOAT8[kind]
 
 
