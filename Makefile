@@ -17,11 +17,13 @@ demo: install ## Train while a server and a worker are killed, and check the wei
 	@$(BIN)/paramserver demo $(ARGS)
 
 # CuPy runs on a GPU if the machine has one, and on the software device (tests/softgpu) otherwise.
-ON_SOFTGPU = .venv-softgpu/bin/python -m tests.softgpu
+# SOFTGPU=softgpu-cuda13 selects the CUDA 13 build of CuPy for the software device.
+SOFTGPU ?= softgpu
+ON_SOFTGPU = .venv-$(SOFTGPU)/bin/python -m tests.softgpu
 GPU := $(if $(filter demo-cupy test-gpu,$(MAKECMDGOALS)),$(shell nvidia-smi -L 2>/dev/null | grep -m 1 '^GPU' | tr -d '()'))
 ON_GPU = echo 'CuPy runs on $(or $(GPU),the GPU that $(GPU_PYTHON) finds)' >&2; PARAMSERVER_GPU=1 $(or $(GPU_PYTHON),.venv-gpu/bin/python)
 WITH_CUPY = $(if $(GPU)$(GPU_PYTHON),$(ON_GPU),$(ON_SOFTGPU) python)
-CUPY_ENV = $(if $(GPU_PYTHON),,.venv-$(if $(GPU),gpu,softgpu)/.installed)
+CUPY_ENV = $(if $(GPU_PYTHON),,.venv-$(if $(GPU),gpu,$(SOFTGPU))/.installed)
 
 demo-cupy: $(CUPY_ENV) ## Run the demo with CuPy workers, on a GPU or else on a software device
 	@# The software device is slow, so a small machine needs more than the default time limit.
@@ -77,7 +79,7 @@ test: install ## Run lint, the quick tests, and the README's cluster, client and
 test-slow: install $(call env,protoc) ## Run all other core tests, except the long ones
 	@tools/test.sh slow
 
-test-long: install $(foreach one,torch jax flower newest-python softgpu,$(call env,$(one))) ## Run the complete sweeps, of which CI runs samples
+test-long: install $(foreach one,torch jax flower newest-python lock $(SOFTGPU),$(call env,$(one))) ## Run the complete sweeps, of which CI runs samples
 	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS); status=$$?; \
 		KERAS_BACKEND=torch $(call pytest,.venv-torch/bin/python,torch frameworks keras,$(PARALLEL) -m long) || status=1; \
 		$(ON_JAX) $(call pytest,.venv-jax/bin/python,jax keras,-m long) || status=1; \
@@ -139,10 +141,10 @@ test-engines: $(call env,peers) ## Test workers that Ray and torchrun start and 
 test-llm: $(call env,llm) ## Load published weights into Transformers and vLLM
 	@$(call pytest,.venv-llm/bin/python,llm)
 
-test-nvrtc: $(call env,softgpu) ## Compile the GPU kernels for each architecture; needs no GPU
-	@$(call pytest,.venv-softgpu/bin/python,nvrtc)
+test-nvrtc: $(call env,$(SOFTGPU)) ## Compile the GPU kernels for each architecture; needs no GPU
+	@$(call pytest,.venv-$(SOFTGPU)/bin/python,nvrtc)
 
-softgpu: $(call env,softgpu) ## Run the command in ARGS with the real CuPy on a software device
+softgpu: $(call env,$(SOFTGPU)) ## Run the command in ARGS with the real CuPy on a software device
 	@$(ON_SOFTGPU) $(ARGS)
 
 # Only the files with such tests are collected, because others need packages that these environments lack.

@@ -7,7 +7,7 @@ device events to time gathering tensors into one flat buffer, the codecs, and co
 (compared with one large copy in the same run). It also measures how much of the transfer to the host overlaps with the
 backward pass, and trains the CNN on three local servers.
 
-Needs CuPy and a CUDA device (pip install 'paramserver[gpu]').
+Needs CuPy and a CUDA device; docs/guide/gpus.md names the extra to install.
 
 With `--stand-in`, the run only checks that the code works, and all times in its result are null. The software device
 implies it: make softgpu ARGS="python -m benchmarks.gpu --quick"

@@ -92,6 +92,14 @@ def _results(client: Client, case: Case, device: devices.Device) -> dict[str, ob
         out = tensors()
         model.push_pull(tensors(), out=out).result()
         results["push_pull"] = read(*out.values())
+        for weight in (0.3, 1.0):
+            model.accumulate(tensors(), weight=weight)
+        results["accumulate"] = model.push_pull().result().digest()
+        results["partial=True"] = model.push_pull({"vector": floats(SHAPES["vector"])}, partial=True).result().digest()
+        step = model.begin()
+        for tensor, gradient in tensors().items():
+            step.put(tensor, gradient)
+        results["begin"] = step.finish().result().digest()
         link = Link(model, device)
         link.push_pull(tensors()).result()
         results["Link"] = read(*link.load().values())

@@ -7,6 +7,7 @@ import functools
 import hashlib
 import importlib.util
 import os
+import re
 import subprocess
 import tempfile
 from collections.abc import Callable
@@ -21,8 +22,8 @@ _HOST_DEFINES = """
 #define __device_builtin__
 #define __host__
 #define __device__
-#define __align__(n) alignas(n)
-#define __builtin_align__(n) alignas(n)
+#define __align__(n) __attribute__((aligned(n)))
+#define __builtin_align__(n) __align__(n)
 """
 """CUDA's headers include crt/host_defines.h, which their wheel lacks."""
 
@@ -35,9 +36,10 @@ def device_library() -> Path:
         (directory / "crt" / "host_defines.h").write_text(_HOST_DEFINES)
         # Without -Bsymbolic, a call from one entry point to another could reach a real CUDA library.
         options = ["-std=c++17", "-O2", "-ftree-vectorize", "-fno-semantic-interposition", "-Wl,-Bsymbolic"]
-        return ["g++", *options, f"-I{directory}", f"-I{_cuda_headers()}", NATIVE / "device.cpp"]
+        return ["g++", *options, f"-DCUDA_VERSION={version}", f"-I{directory}", f"-I{headers}", NATIVE / "device.cpp"]
 
-    return _cached(b"device", prepare)
+    headers, version = _cuda_headers()
+    return _cached(f"device {version}".encode(), prepare)
 
 
 def kernel_library(ptx: bytes) -> Path:
@@ -50,11 +52,15 @@ def kernel_library(ptx: bytes) -> Path:
     return _cached(ptx, prepare)
 
 
-def _cuda_headers() -> Path:
-    spec = importlib.util.find_spec("nvidia") and importlib.util.find_spec("nvidia.cuda_runtime")
-    if not spec or not spec.submodule_search_locations:
-        raise ModuleNotFoundError("the software device needs nvidia-cuda-runtime-cu12; `make softgpu` installs it")
-    return Path(spec.submodule_search_locations[0], "include")
+def _cuda_headers() -> tuple[Path, int]:
+    """Return the directory of CUDA's headers, and their version. The layout of some structures depends on it."""
+    for package in ("nvidia.cu13", "nvidia.cuda_runtime"):
+        spec = importlib.util.find_spec("nvidia") and importlib.util.find_spec(package)
+        if spec and spec.submodule_search_locations:
+            headers = Path(spec.submodule_search_locations[0], "include")
+            (version,) = re.findall(r"#define CUDART_VERSION +(\d+)", (headers / "cuda_runtime_api.h").read_text())
+            return headers, int(version)
+    raise ModuleNotFoundError("the software device needs the headers of CUDA's runtime; `make softgpu` installs them")
 
 
 @functools.cache

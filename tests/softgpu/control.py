@@ -6,7 +6,8 @@
 - `queue X` or `run X`, where X is a kernel's name, `upload`, `download`, `device copy`, `memset` or `event`.
 - `pageable copy`, for a copy whose host memory is not page-locked.
 
-`count` also takes `race`, `page-locked bytes`, and `use device N` for each call that needs the context of a device.
+`count` also takes `race`, and `use device N` for each call that needs the context of a device. It counts allocations as
+`device bytes` and `page-locked bytes`, and their ends as `freed device bytes` and `unlocked bytes`.
 """
 
 from __future__ import annotations
@@ -24,6 +25,11 @@ def count(name: str) -> int:
     function = device().softgpu_count
     function.restype = ctypes.c_long
     return int(function(name.encode()))
+
+
+def waits() -> int:
+    """Return how often the host has waited for the device since `clear_counts`."""
+    return sum(count(f"cuda{what}Synchronize") for what in ("Stream", "Event", "Device"))
 
 
 def clear_counts() -> None:

@@ -19,7 +19,7 @@ from typing import Any, cast
 
 from paramserver.model.spec import NonFinite
 from paramserver.worker import device as devices
-from paramserver.worker.api.model.model import Model, steps_of
+from paramserver.worker.api.model.model import Model, components, steps_of
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.device.backend import Array
 from paramserver.worker.device.incoming import Incoming
@@ -33,7 +33,8 @@ class Link:
     """Moves a model's weights to a GPU and its gradients back. It also works with NumPy.
 
     A link keeps buffers for the model's full gradient and for its weights. Each buffer exists both on the device and in
-    page-locked host memory. A link is not thread-safe and has no asyncio version.
+    page-locked host memory. Closing the model frees them, but `weights` and `landed` stay readable. A link is not
+    thread-safe and has no asyncio version.
 
     Examples:
         ```python
@@ -73,9 +74,10 @@ class Link:
         self._model = model
         self._steps = steps = steps_of(model)
         self._scale = loss_scale
-        layout, backend = steps.layout, self.device.backend()
-        self._outgoing = Outgoing(layout, steps.preparer.codec, backend, steps.preparer.frozen)
-        self._incoming = Incoming(layout, model.weights_codec, backend)
+        staging = components(model).handle.staging
+        layout, backend = steps.layout, staging.backend(self.device)
+        self._outgoing = staging.own(Outgoing(layout, steps.preparer.codec, backend, steps.preparer.frozen))
+        self._incoming = staging.own(Incoming(layout, model.weights_codec, backend))
 
     @property
     def weights(self) -> Mapping[str, Array]:
@@ -138,13 +140,8 @@ class Link:
             DeviceFailed: The device failed. All submitted gradients are discarded.
         """
         self._begin()
-        try:
+        with self._outgoing.abandoned_on_failure():
             self._outgoing.put(name, gradient)
-        except InvalidArgument:
-            raise
-        except BaseException:
-            self._outgoing.close()
-            raise
 
     def __setitem__(self, name: str, gradient: Any) -> None:
         """Call `put`. This supports code that writes gradients into a dictionary."""
@@ -184,10 +181,10 @@ class Link:
             staged = self._outgoing.take()
         except InvalidArgument:
             if gradients is not None:
-                self._outgoing.close()
+                self._outgoing.abandon()
             raise
         except BaseException:
-            self._outgoing.close()
+            self._outgoing.abandon()
             raise
         skipped, landed = model.counts.skipped, self.landed
         before = landed.version, landed.versions

@@ -35,6 +35,7 @@ from paramserver.worker.checkpoint.tables import SavedTable, spooled
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.companions import delete_companions, delete_constants
 from paramserver.worker.device.arrays import array_of
+from paramserver.worker.device.batches import with_host_arrays
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
 from paramserver.worker.push.initial_values import RunInThread
 from paramserver.worker.tables.edits import POLL_S, RowEditor
@@ -60,6 +61,8 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
     if plan.recorded:
         spec = replace(spec, history=(*(spec.history or ()), plan.entry._replace(step=step)))
     new, values = Layout(spec), initial() if callable(initial) else initial
+    if isinstance(values, dict):
+        values = with_host_arrays({name: values[name] for name in values if name not in plan.kept}, "initial", depth=1)
     flats = [np.zeros(new.elements, FLOAT) for _ in range(1 + len(saved.slots))]
     before = {one.name: old.tensor_slice(at) for at, one in enumerate(saved.spec.tensors)}
     for at, one in enumerate(spec.tensors):

@@ -7,8 +7,10 @@ CuPy is imported only when it is requested or a GPU array is passed. This packag
 - `caller` implements the rule for streams and devices, which all other modules follow.
 - `backend` defines the device operations. `host` implements them with NumPy, and `cuda` with the code in `kernels`.
 - `outgoing` copies gradients to the host. `incoming` and `spread` copy weights to the device.
+  `staging` owns their memory, and `batches` copies all other arrays.
 - `arrays` and `dlpack` accept the arrays of other frameworks.
-- `probe` finds a GPU, `guard` translates CUDA errors, and `scaling` implements loss scaling.
+- `probe` finds a GPU, `guard` translates CUDA errors, and `installation` chooses the packages that a hint names.
+- `scaling` implements loss scaling.
 """
 
 from __future__ import annotations

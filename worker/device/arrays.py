@@ -22,9 +22,11 @@ import numpy.typing as npt
 
 from paramserver.common.listing import listed
 from paramserver.numerics.codecs import Codec, encode
-from paramserver.worker.device.caller import Caller, copy_to_host, import_dlpack, is_cupy, upload
+from paramserver.worker.device.batches import copy_all_to_device, copy_all_to_host
+from paramserver.worker.device.caller import Caller, copy_to_host, import_dlpack, is_cupy
 from paramserver.worker.device.dlpack import DlpackWrapper
 from paramserver.worker.device.guard import guarded
+from paramserver.worker.device.installation import install_hint
 from paramserver.worker.errors import DeviceFailed, InvalidArgument
 
 if TYPE_CHECKING:
@@ -111,7 +113,27 @@ def on_host(arrays: Mapping[str, Any], what: str = "gradients") -> Mapping[str, 
         raise InvalidArgument(f"{what}: {type(arrays).__name__}", "expected a mapping of tensor names to arrays")
     if set(map(type, arrays.values())) <= {np.ndarray} and not any(map(is_bfloat16, set(map(_DTYPE, arrays.values())))):
         return arrays
-    return {name: array_of(name, value) for name, value in arrays.items()}
+    copied, found = bits_from_gpus(arrays, what), {}
+    for name, value in arrays.items():
+        array, bfloat16 = copied.get(name) or bits_of(name, value)
+        found[name] = widened(array) if bfloat16 else array
+    return found
+
+
+def bits_from_gpus(arrays: Mapping[str, Any], what: str) -> dict[str, tuple[npt.NDArray[Any], bool]]:
+    """Return the result of `bits_of` for the values that CuPy reads from a GPU, which it copies in batches.
+
+    The result is empty unless `arrays` is a dictionary, because another mapping may create each array on demand.
+    """
+    tensor_type = getattr(sys.modules.get("torch"), "Tensor", ())
+    views: dict[str, tuple[Any, bool]] = {}
+    for name, value in arrays.items() if isinstance(arrays, dict) else ():
+        if is_cupy(value):
+            views[name] = (value.view(np.uint16), True) if is_bfloat16(value.dtype) else (value, False)
+        elif not isinstance(value, tensor_type) and on_cuda(value) and "float8" not in str(getattr(value, "dtype", "")):
+            views[name] = _on_device(name, value)
+    copies = copy_all_to_host([view for view, _ in views.values()], what)
+    return {name: (copy, bfloat16) for (name, (_, bfloat16)), copy in zip(views.items(), copies, strict=True)}
 
 
 def array_of(name: str, value: Any) -> npt.NDArray[Any]:
@@ -192,14 +214,6 @@ def _exchanged(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
             f"tensor {name!r}: expected an array in host memory or on CUDA, received {_of(value)} on {where}",
             "copy it to the host first",
         )
-    try:
-        import cupy  # noqa: F401
-    except ImportError:
-        raise InvalidArgument(
-            f"tensor {name!r}: expected an array in host memory, received {_of(value)} on {where}, and CuPy, which "
-            "would copy it, is not installed",
-            "pip install 'paramserver[gpu]', or copy it to the host first (for PyTorch, use tensor.cpu())",
-        ) from None
     array, bfloat16 = _on_device(name, value)
     return copy_to_host(array, f"tensor {name!r}"), bfloat16
 
@@ -210,6 +224,14 @@ def _on_device(name: str, value: Any) -> tuple[Any, bool]:
     CuPy's current stream waits for the work that is queued on the other library's stream. Raises InvalidArgument or
     DeviceFailed.
     """
+    try:
+        import cupy  # noqa: F401
+    except ImportError:
+        raise InvalidArgument(
+            f"tensor {name!r}: expected an array in host memory, received {_of(value)} on CUDA:{_device(value)[1]}, "
+            "and CuPy, which would copy it, is not installed",
+            f"{install_hint()}, or copy it to the host first (for PyTorch, use tensor.cpu())",
+        ) from None
     exchange = DlpackWrapper(value)
     try:
         with guarded(f"taking tensor {name!r}"):
@@ -324,16 +346,15 @@ class Destination:
         return weights
 
     def _fill(self, weights: Tensors) -> None:
-        if self._spread is not None:
-            self._spread.fill(weights.flat, list(self._arrays.values()))
+        if self._spread is not None and self._spread.fill(weights.flat, list(self._arrays.values())):
             return
+        on_gpus = {name: array for name, array in self._arrays.items() if is_cupy(array)}
         for name, array in self._arrays.items():
-            values = _as(array.dtype, weights[name])  # CuPy's own conversions would flush denormals to zero.
-            if is_cupy(array):
-                with guarded("copying weights to a device"):
-                    upload(values, array)
-            else:
-                np.copyto(array, values)
+            if name not in on_gpus:
+                np.copyto(array, _as(array.dtype, weights[name]))
+        # CuPy's own conversions would flush denormals to zero.
+        values = [_as(array.dtype, weights[name]) for name, array in on_gpus.items()]
+        copy_all_to_device(values, list(on_gpus.values()), "weights")
 
 
 def _as(dtype: np.dtype[Any], values: npt.NDArray[np.float32]) -> npt.NDArray[Any]:

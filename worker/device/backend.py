@@ -8,7 +8,7 @@ After `wait` returns, the results equal what plain NumPy would produce for the s
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -26,10 +26,13 @@ HostArray = npt.NDArray[Any]
 class TensorGroup(Protocol):
     """Tensors that one kernel copies together. Each has a fixed slice of a flat array."""
 
-    def gather(self, arrays: Sequence[Array], flat: Array, factor: float, limit: int, first: Array) -> None:
+    def gather(
+        self, arrays: Sequence[Array | None], flat: Array, factor: float, limit: int, first: Array, *, add: bool = False
+    ) -> None:
         """Queue a kernel that converts each array to float32, multiplies it by `factor`, and writes it into `flat`.
 
-        The arrays must be contiguous, have a type in `kernels.KINDS`, and stay alive until `wait`.
+        The arrays must be contiguous, have a type in `kernels.KINDS`, and stay alive until `wait`. None stands for
+        zeros. With `add`, the kernel adds each rounded product to the element of `flat`.
 
         The kernel also finds the first element that overflows. An element overflows if its magnitude is at least
         `limit`, which is given as a float32 bit pattern. The kernel sets `first[0]` to that element's index within
@@ -66,6 +69,9 @@ class Backend(Protocol):
     def set_bits(self, array: Array) -> None:
         """Queue an operation that sets every bit of the array to 1."""
 
+    def convert(self, array: Array, flat: Array, start: int) -> None:
+        """Queue a kernel that writes an array, as `gather` accepts it, into `flat[start:]` as float32."""
+
     def encode(self, codec: Codec, flat: Array, shorts: Array, start: int, stop: int) -> None:
         """Queue a kernel that encodes `flat[start:stop]` as 16-bit floats into `shorts[start:stop]`."""
 
@@ -83,8 +89,17 @@ class Backend(Protocol):
         `pinned`, and must not change until `wait` returns.
         """
 
+    def copied(self) -> Callable[[], bool]:
+        """Return a function that reports, without blocking, whether the copies queued until now have finished."""
+
     def element(self, array: Array, place: int) -> np.float32:
         """Read one element, blocking until it is available."""
 
     def wait(self) -> None:
         """Block until all queued kernels and copies have finished."""
+
+    def close(self) -> None:
+        """Unlock the memory of all arrays from `pinned`. They keep their values.
+
+        This may wait for the whole device, and never raises.
+        """

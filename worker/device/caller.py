@@ -18,7 +18,6 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
-import numpy as np
 import numpy.typing as npt
 
 from paramserver.worker.concurrency.user_threads import run_in_thread
@@ -91,15 +90,22 @@ def order(first: Any, then: Any) -> None:
     then.wait_event(event)  # CUDA keeps the event alive until it fires, even if Python drops it.
 
 
-def copy_to_host(array: Any, what: str) -> npt.NDArray[Any]:
-    """Copy a CuPy array to host memory, after the work that the caller has queued. Raises DeviceFailed."""
+@contextlib.contextmanager
+def reading(device: Any, what: str) -> Iterator[Any]:
+    """Select a GPU, and yield a stream that runs after the work that the caller has queued. Raises DeviceFailed."""
     import cupy
 
-    with guarded(f"copying {what} to the host"), on_gpu(array.device) as stream:
+    with guarded(f"copying {what} to the host"), on_gpu(device) as stream:
         if _thread.acts_for_caller and stream.ptr == PER_THREAD_STREAM:
             # `Caller` could not foresee an array on this GPU. The null stream waits for the default streams of all
             # threads, which include the caller's.
             order(cupy.cuda.Stream.null, stream)
+        yield stream
+
+
+def copy_to_host(array: Any, what: str) -> npt.NDArray[Any]:
+    """Copy a CuPy array to host memory, after the work that the caller has queued. Raises DeviceFailed."""
+    with reading(array.device, what):
         host: npt.NDArray[Any] = array.get()
     return host
 
@@ -107,18 +113,6 @@ def copy_to_host(array: Any, what: str) -> npt.NDArray[Any]:
 def on_host_if_cupy(value: Any, what: str) -> Any:
     """Return the `copy_to_host` of a CuPy array, and any other value unchanged."""
     return copy_to_host(value, what) if is_cupy(value) else value
-
-
-def upload(values: npt.NDArray[Any], array: Any) -> None:
-    """Copy values of the same type into a CuPy array with any strides, and wait until they have arrived."""
-    import cupy
-
-    with on_gpu(array.device) as stream:
-        if array.flags.c_contiguous:
-            array.set(np.asarray(values, order="C"), stream=stream)
-        else:
-            array[...] = cupy.asarray(values)
-        stream.synchronize()
 
 
 def import_dlpack(value: Any, number: int) -> Any:
@@ -220,6 +214,17 @@ class Caller:
             numbers |= {one for one in every if cuda.current_stream(one) != cuda.default_stream(one)}
             numbers |= {current} - {0}  # PyTorch also reports GPU 0 if the caller has never used it.
         return sorted(numbers, key=lambda number: number == current)
+
+
+def run_without_new_context(function: Callable[[], None]) -> None:
+    """Call a function that selects its own GPUs. On a thread that has used none, it would also open GPU 0."""
+    if "cupy" not in sys.modules or has_context():
+        function()
+        return
+    thread = threading.Thread(target=Caller().run, args=(function,), daemon=True)
+    with contextlib.suppress(RuntimeError):  # No thread can start while the interpreter exits.
+        thread.start()
+        thread.join()
 
 
 def _leaves(arguments: Iterable[Any]) -> Iterator[Any]:

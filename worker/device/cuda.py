@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import _thread
 import ctypes
+import mmap
 import weakref
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -29,6 +30,11 @@ from paramserver.worker.errors import InvalidArgument
 
 _ENCODE = {Codec.BF16: "encode_bf16", Codec.FP16: "encode_fp16"}
 _DECODE = {Codec.BF16: "decode_bf16", Codec.FP16: "decode_fp16"}
+_PORTABLE = 1
+"""The flag cudaHostRegisterPortable, which locks memory for all devices."""
+
+_still_locked: list[mmap.mmap] = []
+"""Memory that a failed device did not unlock. It stays mapped, because CUDA still knows its addresses."""
 
 
 class Cuda:
@@ -36,6 +42,8 @@ class Cuda:
         """`cupy` is the CuPy module, and `number` is the device index."""
         self._cupy = cupy
         self._device = cupy.cuda.Device(number)
+        self._locked: dict[int, mmap.mmap] = {}
+        """The page-locked memory by address."""
         with self._doing("preparing the device"):
             self.work = cupy.cuda.Stream(non_blocking=True)
             self.copies = cupy.cuda.Stream(non_blocking=True)
@@ -50,16 +58,43 @@ class Cuda:
             return self._cupy.zeros(elements, dtype)
 
     def pinned(self, elements: int, dtype: Any) -> HostArray:
-        cuda, size = self._cupy.cuda, elements * np.dtype(dtype).itemsize
+        if not (size := elements * np.dtype(dtype).itemsize):
+            return np.zeros(0, dtype)
+        # Unlike memory that CUDA allocates, this stays valid for the remaining arrays after `close` has unlocked it.
+        memory = mmap.mmap(-1, size)
+        buffer = (ctypes.c_char * size).from_buffer(memory)
+        address = ctypes.addressof(buffer)
         with self._doing(f"page-locked memory for {elements} elements"):
-            # Bypass CuPy's pool, which rounds sizes up to a power of two and never frees the memory.
-            memory = cuda.PinnedMemory(size, cuda.runtime.hostAllocPortable)
-        # Only the finalizer owns the memory, so that it decides when and on which thread the memory is freed.
-        buffer = (ctypes.c_char * size).from_address(memory.ptr)
-        weakref.finalize(buffer, _release, self._device, [memory], (self.work, self.copies)).atexit = False
-        array: HostArray = np.ndarray(elements, dtype, buffer=buffer)
-        array.fill(0)
-        return array
+            self._cupy.cuda.runtime.hostRegister(address, size, _PORTABLE)
+        self._locked[address] = memory
+        weakref.finalize(buffer, self._collected, address).atexit = False
+        return np.ndarray(elements, dtype, buffer=buffer)
+
+    def close(self) -> None:
+        self._unlock(list(self._locked))
+
+    def _collected(self, address: int) -> None:
+        """Unlock the memory of an array that was dropped before `close`. Any thread may collect the garbage."""
+        if address not in self._locked:
+            return
+        if has_context():
+            self._unlock([address])
+        else:
+            # This thread would get a context on GPU 0. `threading` takes locks that the interrupted code may hold.
+            _thread.start_new_thread(Caller().run, (lambda: self._unlock([address]),))
+
+    def _unlock(self, addresses: Sequence[int]) -> None:
+        """Unlock memory after the queued copies that may still use it."""
+        for address in addresses:
+            if (memory := self._locked.pop(address, None)) is None:
+                continue
+            try:
+                with on_gpu(self._device):
+                    self.work.synchronize()
+                    self.copies.synchronize()
+                    self._cupy.cuda.runtime.hostUnregister(address)
+            except Exception:  # The next call to the device raises the error.
+                _still_locked.append(memory)
 
     def constant(self, values: npt.NDArray[Any]) -> Array:
         """Copy values to the device for use by later kernels."""
@@ -108,6 +143,12 @@ class Cuda:
             for stream in (self.work, self.copies):
                 self.mark(stream).synchronize()
 
+    def wait_for(self, events: Sequence[Any]) -> None:
+        with self._doing("waiting for a table"):
+            for event in events:
+                if not event.done:
+                    event.synchronize()
+
     def mark(self, stream: Stream) -> Any:
         """Record an event on `stream` and return it. A thread that waits for this event sleeps instead of spinning."""
         event = self._cupy.cuda.Event(block=True, disable_timing=True)
@@ -119,6 +160,10 @@ class Cuda:
     def set_bits(self, array: Array) -> None:
         with self._doing("clearing"):
             array.data.memset_async(0xFF, array.nbytes, self.work)
+
+    def convert(self, array: Array, flat: Array, start: int) -> None:
+        tensor = np.uint64(array.data.ptr), np.int32(kernels.KINDS[array.dtype]), np.uint64(array.size)
+        self.launch("convert", -(-array.size // kernels.PIECE), (*tensor, flat, np.uint64(start)))
 
     def encode(self, codec: Codec, flat: Array, shorts: Array, start: int, stop: int) -> None:
         self._code(_ENCODE[codec], flat, shorts, start, stop)
@@ -152,6 +197,16 @@ class Cuda:
             array[start:stop].set(host[start:stop], stream=self.copies)
             order(self.copies, self.work)
 
+    def copied(self) -> Callable[[], bool]:
+        with self._doing("marking a copy"):
+            event = self.mark(self.copies)
+
+        def done() -> bool:
+            with self._doing("checking a copy"):
+                return bool(event.done)
+
+        return done
+
     def table(self, host: HostArray, array: Array) -> Any:
         """Upload `host` into `array` on the work stream. Use this for a small array that the next kernel needs.
 
@@ -165,22 +220,6 @@ class Cuda:
     def _doing(self, what: str, stream: Stream = None) -> Iterator[None]:
         with guarded(what), on_gpu(self._device, stream):
             yield
-
-
-def _release(device: Any, memory: list[Any], streams: Sequence[Stream]) -> None:
-    """Free page-locked memory after the queued copies that may still use it. Any thread may collect the garbage."""
-
-    def free() -> None:
-        with suppress(Exception), on_gpu(device):  # The next call to the device raises the error.
-            for stream in streams:
-                stream.synchronize()
-            memory.clear()
-
-    if has_context():
-        free()
-    else:
-        # This thread would get a context on GPU 0. `threading` takes locks that the interrupted code may hold.
-        _thread.start_new_thread(Caller().run, (free,))
 
 
 class CudaGroup:
@@ -201,22 +240,26 @@ class CudaGroup:
         self._table = cuda.zeros(len(sizes), np.uint64), cuda.zeros(len(sizes), np.int32)
         self._read: list[Any] = []
 
-    def gather(self, arrays: Sequence[Array], flat: Array, factor: float, limit: int, first: Array) -> None:
-        arguments = (flat, np.float32(factor), np.uint32(limit), first)
+    def gather(
+        self, arrays: Sequence[Array | None], flat: Array, factor: float, limit: int, first: Array, *, add: bool = False
+    ) -> None:
+        arguments = (flat, np.float32(factor), np.uint32(limit), first, np.uint32(add))
         self._cuda.launch("gather", self._pieces, (*self._tables(arrays), *self._fixed, *arguments))
 
     def scatter(self, flat: Array, arrays: Sequence[Array]) -> None:
         self._cuda.launch("scatter", self._pieces, (*self._tables(arrays), *self._fixed, flat))
 
-    def _tables(self, arrays: Sequence[Array]) -> tuple[Array, Array]:
+    def _tables(self, arrays: Sequence[Array | None]) -> tuple[Array, Array]:
         count = len(arrays)
-        addresses = np.fromiter((array.data.ptr for array in arrays), np.uint64, count)
-        kinds = np.fromiter((kernels.KINDS[array.dtype] for array in arrays), np.int32, count)
+        addresses = np.fromiter((0 if one is None else one.data.ptr for one in arrays), np.uint64, count)
+        kinds = np.fromiter(
+            (kernels.ABSENT if one is None else kernels.KINDS[one.dtype] for one in arrays), np.int32, count
+        )
         # Memory pools usually return the same addresses in every step, so the table rarely needs a new upload.
         at, of = self._host
         if not self._read or not (np.array_equal(at, addresses) and np.array_equal(of, kinds)):
-            for event in self._read:
-                event.synchronize()
+            self._cuda.wait_for(self._read)
+            self._read = []  # If the upload fails, the next call must repeat it.
             at[:], of[:] = addresses, kinds
             self._read = [self._cuda.table(host, array) for host, array in zip(self._host, self._table, strict=True)]
         return self._table

@@ -17,6 +17,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from paramserver.worker.device.installation import install_hint, installed
 from paramserver.worker.errors import DeviceFailed, DeviceOutOfMemory
 
 _MODULES = frozenset({"cupy", "cupyx", "cupy_backends"})
@@ -30,19 +31,15 @@ _MISSING = re.compile(r"\blib(cu|nv)\w+\.so|Failed to find CUDA headers")
 """Matches errors about a missing part of CUDA. CuPy reports these with built-in exception types: ImportError if cuBLAS
 is missing, and RuntimeError if NVRTC or the headers are missing.
 """
-LIBRARIES = "install the CUDA libraries for CuPy: pip install 'paramserver[gpu]'"
-DRIVER = "install or update NVIDIA's driver, or install CuPy for the CUDA version that nvidia-smi reports"
+_OLD_DRIVER = frozenset({35, 36, 222, 804})
+"""The CUDA status codes of a driver that is missing, or older than CuPy or its libraries."""
 REPAIRS = {
-    35: DRIVER,  # cudaErrorInsufficientDriver
-    36: DRIVER,  # cudaErrorCallRequiresNewerDriver
-    222: DRIVER,  # cudaErrorUnsupportedPtxVersion
     803: "restart the machine, or reload the driver's kernel module: the driver was updated while in use",
-    804: DRIVER,  # cudaErrorCompatNotSupportedOnDevice
     209: "install a CuPy that was built for this GPU",  # cudaErrorNoKernelImageForDevice
     100: "check nvidia-smi and CUDA_VISIBLE_DEVICES: no GPU is visible",  # cudaErrorNoDevice
     101: "check nvidia-smi and CUDA_VISIBLE_DEVICES: no GPU has this number",  # cudaErrorInvalidDevice
 }
-"""A repair hint for each CUDA status code that indicates a problem with the machine's setup."""
+"""A repair hint for each other CUDA status code that indicates a problem with the machine's setup."""
 _CAUSE_CHARACTERS = 500
 
 
@@ -69,11 +66,19 @@ def in_a_line(error: BaseException) -> str:
 def repair(error: BaseException) -> str | None:
     """Return a hint on how to repair the installation, or None if the error has another cause."""
     if isinstance(error, ImportError) or _lacks_library(error):
-        return LIBRARIES
+        return libraries_hint()
     kind = type(error).__name__
     if kind in _COMPILER:
-        return "CuPy could not compile a kernel: check its version and the CUDA headers (paramserver[gpu] has both)"
-    return REPAIRS.get(getattr(error, "status", 0)) if kind in _OF_CUDA else None
+        return f"CuPy could not compile a kernel, so {libraries_hint()}"
+    status = getattr(error, "status", 0) if kind in _OF_CUDA else 0
+    if status in _OLD_DRIVER:
+        mixture = installed().mixture()
+        return f"install or update NVIDIA's driver{f', or change the packages: {mixture}' if mixture else ''}"
+    return REPAIRS.get(status)
+
+
+def libraries_hint() -> str:
+    return f"complete CuPy's installation: {install_hint()}"
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -17,13 +17,25 @@ class HostGroup:
     def __init__(self, places: Sequence[slice]) -> None:
         self._places = tuple(places)
 
-    def gather(self, arrays: Sequence[HostArray], flat: HostArray, factor: float, limit: int, first: HostArray) -> None:
+    def gather(
+        self,
+        arrays: Sequence[HostArray | None],
+        flat: HostArray,
+        factor: float,
+        limit: int,
+        first: HostArray,
+        *,
+        add: bool = False,
+    ) -> None:
         with np.errstate(all="ignore"):
             for place, array in zip(self._places, arrays, strict=True):
                 part = flat[place]
-                part[:] = array.reshape(-1)
+                new = np.empty_like(part) if add else part
+                new[:] = 0 if array is None else array.reshape(-1)
                 if factor != 1:
-                    np.multiply(part, np.float32(factor), out=part)
+                    np.multiply(new, np.float32(factor), out=new)
+                if add:
+                    np.add(part, new, out=part)
                 beyond = (part.view(np.uint32) & np.uint32(0x7FFFFFFF)) >= limit
                 if beyond.any():
                     first[0] = min(int(first[0]), place.start + int(beyond.argmax()))
@@ -60,6 +72,10 @@ class HostBackend:
     def set_bits(self, array: HostArray) -> None:
         array.view(np.uint8).fill(0xFF)
 
+    def convert(self, array: HostArray, flat: HostArray, start: int) -> None:
+        with np.errstate(all="ignore"):
+            flat[start : start + array.size] = array.reshape(-1)
+
     def encode(self, codec: Codec, flat: HostArray, shorts: HostArray, start: int, stop: int) -> None:
         codecs.encode(codec, flat[start:stop], shorts[start:stop].view(np.uint8))
 
@@ -72,9 +88,15 @@ class HostBackend:
     def upload(self, host: HostArray, array: HostArray, start: int, stop: int) -> None:
         array[start:stop] = host[start:stop]
 
+    def copied(self) -> Callable[[], bool]:
+        return lambda: True
+
     def element(self, array: HostArray, place: int) -> np.float32:
         value: np.float32 = array[place]
         return value
 
     def wait(self) -> None:
+        pass
+
+    def close(self) -> None:
         pass

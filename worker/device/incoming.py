@@ -7,6 +7,7 @@ buffer is overwritten only after the copy from it has finished (see `idle`).
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 
 import numpy as np
 
@@ -14,7 +15,7 @@ from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec, Encoded
 from paramserver.numerics.types import FLOAT
 from paramserver.worker.device.backend import Array, Backend
-from paramserver.worker.errors import FailedPrecondition
+from paramserver.worker.errors import DeviceFailed, FailedPrecondition
 from paramserver.worker.types.tensors import NO_VERSION, StagedWeights
 
 PIECE_ELEMENTS = 1 << 20
@@ -58,6 +59,12 @@ class Incoming:
         """Mark `landing` as incomplete until all weights have arrived. Call this before weights are written to it."""
         self.idle()
         self.landing.version, self.landing.versions = NO_VERSION, ()
+
+    def close(self) -> None:
+        """Return the device memory to its pool, except for `weights`. Afterwards, `load` may not be called."""
+        with suppress(DeviceFailed):
+            self.idle()
+        self._shorts = None
 
     def load(self) -> Mapping[str, Array]:
         """Copy `landing` to `weights`. Kernels queued later on the calling thread's stream read the new weights.

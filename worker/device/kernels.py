@@ -2,7 +2,7 @@
 
 The kernels produce the same bits as `paramserver.numerics.codecs` and `Layout.flatten`, except for NaN payloads, which
 CUDA does not preserve. CuPy compiles with -ftz=true, which flushes denormals to zero. To avoid that, the codecs use
-integer arithmetic on the float bits, and `gather` and `scatter` use inline PTX to convert and multiply.
+integer arithmetic on the float bits, and the other kernels use inline PTX to convert, multiply and add.
 
 The kernels use no shared memory and no synchronization, so their threads can run in any order.
 """
@@ -21,14 +21,16 @@ THREADS = 256
 LANES = 4
 """The number of elements per thread in a codec kernel. Four floats allow one 16-byte load or store."""
 PIECE = 4096
-"""The number of elements of one tensor that each thread block of `gather` and `scatter` processes."""
+"""The number of elements of one tensor that each thread block of `gather`, `scatter` and `convert` processes."""
 KINDS = {np.dtype(np.float32): 0, np.dtype(np.float16): 1, np.dtype(np.float64): 2, np.dtype(np.uint16): 3}
 """The kernels' code for each supported dtype. uint16 means raw bfloat16 bits, because NumPy has no such type."""
+ABSENT = 4
+"""The code for a tensor without an array, which `gather` reads as zeros."""
 NOTHING = 2**64 - 1
 """The value of `gather`'s output `first` if no element reached the limit."""
 LIMITS = {Codec.FP32: 0x7F800000, Codec.BF16: 0x7F7F8000, Codec.FP16: 0x477FF000}
 """For each codec, the float32 bit pattern of the smallest magnitude that encodes to a non-finite value."""
-NAMES = ("gather", "scatter", "encode_bf16", "encode_fp16", "decode_bf16", "decode_fp16")
+NAMES = ("gather", "scatter", "convert", "encode_bf16", "encode_fp16", "decode_bf16", "decode_fp16")
 
 SOURCE = r"""
 #define KERNEL extern "C" __global__
@@ -37,6 +39,11 @@ SOURCE = r"""
 INLINE float product(float left, float right) {
     float made;
     asm("mul.rn.f32 %0, %1, %2;" : "=f"(made) : "f"(left), "f"(right));
+    return made;
+}
+INLINE float sum(float left, float right) {
+    float made;
+    asm("add.rn.f32 %0, %1, %2;" : "=f"(made) : "f"(left), "f"(right));
     return made;
 }
 INLINE float float_of_double(double value) {
@@ -88,25 +95,40 @@ INLINE u32 float_of_fp16(u16 bits) {
     return sign | __float_as_uint((float)significand * TWO_TO_MINUS_24);     /* exact */
 }
 
+/* Return element i of a tensor as the bits of a float32. */
+INLINE u32 element(u64 address, int kind, u64 i) {
+    if (kind == 0) return ((const u32 *)address)[i];
+    if (kind == 1) return float_of_fp16(((const u16 *)address)[i]);
+    if (kind == 2) return __float_as_uint(float_of_double(((const double *)address)[i]));
+    if (kind == 3) return float_of_bf16(((const u16 *)address)[i]);
+    return 0;
+}
+
 /* Thread block p copies up to PIECE elements of tensor piece_tensor[p] into `flat`, starting at element
-   piece_start[p]. `first` receives the lowest index in `flat` whose magnitude bits are `limit` or more. */
+   piece_start[p], or with `add` adds them to it. `first` receives the lowest index in `flat` whose magnitude bits
+   are then `limit` or more. */
 KERNEL void gather(const u64 *addresses, const int *kinds, const u64 *offsets, const u64 *sizes,
-                   const int *piece_tensor, const u64 *piece_start, u32 *flat, float factor, u32 limit, u64 *first) {
+                   const int *piece_tensor, const u64 *piece_start, u32 *flat, float factor, u32 limit, u64 *first,
+                   u32 add) {
     int tensor = piece_tensor[blockIdx.x];
     u64 start = piece_start[blockIdx.x], end = start + PIECE;
     u64 offset = offsets[tensor], address = addresses[tensor];
     int kind = kinds[tensor];
     if (end > sizes[tensor]) end = sizes[tensor];
     for (u64 i = start + threadIdx.x; i < end; i += blockDim.x) {
-        u32 bits;
-        if (kind == 0) bits = ((const u32 *)address)[i];
-        else if (kind == 1) bits = float_of_fp16(((const u16 *)address)[i]);
-        else if (kind == 2) bits = __float_as_uint(float_of_double(((const double *)address)[i]));
-        else bits = float_of_bf16(((const u16 *)address)[i]);
+        u32 bits = element(address, kind, i);
         if (factor != 1.0f) bits = __float_as_uint(product(__uint_as_float(bits), factor));
+        if (add) bits = __float_as_uint(sum(__uint_as_float(flat[offset + i]), __uint_as_float(bits)));
         flat[offset + i] = bits;
         if ((bits & 0x7FFFFFFFu) >= limit) atomicMin(first, offset + i);
     }
+}
+
+/* Copy one tensor into `flat`. Unlike gather, this needs no table in device memory. */
+KERNEL void convert(u64 address, int kind, u64 size, u32 *flat, u64 offset) {
+    u64 start = blockIdx.x * PIECE, end = start + PIECE;
+    if (end > size) end = size;
+    for (u64 i = start + threadIdx.x; i < end; i += blockDim.x) flat[offset + i] = element(address, kind, i);
 }
 
 /* The reverse of gather: copy from `flat` into the tensors. */

@@ -3,6 +3,9 @@
 A bucket is a group of tensors that are adjacent in the model's flat array. When `put` has received all tensors of a
 bucket, they are gathered into a flat array on the device, encoded, and copied to the host. `take` waits for all copies.
 
+`put_all` takes all tensors at once, and `add` sums several such gradients on the device. `copy` sends a single tensor,
+for a caller that needs each tensor on the host as early as possible.
+
 `take` either returns the complete gradient or raises, so nothing of a step is sent if the device fails. A bucket's
 memory is overwritten only after its last copy has finished. The caller's arrays are kept alive until they have been
 read.
@@ -10,7 +13,8 @@ read.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,7 +24,7 @@ from paramserver.common.listing import listed
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec, Encoded, Values
 from paramserver.numerics.types import FLOAT
-from paramserver.worker.device.backend import Array, Backend, TensorGroup
+from paramserver.worker.device.backend import Array, Backend, HostArray, TensorGroup
 from paramserver.worker.device.kernels import LIMITS, NOTHING
 from paramserver.worker.errors import DeviceFailed, InvalidArgument
 
@@ -41,6 +45,18 @@ class StagedGradient:
 
     values: Values
     beyond: tuple[int, np.float32] | None
+
+
+@dataclass(frozen=True, slots=True)
+class TensorCopy:
+    """One tensor on its way to the host. The flat float32 `values` are valid once `done()` returns true.
+
+    `source` keeps the device array alive until then.
+    """
+
+    values: HostArray
+    done: Callable[[], bool]
+    source: Array
 
 
 class _Bucket:
@@ -131,11 +147,18 @@ class Outgoing:
         if not bucket.missing:
             if bucket.group is None:
                 bucket.group = self._backend.group([self._places[one] for one in bucket.positions])
-            self._gather(bucket.group, bucket.positions)
-            self._send(bucket)
+            arrays = [self._arrays[one] for one in bucket.positions]
+            bucket.group.gather(arrays, self._flat, self.factor, LIMITS[self._codec], self._first)
+            self._send(bucket.start, bucket.stop)
 
     def put_all(self, gradients: Mapping[str, Any]) -> None:
         """Add the gradients of all tensors, and gather them with one kernel. Raises the same errors as `put`."""
+        self._gather_all(gradients, self.factor)
+        self._send_buckets()
+
+    def _gather_all(
+        self, gradients: Mapping[str, Any], factor: float, *, partial: bool = False, add: bool = False
+    ) -> None:
         if self._arrays:
             raise InvalidArgument(
                 "all gradients were passed after put() had added some", "use only one of the two ways per step"
@@ -150,27 +173,71 @@ class Outgoing:
                 arrays[position] = self._array(position, name, gradient)
             except InvalidArgument as error:
                 problems.append(str(error))
-        problems += [line for name, line in self._missing(arrays) if name not in gradients]
+        if not partial:
+            problems += [line for name, line in self._missing(arrays) if name not in gradients]
         _refuse(problems)
-        ordered = tuple(self._positions.values())
         self._backend.set_bits(self._first)
         self._arrays = arrays
         self._backend.after(self._backend.caller())
         if self._whole is None:
-            self._whole = self._backend.group([self._places[one] for one in ordered])
-        self._gather(self._whole, ordered)
+            self._whole = self._backend.group([self._places[one] for one in self._positions.values()])
+        ordered = [arrays.get(one) for one in self._positions.values()]
+        self._whole.gather(ordered, self._flat, factor, LIMITS[self._codec], self._first, add=add)
+
+    def _send_buckets(self) -> None:
         for bucket in self._buckets:
-            bucket.missing = 0
-            self._send(bucket)
+            self._send(bucket.start, bucket.stop)
 
-    def _gather(self, group: TensorGroup, positions: tuple[int, ...]) -> None:
-        arrays = [self._arrays[one] for one in positions]
-        group.gather(arrays, self._flat, self.factor, LIMITS[self._codec], self._first)
-
-    def _send(self, bucket: _Bucket) -> None:
+    def _send(self, start: int, stop: int) -> None:
         if self._encoded is not self._flat:
-            self._backend.encode(self._codec, self._flat, self._encoded, bucket.start, bucket.stop)
-        self._backend.download(self._encoded, self._host, bucket.start, bucket.stop)
+            self._backend.encode(self._codec, self._flat, self._encoded, start, stop)
+        self._backend.download(self._encoded, self._host, start, stop)
+
+    # --- other forms of a gradient. After an error other than InvalidArgument, call `discard`.
+
+    def take_part(self, gradients: Mapping[str, Any], spans: Iterable[slice]) -> StagedGradient:
+        """Return a gradient in which the missing tensors are zeros. Only the elements within `spans` are valid."""
+        self._gather_all(gradients, self.factor, partial=True)
+        for span in spans:
+            self._send(span.start, span.stop)
+        return self._arrived()
+
+    def add(self, gradients: Mapping[str, Any], weight: float, *, first: bool) -> None:
+        """Add `weight * gradients` to the sum on the device, or start a new sum if `first` is true.
+
+        This waits for the kernel, so that the caller may then change or free its arrays on any stream.
+        """
+        self._gather_all(gradients, weight, add=not first)
+        self._backend.wait()
+        self._forget()
+
+    @property
+    def sum(self) -> Array:
+        """The flat float32 array on the device that `add` has computed."""
+        return self._flat
+
+    def take_sum(self) -> StagedGradient:
+        """Return the sum that `add` has computed."""
+        self._send_buckets()
+        return self._arrived()
+
+    def copy(self, name: str, gradient: Any) -> TensorCopy:
+        """Start to copy one tensor to the host, without waiting. The codec must be float32.
+
+        Later work on the calling thread's current stream may change the array.
+        """
+        position = self._position(name)
+        array, place = self._array(position, name, gradient), self._places[position]
+        stream = self._backend.caller()
+        self._backend.after(stream)
+        self._backend.convert(array, self._flat, place.start)
+        self._backend.before(stream)
+        self._send(place.start, place.stop)
+        return TensorCopy(self._host[place], self._backend.copied(), array)
+
+    def wait(self) -> None:
+        """Wait until every `copy` is done."""
+        self._backend.wait()
 
     # --- finishing a step
 
@@ -181,6 +248,9 @@ class Outgoing:
         `discard` may be called.
         """
         _refuse([line for _, line in self._missing(self._arrays)])
+        return self._arrived()
+
+    def _arrived(self) -> StagedGradient:
         self._backend.download(self._first, self._first_host, 0, 1)
         self._backend.wait()
         first = int(self._first_host[0])
@@ -195,12 +265,30 @@ class Outgoing:
         finally:
             self._forget()
 
-    def close(self) -> None:
+    def abandon(self) -> None:
         """Call `discard`, ignoring device errors."""
         try:
             self.discard()
         except DeviceFailed:
             pass
+
+    @contextmanager
+    def abandoned_on_failure(self) -> Iterator[Outgoing]:
+        """Call `abandon` after any error other than InvalidArgument, which changes nothing."""
+        try:
+            yield self
+        except InvalidArgument:
+            raise
+        except BaseException:
+            self.abandon()
+            raise
+
+    def close(self) -> None:
+        """Return the device memory to its pool. Afterwards, only `discard` may be called."""
+        self.abandon()
+        self._flat = self._encoded = self._first = self._whole = None
+        for bucket in self._buckets:
+            bucket.group = None
 
     def _forget(self) -> None:
         self._arrays = {}

@@ -13,7 +13,8 @@ from typing import Any
 import numpy as np
 
 from paramserver.worker.device import kernels
-from paramserver.worker.device.guard import LIBRARIES, in_a_line, repair
+from paramserver.worker.device.guard import in_a_line, libraries_hint, repair
+from paramserver.worker.device.installation import install_hint
 from paramserver.worker.environment import local_rank_from_environment
 
 ONE = 0x3F80
@@ -41,9 +42,9 @@ def found() -> Gpu | NoGpu:
     try:
         import cupy
     except ModuleNotFoundError as error:
-        return NoGpu(str(error), "pip install 'paramserver[gpu]'", error.name != "cupy")
+        return NoGpu(str(error), install_hint(), error.name != "cupy")
     except Exception as error:  # A broken installation can raise any exception.
-        return NoGpu(in_a_line(error), repair(error) or LIBRARIES, True)
+        return NoGpu(in_a_line(error), repair(error) or libraries_hint(), True)
     try:
         count = cupy.cuda.runtime.getDeviceCount()
         if count < 1:

@@ -37,7 +37,7 @@ from paramserver.worker.checkpoint.safetensors_format import (
     build_header,
     parse_header,
 )
-from paramserver.worker.device.arrays import bits_of, check_plain, widened
+from paramserver.worker.device.arrays import bits_from_gpus, bits_of, check_plain, widened
 from paramserver.worker.device.caller import copy_to_host, is_cupy
 from paramserver.worker.errors import InvalidArgument, ProtocolError
 from paramserver.worker.publish.deltas import WORD_BYTES, WORTH, DeltaBuilder
@@ -102,8 +102,11 @@ def checked(tensors: Mapping[str, Any], dtype: str | None, non_finite: NonFinite
         raise InvalidArgument(f"weights: {type(tensors).__name__}", "expected a mapping of tensor names to arrays")
     if not 1 <= len(tensors) <= TENSORS_MAX:
         raise InvalidArgument(f"weights: {len(tensors)} tensors", f"expected 1 to {TENSORS_MAX}")
+    copied = bits_from_gpus(tensors, "weights")
     found = {
-        name: tensors.bits(name) if isinstance(tensors, NamedTensors) else _bits_of(name, tensors[name])
+        name: tensors.bits(name)
+        if isinstance(tensors, NamedTensors)
+        else _bits_of(name, tensors[name], copied.get(name))
         for name in tensors
     }
     return {_checked_name(name): _typed(name, *bits, dtype, non_finite) for name, bits in found.items()}
@@ -167,10 +170,10 @@ def _changes(flat: Flat, places: Sequence[tuple[int, Array]]) -> DeltaBuilder:
     return changes
 
 
-def _bits_of(name: str, value: Any) -> tuple[Array, str]:
+def _bits_of(name: str, value: Any, copied: tuple[Array, bool] | None) -> tuple[Array, str]:
     """Return `value` as a NumPy array, and its safetensors type if the array holds raw bfloat16 or float8 bits.
 
-    For all other types, the second value is an empty string.
+    For all other types, the second value is an empty string. `copied` is the result of `bits_of`, if it is known.
     """
     check_plain(name, value)
     kind = str(getattr(value, "dtype", "")).removeprefix("torch.")
@@ -178,9 +181,11 @@ def _bits_of(name: str, value: Any) -> tuple[Array, str]:
     if of_torch and value.device.type != "cpu":
         value = value.cpu()  # PyTorch copies from any of its devices, without CuPy
     if kind not in FLOAT8:
-        array, bfloat16 = bits_of(name, value)
+        array, bfloat16 = copied or bits_of(name, value)
         return array, BF16 if bfloat16 else ""
-    if of_torch:
+    if copied:
+        value = copied[0]
+    elif of_torch:
         value = value.detach().view(sys.modules["torch"].uint8)
     elif is_cupy(value):
         value = copy_to_host(value.view(np.uint8), f"tensor {name!r}")

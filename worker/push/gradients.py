@@ -1,8 +1,7 @@
 """Copies a gradient into one flat buffer and checks it before any block is sent (S10 whole-gradient-decisions).
 
-This module also implements gradient accumulation and per-rank clipping. It does no network I/O, and never writes to the
-caller's arrays. Accumulation and scaling use elementwise float32 arithmetic in the order of the calls, so the same
-calls give bit-identical results.
+This module also implements per-rank clipping, with elementwise float32 arithmetic. It does no network I/O, and never
+writes to the caller's arrays. CuPy arrays on one GPU are flattened and encoded there.
 """
 
 from __future__ import annotations
@@ -24,11 +23,13 @@ from paramserver.numerics.gradient_codecs import PushCodec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.frames import PushKind
 from paramserver.worker import errors
-from paramserver.worker.device import of_number
 from paramserver.worker.device.arrays import device_of, on_host
+from paramserver.worker.device.batches import with_host_arrays
 from paramserver.worker.device.outgoing import Outgoing, StagedGradient
+from paramserver.worker.device.staging import Staging
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.pull.parts import Part, Parts
+from paramserver.worker.push.accumulation import GradientSum
 from paramserver.worker.push.group_step import ranges
 from paramserver.worker.tables.gradient import NO_ROWS, RowGradient, Rows, summed_rows
 from paramserver.worker.transport.refusals import to_error
@@ -86,13 +87,19 @@ class PreparedGradient:
 class GradientPreparer:
     """Prepares the gradients of one model handle. Do not call it while a step is being sent from its buffer."""
 
-    def __init__(self, layout: Layout, codec: PushCodec, norms: Norms, frozen: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        layout: Layout,
+        codec: PushCodec,
+        norms: Norms,
+        frozen: Collection[str] = (),
+        staging: Staging | None = None,
+    ) -> None:
         """`frozen` names the tensors whose gradients are never pushed. Raises InvalidArgument."""
         self._layout = layout
         self._codec = codec
         self._norms = norms
         self._buffer: Flat | None = None
-        self._scratch: Flat | None = None
         self._parts = Parts(layout)
         self._trained: Part | None = None
         self._zeros: dict[str, npt.NDArray[np.float32]] = {}
@@ -109,10 +116,13 @@ class GradientPreparer:
         gradient's table rows.
         """
         self.counts = Counts()
-        self.accumulated = 0
+        self._staging = staging or Staging()
+        self._sum = GradientSum(layout.elements)
+
+    @property
+    def accumulated(self) -> int:
         """The number of gradients in the accumulated sum."""
-        self._outgoing: dict[int, Outgoing] = {}
-        """The staging memory for gradients on each GPU, by device number."""
+        return self._sum.count
 
     @property
     def layout(self) -> Layout:
@@ -145,7 +155,7 @@ class GradientPreparer:
     def rows(self, rows: Rows | None, *, partial: bool, step: int) -> RowGradient:
         """Sum and check the gradients of a step's embedding table rows. Raises InvalidArgument or NonFinite."""
         try:
-            return summed_rows(self._layout.spec, rows, partial=partial, step=step)
+            return summed_rows(self._layout.spec, with_host_arrays(rows, "rows", depth=2), partial=partial, step=step)
         except errors.NonFinite:
             self.counts.rejected += 1
             raise
@@ -179,8 +189,7 @@ class GradientPreparer:
         self, gradients: Mapping[str, Any] | StagedGradient | None, partial: bool, step: int
     ) -> PreparedGradient:
         part = self._trained
-        if isinstance(gradients, StagedGradient):
-            return self._staged(gradients, step)
+        values: Flat | StagedGradient
         if gradients is None:
             if not self.accumulated:
                 raise InvalidArgument("gradients: expected a mapping, received none", "and nothing was accumulated")
@@ -188,42 +197,35 @@ class GradientPreparer:
                 raise InvalidArgument(
                     "partial without gradients", "the accumulated sum covers all tensors, so omit partial="
                 )
-            self.accumulated = 0
-            flat = self._own()
+            values = self._sum.take()
         elif self.accumulated:
             raise InvalidArgument(
                 f"gradients were passed while {self.accumulated} are accumulated",
                 "push_pull() without gradients pushes the sum, discard() drops it",
             )
-        elif partial:
-            part, flat = self._some(gradients)
+        elif isinstance(gradients, StagedGradient):
+            values = gradients
         elif (number := device_of(gradients)) is not None:
-            return self._staged(self._from_device(gradients, number), step)
+            part, values = self._from_device(gradients, number, partial)
+        elif partial:
+            part, values = self._some(gradients)
         else:
-            flat = self._all(gradients)
-        return self._validate_and_clip(flat, part, step)
+            values = self._all(gradients)
+        if isinstance(values, StagedGradient):
+            return self._staged(values, part, step)
+        return self._validate_and_clip(values, part, step)
 
     def accumulate(self, gradients: Mapping[str, Any], weight: float) -> None:
         """Add `weight * gradients` to the accumulated sum, rounding each operation to float32."""
         if isinstance(weight, bool) or not isinstance(weight, int | float) or not math.isfinite(weight):
             raise InvalidArgument(f"weight {weight!r}", "expected a finite number")
-        factor = np.float32(weight)
-        if not self.accumulated:
-            total, new = self._own(), self._all(gradients)  # `new` is either `total` or the caller's buffer.
-            with np.errstate(all="ignore"):
-                np.multiply(new, factor, out=total) if factor != 1 else np.copyto(total, new)
+        if (number := device_of(gradients)) is not None and self._sum.accepts(number):
+            self._sum.add_on_gpu(number, self.outgoing(number, self.codec), gradients, np.float32(weight))
         else:
-            if self._scratch is None:
-                self._scratch = np.empty(self._layout.elements, FLOAT)
-            total, new = self._own(), self._all(gradients, self._scratch)
-            with np.errstate(all="ignore"):
-                if factor != 1:
-                    new = np.multiply(new, factor, out=self._scratch)
-                np.add(total, new, out=total)
-        self.accumulated += 1
+            self._sum.add_on_host(self._own(), lambda into: self._all(gradients, into), np.float32(weight))
 
     def discard(self) -> None:
-        self.accumulated = 0
+        self._sum.discard()
 
     # --- frozen tensors
 
@@ -275,20 +277,21 @@ class GradientPreparer:
 
     # --- copying into the flat buffer
 
-    def _from_device(self, gradients: Mapping[str, Any], number: int) -> StagedGradient:
+    def outgoing(self, number: int, codec: Codec) -> Outgoing:
+        """Return the staging memory for gradients on this GPU. Raises DeviceFailed."""
+        return self._staging.outgoing(number, self._layout, codec, self.frozen)
+
+    def _from_device(
+        self, gradients: Mapping[str, Any], number: int, partial: bool
+    ) -> tuple[Part | None, StagedGradient]:
         """Flatten and encode CuPy arrays on their device."""
-        outgoing = self._outgoing.get(number)
-        if outgoing is None:
-            backend = of_number(number).backend()
-            outgoing = self._outgoing[number] = Outgoing(self._layout, self.codec, backend, self.frozen)
-        try:
-            outgoing.put_all(gradients)
-            staged = outgoing.take()
-        except errors.DeviceFailed:
-            del self._outgoing[number]  # Free the staging memory. The next attempt allocates it again.
-            outgoing.close()
-            raise
-        return staged
+        with self.outgoing(number, self.codec).abandoned_on_failure() as outgoing:
+            if not partial:
+                outgoing.put_all(gradients)
+                return self._trained, outgoing.take()
+            self._none_frozen(gradients)
+            part = self._parts.of(gradients)
+            return part, outgoing.take_part(gradients, part.spans)
 
     def _own(self) -> Flat:
         if self._buffer is None:
@@ -344,18 +347,13 @@ class GradientPreparer:
         unbounded = self._norms.clip is None and self._norms.reject is None
         return self._codec if unbounded and isinstance(self._codec, Codec) else Codec.FP32
 
-    def _staged(self, staged: StagedGradient, step: int) -> PreparedGradient:
-        if self.accumulated:
-            raise InvalidArgument(
-                f"gradients were passed while {self.accumulated} are accumulated",
-                "push_pull() without gradients pushes the sum, discard() drops it",
-            )
+    def _staged(self, staged: StagedGradient, part: Part | None, step: int) -> PreparedGradient:
         if not isinstance(staged.values, Encoded):
-            return self._validate_and_clip(staged.values, self._trained, step)
+            return self._validate_and_clip(staged.values, part, step)
         kind = PushKind.GRADIENT if staged.beyond is None else self.by_policy(*staged.beyond, step, UNSENT)
         if kind is PushKind.SKIP:
             self.counts.skipped += 1
-        return PreparedGradient(kind, None if kind is PushKind.SKIP else staged.values, self._trained)
+        return PreparedGradient(kind, None if kind is PushKind.SKIP else staged.values, part)
 
     def _validate_and_clip(self, flat: Flat, part: Part | None, step: int) -> PreparedGradient:
         spans = (slice(0, self._layout.elements),) if part is None else part.spans

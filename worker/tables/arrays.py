@@ -13,7 +13,7 @@ from paramserver.numerics.tables.keys import Keys
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.device.arrays import array_of
-from paramserver.worker.device.caller import is_cupy, on_gpu, upload
+from paramserver.worker.device.caller import is_cupy, on_gpu
 from paramserver.worker.device.guard import guarded
 from paramserver.worker.errors import InvalidArgument
 
@@ -80,17 +80,14 @@ def room_for_rows(keys: Any, dim: int) -> Any:
         return sys.modules["cupy"].empty((*keys.shape, dim), FLOAT)
 
 
-def like(keys: Any, rows: Flat, room: Any = None) -> Any:
+def like(keys: Any, rows: Flat) -> Any:
     """If `keys` is a CuPy or PyTorch array, convert the rows to that library and device.
 
-    On a thread other than the caller's, pass the result of `room_for_rows`.
+    On a thread other than the caller's, fill the result of `room_for_rows` instead.
     """
     if is_cupy(keys):
         with guarded("copying rows to the device"), on_gpu(keys.device):
-            if room is None:
-                return sys.modules["cupy"].asarray(rows)
-            upload(rows, room)
-            return room
+            return sys.modules["cupy"].asarray(rows)
     torch = sys.modules.get("torch")  # a PyTorch tensor can only exist if the caller has imported PyTorch
     if torch is not None and isinstance(keys, torch.Tensor):
         return torch.from_numpy(rows).to(keys.device)

@@ -24,7 +24,8 @@ DESCRIPTION = (
     "Check PyTorch and CuPy, whichever are installed, on a GPU with a temporary local server. The GPU is kept busy, so "
     "that it lags behind the host. With PyTorch, check that every step gives the exact result of SGD, that backward() "
     "does not wait for the GPU, and that Run resumes exactly. With CuPy, check that steps, lookups and published "
-    "weights are bit-identical to those with NumPy."
+    "weights are bit-identical to those with NumPy. The check also fails if the libraries use different major versions "
+    "of CUDA, or a newer one than the driver supports."
 )
 EPILOG = "example:\n  paramserver check-gpu --device cuda:1\n"
 FLAGS = (
@@ -72,24 +73,40 @@ def _cupy(number: int) -> Library:
     return Library(version, name, cases=((f"CuPy, {case}", problem) for case, problem in check(number)))
 
 
+def _compiler() -> int | None:
+    """Return the major version of the NVRTC that CuPy loads. It may come from another package than CuPy's own."""
+    try:
+        from cupy.cuda import nvrtc
+
+        return int(nvrtc.getVersion()[0])
+    except Exception:  # The checks of CuPy report a broken installation.
+        return None
+
+
 LIBRARIES = {"torch": ("PyTorch", _pytorch), "cupy": ("CuPy", _cupy)}
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
+    from paramserver.worker.device.installation import installed
+
+    installation = installed()
     if not (modules := [module for module in LIBRARIES if find_spec(module)]):
-        problems.append("the check needs PyTorch or CuPy: pip install 'paramserver[torch]' or 'paramserver[gpu]'")
+        problems.append(f"the check needs PyTorch or CuPy: pip install 'paramserver[torch]', or {installation.hint()}")
     flags.raise_problems(problems, "check-gpu")
     from paramserver.processes.errors import ProcessError
 
     number = values["device"] or 0
     device, libraries = f"cuda:{number}", {LIBRARIES[module][0]: LIBRARIES[module][1](number) for module in modules}
+    mixture = installation.mixture(_compiler() if "cupy" in modules else None)
     if not (name := next((library.gpu for library in libraries.values() if library.gpu), "")):
         raise CommandError(
             f"there is no device {device}, because {' and '.join(one.problem for one in libraries.values())}",
-            "check that nvidia-smi lists the device, that CUDA_VISIBLE_DEVICES does not hide it, and that your "
+            mixture
+            or "check that nvidia-smi lists the device, that CUDA_VISIBLE_DEVICES does not hide it, and that your "
             f"{' or '.join(libraries)} is built for CUDA; --device selects another one",
         )
-    found = {title: library.problem for title, library in libraries.items() if library.problem}
+    found = {"CUDA versions": mixture} if mixture else {}
+    found |= {title: library.problem for title, library in libraries.items() if library.problem}
     try:
         for library in libraries.values():
             found.update(library.cases)

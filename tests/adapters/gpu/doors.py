@@ -48,8 +48,10 @@ def values(shape, seed=0):
 class Script:
     """A client of either API, and the place of its arrays."""
 
-    def __init__(self, client, arrays):
+    def __init__(self, client, arrays, copies=1):
+        """The model has `copies` tensors in place of each of SHAPES."""
         self.client, self.arrays = client, arrays
+        self._suffixes = ["", *(f".{number}" for number in range(1, copies))]
         self.api = aio if isinstance(client, aio.Client) else paramserver
         self.name = f"door{next(_numbers)}"
         self.opened = []
@@ -63,9 +65,17 @@ class Script:
                 return loop.run_until_complete(result)
         return result.result() if isinstance(result, paramserver.Future) else result
 
-    def open(self, tensors=SHAPES, **options):
-        start = {name: values(shape, 9) for name, shape in SHAPES.items()}
-        options = {"optimizer": SGD, "rank": 0, "initial": start, **options}
+    def shapes(self, names=SHAPES):
+        """Return the shapes of these tensors and of their copies."""
+        return {name + suffix: SHAPES[name] for suffix in self._suffixes for name in names}
+
+    def on_host(self, names=SHAPES, seed=0):
+        return {name: values(shape, seed) for name, shape in self.shapes(names).items()}
+
+    def open(self, tensors=SHAPES, buffers=(), **options):
+        options = {"optimizer": SGD, "rank": 0, "initial": self.on_host(seed=9), **options}
+        options |= {"buffers": list(self.shapes(buffers))} if buffers else {}
+        tensors = self.shapes() if tensors is SHAPES else tensors
         self.opened.append(self.done(self.client.model(self.name, tensors, **options)))
         return self.opened[-1]
 
@@ -74,14 +84,14 @@ class Script:
         return model, model.tables["ids"]
 
     def tensors(self, names=SHAPES, seed=0):
-        return {name: self.arrays.floats(values(SHAPES[name], seed)) for name in names}
+        return {name: self.arrays.floats(array) for name, array in self.on_host(names, seed).items()}
 
     def pair(self):
         return self.arrays.keys(KEYS), self.arrays.floats(values((2, 2, DIM)))
 
     def out(self, names=SHAPES):
         """Return arrays to fill, and a function that returns their values afterwards and before."""
-        pairs = {name: self.arrays.out(SHAPES[name]) for name in names}
+        pairs = {name: self.arrays.out(shape) for name, shape in self.shapes(names).items()}
         out = {name: array for name, (array, _) in pairs.items()}
         return out, lambda: [[self.arrays.read(array) for array in pair] for pair in pairs.values()]
 
@@ -104,7 +114,7 @@ class Script:
 
 @door("Client.model(tensors) Spec(tensors)")
 def shapes(s):
-    assert paramserver.Spec(s.tensors(), SGD).tensors == paramserver.Spec(SHAPES, SGD).tensors
+    assert paramserver.Spec(s.tensors(), SGD).tensors == paramserver.Spec(s.shapes(), SGD).tensors
     return s.stored(s.open(s.tensors()))
 
 
@@ -146,7 +156,7 @@ def initial_rows_of_an_existing_model(s):
 
 @door("Client.model(initial) Client.model(initial_rows)")
 def change(s):
-    s.done(s.open({"w": SHAPES["w"]}, initial={"w": values(SHAPES["w"], 9)}).close())
+    s.done(s.open(s.shapes("w"), initial=s.on_host("w", 9)).close())
     added = {"initial": s.tensors(), "tables": TABLES, "initial_rows": {"ids": s.pair()}}
     return s.stored(s.open(change=paramserver.Change(), **added))
 
@@ -176,7 +186,7 @@ def push_in_bf16(s):
 @door("Model.push(buffers) Model.push(rows) Model.push_pull(buffers) Model.push_pull(rows)")
 def buffers_and_rows(s):
     model = s.open(tables=TABLES, buffers=["scale"])
-    gradients, results = {name: values(SHAPES[name]) for name in "wb"}, []
+    gradients, results = s.on_host("wb"), []
     for seed, push in enumerate((model.push, model.push_pull)):
         given = {"buffers": s.tensors(["scale"], seed), "rows": {"ids": s.pair()}}
         s.done(push(gradients, **given, table_rates={"ids": s.arrays.floats(0.5)}))
@@ -192,10 +202,10 @@ def hyperparameters(s):
     def rate(value):
         return {"lr": s.arrays.floats(value)}
 
-    spec = paramserver.Spec(SHAPES, SGD, param_groups=[{"params": list(SHAPES), **rate(0.25)}])
-    model = s.open(param_groups=[{"params": list(SHAPES), **rate(0.25)}])
+    spec = paramserver.Spec(s.shapes(), SGD, param_groups=[{"params": list(s.shapes()), **rate(0.25)}])
+    model = s.open(param_groups=[{"params": list(s.shapes()), **rate(0.25)}])
     assert model.spec.param_groups == spec.named(s.name).param_groups == (paramserver.sgd(0.25),)
-    gradients = {name: values(shape) for name, shape in SHAPES.items()}
+    gradients = s.on_host()
     s.done(model.push(gradients, hyperparameters=rate(0.5)))
     s.done(model.push_pull(gradients, hyperparameters=rate(0.75)))
     step = s.done(model.begin(hyperparameters=rate(1.5)))
@@ -214,21 +224,27 @@ def accumulate(s):
 @door("Model.buffer Handover.buffer")
 def replaced_entries(s):
     model = s.open()
-    (buffer := model.buffer()).update(s.tensors(["b", "w"]), scale=np.float32(1))
-    first = buffer.digest(), s.done(model.push_pull(buffer))
+    (buffer := model.buffer()).update(s.tensors(["b", "w"]), **s.on_host(["scale"]))
+    first = s.done(model.push_pull(buffer))
     step = s.done(model.begin())
     step.buffer.update(s.tensors(seed=1))
-    for name in SHAPES:
+    for name in s.shapes():
         step.put(name)
     return first, s.done(step.finish())
+
+
+@door("Model.buffer")
+def digest_of_replaced_entries(s):
+    (buffer := s.open().buffer()).update(s.tensors())
+    return buffer.digest()
 
 
 @door("Model.begin(out) Handover.put(gradient) Handover.finish(buffers) Handover.finish(rows) Handover.finish")
 def tensor_by_tensor(s):
     model, (out, filled) = s.open(tables=TABLES, buffers=["scale"]), s.out()
     step = s.done(model.begin(out=out))
-    for name in "bw":
-        step.put(name, s.tensors([name])[name])
+    for name, gradient in s.tensors("bw").items():
+        step.put(name, gradient)
     return s.done(step.finish(buffers=s.tensors(["scale"]), rows={"ids": s.pair()})), filled(), s.stored(model)
 
 
@@ -236,8 +252,8 @@ def tensor_by_tensor(s):
 def out_is_read_after_the_step_has_begun(s):
     model, (out, filled) = s.open(), s.out()
     step = s.done(model.begin(out=out))
-    for name, shape in SHAPES.items():
-        step.put(name, values(shape))
+    for name, gradient in s.on_host().items():
+        step.put(name, gradient)
     before_finish = s.arrays.copy(out["w"])
     s.done(step.finish())
     before_wait = s.arrays.copy(out["w"])
@@ -249,7 +265,7 @@ def pull(s):
     model, results = s.open(), []
     for names in (None, ["b"]):
         out, filled = s.out(names or SHAPES)
-        results += [s.done(model.pull(names, out=out)), filled()]
+        results += [s.done(model.pull(names and list(out), out=out)), filled()]
     return results
 
 
@@ -263,7 +279,7 @@ def several_pulls_at_once(s):
 @door("Model.gather(value) Model.gather")
 def gather(s):
     model = s.open()
-    return s.done(model.gather({"keys": s.arrays.keys(KEYS)}, step=0))
+    return s.done(model.gather({"keys": s.arrays.keys(KEYS), "counts": [s.arrays.keys(7) for _ in s.shapes()]}, step=0))
 
 
 @door(
@@ -275,8 +291,8 @@ def link(s):
     with s.arrays.selected():
         link = s.link = paramserver.Link(model, s.arrays.xp.__name__)
     results = [s.read(link.weights), s.read(link.pull())]
-    for name in SHAPES:
-        link.put(name, s.tensors([name])[name])
+    for name, gradient in s.tensors().items():
+        link.put(name, gradient)
     link.push_pull().result()
     old = s.arrays.copy(link.weights["w"])
     results += [s.read(link.load()), s.arrays.read(old)]

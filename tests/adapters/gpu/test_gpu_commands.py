@@ -10,8 +10,9 @@ import cupy
 import pytest
 
 from paramserver.cli import main
+from paramserver.lab import cupy_check
 from paramserver.processes.child import tied
-from paramserver.worker.device import caller
+from paramserver.worker.device import caller, installation
 
 pytestmark = pytest.mark.cupy
 
@@ -64,3 +65,15 @@ def test_check_gpu_detects_a_missing_wait(capsys, monkeypatch, race_log):
     assert "CuPy, another stream: failed: " in output
     cupy.cuda.Device().synchronize()
     race_log.write_text("")
+
+
+@pytest.mark.usefixtures("without_pytorch")
+def test_check_gpu_reports_mixed_cuda_versions(capsys, monkeypatch):
+    """CuPy's package has another version than the compiler that it really loads."""
+    loaded = cupy.cuda.nvrtc.getVersion()[0]
+    built = 13 if loaded == 12 else 12
+    monkeypatch.setattr(installation, "installed", lambda: installation.Installation(cupy=(f"cupy-cuda{built}x",)))
+    monkeypatch.setattr(cupy_check, "CASES", ())
+    assert main(["check-gpu"]) == 1
+    expected = f"CUDA versions: failed: CuPy uses CUDA {built}, CuPy's compiler (NVRTC) uses CUDA {loaded}; remove"
+    assert expected in capsys.readouterr().out

@@ -78,7 +78,7 @@ def clients():
 def scripts(clients):
     """Return a function that creates a script. Its models are deleted after the test."""
     created = []
-    gc.disable()  # Freeing page-locked memory waits for the whole device, which the test would blame on the call.
+    gc.disable()  # Unlocking page-locked memory waits for the whole device, which the test would blame on the call.
     yield lambda api, arrays: created.append(Script(clients[api], arrays)) or created[-1]
     gc.enable()
     for script in created:

@@ -80,7 +80,7 @@ def test_collecting_page_locked_memory_on_another_thread_opens_no_other_gpu():
     control.clear_counts()
     with ThreadPoolExecutor(1) as thread:
         assert thread.submit(lambda: garbage.clear() or cupy.cuda.runtime.getDevice()).result() == 0
-    until(lambda: control.count("cudaFreeHost"))
+    until(lambda: control.count("cudaHostUnregister"))
     assert control.count("use device 0") == 0
 
 

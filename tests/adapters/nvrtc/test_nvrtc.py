@@ -7,26 +7,33 @@ import re
 from collections import Counter
 
 import pytest
-from cupy.cuda import compiler
+from cupy.cuda import compiler, nvrtc
 
 from paramserver.worker.device import kernels
 
 ARCHITECTURES = {"V100": 70, "T4": 75, "A100": 80, "A10": 86, "L4": 89, "H100": 90, "B200": 100, "RTX5090": 120}
+if nvrtc.getVersion() >= (13,):
+    del ARCHITECTURES["V100"]  # CUDA 13 does not support it.
 CUPY_OPTIONS = ("-ftz=true", "--device-as-default-execution-space")
 """What CuPy adds when it compiles a `RawModule`."""
-SIGNATURES = {"gather": "PPPPPPPfuP", "scatter": "PPPPPPP"} | dict.fromkeys(kernels.NAMES[2:], "PPUU")
-"""The arguments that the client passes: P is a pointer, U is uint64, u is uint32 and f is a float."""
+SIGNATURES = dict.fromkeys(kernels.NAMES, "PPUU") | {"gather": "PPPPPPPfuPu", "scatter": "PPPPPPP", "convert": "UuUPU"}
+"""The arguments that the client passes: P is a pointer, U is uint64, u has 32 bits and f is a float."""
 PARAMETER_TYPES = {"P": "u64", "U": "u64", "u": "u32", "f": "f32"}
 
 FP16_SUBNORMALS = {"cvt.rn.f32.u16", "cvt.rn.f32.u32", "mul.ftz.f32"}
 """An integer below 1,024 times 2^-24 is exact and is never a subnormal fp32, so flushing to zero changes nothing."""
 ALLOWED = {
-    "gather": {"mul.rn.f32", "cvt.rn.f32.f64", "setp.eq.ftz.f32", "setp.neu.ftz.f32", *FP16_SUBNORMALS},
+    "gather": {"add.rn.f32", "mul.rn.f32", "cvt.rn.f32.f64", "setp.eq.ftz.f32", "setp.neu.ftz.f32", *FP16_SUBNORMALS},
     "scatter": {"cvt.f64.f32"},
+    "convert": {"cvt.rn.f32.f64", *FP16_SUBNORMALS},
     "decode_fp16": FP16_SUBNORMALS,
 }
 """The floating-point instructions that each kernel may use. `setp` compares the scale factor with 1."""
-REQUIRED = {"gather": {"mul.rn.f32", "cvt.rn.f32.f64"}, "scatter": {"cvt.f64.f32"}}
+REQUIRED = {
+    "gather": {"add.rn.f32", "mul.rn.f32", "cvt.rn.f32.f64"},
+    "scatter": {"cvt.f64.f32"},
+    "convert": {"cvt.rn.f32.f64"},
+}
 """These must not flush subnormal numbers to zero, although CuPy passes -ftz=true."""
 
 
@@ -84,6 +91,7 @@ def test_kernels_compile_with_exact_arithmetic_and_expected_signatures(architect
             "__uint_as_float(bits) * factor",
             "gather flushes a product to zero",
         ),
+        ("sum(__uint_as_float(flat[offset + i]), ", "(__uint_as_float(flat[offset + i]) + ", "gather uses add.ftz.f32"),
         ("float_of_double(((const", "(float)(((const", "gather uses cvt.rn.ftz.f32.f64"),
         ("= double_of_float(", "= (double)(", "scatter uses cvt.ftz.f64.f32"),
     ],

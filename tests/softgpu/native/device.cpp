@@ -7,7 +7,7 @@
 #include "kernels.h"
 #include "libraries.h"
 
-constexpr int CUDA_VERSION = 12090, COMPUTE_CAPABILITY = 8;
+constexpr int COMPUTE_CAPABILITY = 8; // The build defines CUDA_VERSION.
 
 extern "C" {
 
@@ -183,6 +183,14 @@ int cudaFree(void *pointer) {
 
 int cudaFreeHost(void *pointer) {
     return call(__func__, [&] { release(pointer); });
+}
+
+int cudaHostRegister(void *pointer, size_t bytes, unsigned) {
+    return call(__func__, [&] { lock_pages(pointer, bytes); });
+}
+
+int cudaHostUnregister(void *pointer) {
+    return call(__func__, [&] { unlock_pages(pointer); });
 }
 
 int cudaMemGetInfo(size_t *free, size_t *total) {

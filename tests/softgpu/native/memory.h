@@ -18,6 +18,7 @@ struct Allocation {
     u64 bytes;
     int device;
     cudaMemoryType type;
+    bool registered; // The program owns the memory, and has only locked it.
 };
 
 struct LastUse {
@@ -107,6 +108,7 @@ void *allocate_on_device(u64 bytes) {
     memset(backing + offset, 0xFF, bytes);
     next_offset[device] += span;
     used_bytes[device] += bytes;
+    counts["device bytes"] += bytes;
     allocations[device_base + offset] = {bytes, device, cudaMemoryTypeDevice};
     return (void *)(device_base + offset);
 }
@@ -121,20 +123,39 @@ void *allocate_on_host(u64 bytes, cudaMemoryType type) {
     return pointer;
 }
 
+void lock_pages(void *pointer, u64 bytes) {
+    if (!pointer || !bytes || on_device(pointer)) throw Failure{cudaErrorInvalidValue};
+    auto next = allocations.lower_bound(u64(pointer));
+    if (allocation_of(pointer, 1) || (next != allocations.end() && next->first < u64(pointer) + bytes))
+        throw Failure{cudaErrorHostMemoryAlreadyRegistered};
+    allocations[u64(pointer)] = {bytes, current_device, cudaMemoryTypeHost, true};
+    counts["page-locked bytes"] += bytes;
+}
+
+void unlock_pages(void *pointer) {
+    auto found = allocations.find(u64(pointer));
+    if (found == allocations.end() || !found->second.registered) throw Failure{cudaErrorHostMemoryNotRegistered};
+    await_device(found->second.device); // CUDA may do so too.
+    counts["unlocked bytes"] += found->second.bytes;
+    allocations.erase(found);
+}
+
 void release(void *pointer) {
     if (!pointer) return;
     auto found = allocations.find(u64(pointer));
-    if (found == allocations.end()) throw Failure{cudaErrorInvalidValue};
+    if (found == allocations.end() || found->second.registered) throw Failure{cudaErrorInvalidValue};
     Allocation allocation = found->second;
     await_device(allocation.device); // CUDA does so too.
     allocations.erase(found);
     if (!on_device(pointer)) {
+        counts["unlocked bytes"] += allocation.bytes;
         munmap(pointer, allocation.bytes);
         return;
     }
     u64 offset = u64(pointer) - device_base, pages = (allocation.bytes + PAGE - 1) / PAGE;
     memset(allocated_in_page + offset / PAGE, 0, pages * sizeof(u16));
     used_bytes[allocation.device] -= allocation.bytes;
+    counts["freed device bytes"] += allocation.bytes;
     madvise(backing + offset, pages * PAGE, MADV_DONTNEED);
     madvise(last_uses + offset / CELL, pages * PAGE / CELL * sizeof(LastUse), MADV_DONTNEED);
 }

@@ -12,6 +12,7 @@ from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.device.batches import with_host_arrays
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.push.rounds import MemberEngine
 
@@ -48,6 +49,7 @@ class Gathers:
         if engine.model.spec.mode.asynchronous:
             cause = f"gather() needs all ranks at one step, but model {self._handle.name!r} is asynchronous"
             raise FailedPrecondition(cause, "use mode=paramserver.bsp(), or let each rank decide for itself")
+        value = with_host_arrays(value, "the value of gather()", depth=4)
         data = plain_data.dumps(value, "the value of gather()", GATHER_BYTES_MAX, cupy=True)
         position = max(engine.step, self._steps.pushed)
         self._gathers = Counter({call: count for call, count in self._gathers.items() if call[0] == position})

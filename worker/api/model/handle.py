@@ -27,6 +27,7 @@ from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.device.staging import Staging
 from paramserver.worker.errors import Closed, InvalidArgument, ParameterServerError
 from paramserver.worker.pull.parts import Parts
 from paramserver.worker.push.asynchronous import AsyncEngine
@@ -45,6 +46,7 @@ class Handle:
         self.admin = admin
         self.plan = plan
         """The settings that every step sends in addition to its hyperparameters."""
+        self.staging = Staging()
         self.closed = False
         self.takes_any_rank = False
 
@@ -65,7 +67,7 @@ class Handle:
         mode = described.spec.mode
         engine = MemberEngine if mode is Mode.ROUNDS else AsyncEngine if mode.asynchronous else Engine
         self.engine: Engine = engine(model=described, **parts)
-        self.preparer = GradientPreparer(self.engine.layout, self.engine.codec, norms, frozen)
+        self.preparer = GradientPreparer(self.engine.layout, self.engine.codec, norms, frozen, self.staging)
         self.exact = mode in (Mode.FIXED, Mode.PUBLISHED) and not isinstance(self.engine.codec, GradientCodec)
         if not self.exact:
             probe.mark(rehearsal.INEXACT)
@@ -127,4 +129,6 @@ class Handle:
             self.calls.result(closing)
         except ParameterServerError:
             return False
+        finally:
+            self.staging.close()
         return True

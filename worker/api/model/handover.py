@@ -2,24 +2,30 @@
 
 Some checks, such as `reject_norm`, need the complete gradient. If such a check is enabled, a `Handover` sends nothing
 before `finish` (S10 whole-gradient-decisions).
+
+`put` does not wait for a CuPy array. It starts the copy, and a later `put` or `finish` submits the tensor once it has
+arrived on the host.
 """
 
 from __future__ import annotations
 
 import functools
 import threading
+from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from paramserver.common.listing import listed
-from paramserver.numerics.types import Flat
+from paramserver.numerics.types import Codec, Flat
 from paramserver.wire.frames import PushKind
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.device.arrays import on_host
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.device.caller import is_cupy
+from paramserver.worker.device.outgoing import Outgoing, TensorCopy
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NonFinite
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.push.block_progress import BlockProgress
 from paramserver.worker.push.control import StepControl
@@ -34,6 +40,12 @@ class _Steps(Protocol):
     def _catch_up(self) -> None: ...
 
     def _finish(self, opened: Handover, timeout: float | None) -> Future[Tensors]: ...
+
+
+class _Arriving(NamedTuple):
+    name: str
+    outgoing: Outgoing
+    copy: TensorCopy
 
 
 class Handover:
@@ -68,6 +80,10 @@ class Handover:
         self._pieces = BlockProgress(layout)
         self._places = {tensor.name: layout.tensor_slice(at) for at, tensor in enumerate(layout.spec.tensors)}
         self._missing = dict.fromkeys(self._places)
+        self._arriving: deque[_Arriving] = deque()
+        """The CuPy arrays that were put, and are not in `buffer` yet."""
+        self._rejected: dict[str, NonFinite] = {}
+        """The errors of such arrays, which `finish` reports."""
         self._lock = threading.Lock()
         self._finished = False
         for name in preparer.frozen:
@@ -87,6 +103,9 @@ class Handover:
     def put(self, name: str, gradient: Any = None) -> None:
         """Submit one tensor's final gradient. A block is sent as soon as all its tensors have been put.
 
+        A CuPy array is copied without waiting for the GPU, so only later work on the current stream may change it. Its
+        values appear in `buffer` and are checked by the time of `finish`, which raises `NonFinite` in place of `put`.
+
         Args:
             name: The tensor's name.
             gradient: A float array of the tensor's shape (NumPy, CuPy or DLPack), which is copied. If None,
@@ -96,20 +115,60 @@ class Handover:
             InvalidArgument: The tensor is unknown or frozen, or the array has the wrong shape or type.
             NonFinite: The model's policy rejects the values. You can put this tensor again.
             FailedPrecondition: The tensor was already put, or the step is finished.
+            DeviceFailed: Copying from a GPU failed. This tensor was not put.
         """
         self._handle.check()
         with self._lock:
             self._check(name)
-            if (given := self.buffer.get(name) if gradient is None else gradient) is not self._views[name]:
+            self._receive_arrived()
+            given = self.buffer.get(name) if gradient is None else gradient
+            if is_cupy(given):
+                self._start_copy(name, given)
+                self.buffer[name] = self._views[name]
+                del self._missing[name]
+                return
+            if given is not self._views[name]:
                 self._copy(name, given)
                 self.buffer[name] = self._views[name]
-            place = self._places[name]
-            if self.streamed:
-                self._preparer.check_tensor(self.buffer.flat, place, self.step)
+            self._check_values(name)
             del self._missing[name]
-            whole = self._pieces.add(place)
-            if whole and self.streamed:
-                self._handle.calls.thread.call_soon(functools.partial(self._engine.hand_over, whole))
+            self._send(name)
+
+    def _check_values(self, name: str) -> None:
+        if self.streamed:
+            self._preparer.check_tensor(self.buffer.flat, self._places[name], self.step)
+
+    def _send(self, name: str) -> None:
+        """Send the blocks that this tensor completes, if the step is streamed."""
+        whole = self._pieces.add(self._places[name])
+        if whole and self.streamed:
+            self._handle.calls.thread.call_soon(functools.partial(self._engine.hand_over, whole))
+
+    def _start_copy(self, name: str, array: Any) -> None:
+        with self._preparer.outgoing(int(array.device.id), Codec.FP32).abandoned_on_failure() as outgoing:
+            self._arriving.append(_Arriving(name, outgoing, outgoing.copy(name, array)))
+
+    def _receive_arrived(self) -> None:
+        while self._arriving and self._arriving[0].copy.done():
+            name, _, copy = self._arriving[0]
+            self.buffer.flat[self._places[name]] = copy.values
+            try:
+                self._check_values(name)
+            except NonFinite as error:  # Raising it here would make the failing call depend on the GPU's speed.
+                self._rejected[name] = error
+            self._arriving.popleft()
+            if name not in self._rejected:
+                self._send(name)
+
+    def _receive_all(self) -> None:
+        """Wait for all CuPy arrays. If any are rejected, mark them as missing and raise the first error."""
+        for outgoing in {one.outgoing for one in self._arriving}:
+            outgoing.wait()
+        self._receive_arrived()
+        if rejected := self._rejected:
+            self._missing = {name: None for name in self._places if name in self._missing or name in rejected}
+            self._rejected = {}
+            raise next(iter(rejected.values()))
 
     def finish(
         self,
@@ -132,7 +191,10 @@ class Handover:
 
         Raises:
             InvalidArgument: A tensor is missing or an argument is invalid. The step stays open.
-            NonFinite: A check of the complete gradient failed. Nothing was sent, so begin the step again.
+            NonFinite: The model's policy rejects some values. If the step is `streamed`, they are in CuPy arrays. The
+                step then stays open, and you can put the `missing` tensors again. Otherwise, nothing was sent, so begin
+                the step again.
+            DeviceFailed: Copying from a GPU failed. The step stays open.
             NormTooLarge: The norm exceeds `reject_norm`. Nothing was sent, so begin the step again.
             FailedPrecondition: The step is already finished.
         """
@@ -140,6 +202,7 @@ class Handover:
         with self._lock:
             if self._finished:
                 raise FailedPrecondition(f"step {self.step} is already finished", "begin() another one")
+            self._receive_all()
             if self._missing and not partial:
                 named = listed(f"tensor {name!r}: expected a gradient, received nothing" for name in self._missing)
                 raise InvalidArgument(named, "put() it, or finish(partial=True), which counts it as zeros")

@@ -389,7 +389,7 @@ class Model:
         """Begin the current step, to submit its gradients tensor by tensor during the backward pass.
 
         Blocks are sent in the model's tensor order, so list the last layer first when you create the model. Each tensor
-        is checked when you put it, because a partly sent step cannot be withdrawn. `clip_norm`, `reject_norm` and
+        is checked before it is sent, because a partly sent step cannot be withdrawn. `clip_norm`, `reject_norm` and
         `NonFinite.SKIP` need the complete gradient. If you use any of them, nothing is sent before `finish`.
 
         Args:
@@ -443,7 +443,7 @@ class Model:
         """Add `weight * gradients` to a local sum, for gradient accumulation.
 
         `push_pull()` or `push()` without gradients pushes the sum. It is computed in float32 in the order of the calls,
-        so the same calls give bit-identical results.
+        so the same calls give bit-identical results. CuPy arrays on one GPU are added there, with the same result.
 
         Args:
             gradients: A float array of each tensor's shape, by name. They are not modified.
@@ -455,6 +455,7 @@ class Model:
         Raises:
             InvalidArgument: A gradient has the wrong name, shape or type.
             FailedPrecondition: A step is in flight.
+            DeviceFailed: The GPU failed. Call `discard`, and accumulate the step's gradients again.
         """
         return self._steps.accumulate(gradients, weight=weight)
 
@@ -646,7 +647,8 @@ class Model:
     def close(self, *, release: bool = True) -> None:
         """Close the handle. This call never raises, but a step in flight raises `OutcomeUnknown`.
 
-        A second call does nothing, and neither does a call in a forked child.
+        It frees the GPU memory and the page-locked memory of the handle and of its links. If there is any, the call
+        waits for all work on that GPU. A second call does nothing, and neither does a call in a forked child.
 
         Args:
             release: Release the rank now. Otherwise it becomes free when its lease expires.

@@ -7,7 +7,8 @@ have arrived, so a call that fails does not change them.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any
 
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model.handle import Handle
@@ -19,15 +20,10 @@ from paramserver.worker.pull.parts import Part
 from paramserver.worker.types.consistency import ANY, Consistency
 from paramserver.worker.types.tensors import NO_VERSION, StagedWeights, Tensors, received_as, shows_flat
 
-if TYPE_CHECKING:
-    from paramserver.worker.device.spread import Spread
-
 
 class Pulls:
     def __init__(self, handle: Handle) -> None:
         self._handle = handle
-        self._spreads: dict[int, Spread] = {}
-        """The object that copies weights to each GPU, by device number."""
 
     def start(
         self,
@@ -97,7 +93,8 @@ class Pulls:
             return HeldWeights(layout, out), Delivery(HeldWeights.deliver, brief=layout.elements <= BRIEF_ELEMENTS)
         wanted = [tensor for tensor in layout.spec.tensors if names is None or tensor.name in names]
         shapes = {tensor.name: tensor.shape for tensor in wanted}
-        destination = Destination(out, shapes, self._spread if names is None else None)
+        spread = partial(self._handle.staging.spread, layout=layout)
+        destination = Destination(out, shapes, spread if names is None else None)
         brief = destination.on_host and layout.elements <= BRIEF_ELEMENTS
 
         def fill(weights: Tensors) -> Tensors:
@@ -107,12 +104,3 @@ class Pulls:
             return received_as(out, destination.filled(weights))
 
         return Tensors(layout, names=names), Delivery(fill, brief, destination.catch_up)
-
-    def _spread(self, number: int) -> Spread:
-        """Return the object that copies weights into arrays on the given device."""
-        from paramserver.worker.device import of_number
-        from paramserver.worker.device.spread import Spread
-
-        if number not in self._spreads:
-            self._spreads[number] = Spread(self._handle.engine.layout, of_number(number).backend())
-        return self._spreads[number]

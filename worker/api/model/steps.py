@@ -35,6 +35,7 @@ from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.within import within
+from paramserver.worker.device.batches import with_host_arrays
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.probe import StepProbe, adapted, cannot_rehearse
 from paramserver.worker.pull.destination import Delivery, Target
@@ -465,6 +466,7 @@ class ModelSteps(TrainingLoop):
     ) -> StepControl:
         """Build the data that accompanies a step's gradient. Raises InvalidArgument."""
         engine, plan = self._handle.engine, self._handle.plan
+        hyperparameters, table_rates = with_host_arrays((hyperparameters, table_rates), "hyperparameters", depth=4)
         if table_rates is not None:
             plan = replace(plan, table_rates=checked_rates(engine.model.spec, table_rates))
         control = StepControl(engine.layout, plan_of(engine.model.spec, plan, hyperparameters), hold=hold)

@@ -25,6 +25,7 @@ from paramserver.worker.checkpoint.tables import KEYS, WEIGHTS, SavedTable, spoo
 from paramserver.worker.concurrency.event_loop import LoopThread
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.user_threads import run_in_thread
+from paramserver.worker.device.batches import copy_all_to_device, with_host_arrays
 from paramserver.worker.device.caller import Caller
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, PullTarget
@@ -359,6 +360,7 @@ class _Lookup:
         tables = self._engine.model.spec.tables
         self._merged: MergedKeys | None = None
         self._given = dict(keys) if isinstance(keys, Mapping) else {}
+        keys = with_host_arrays(keys, "keys", depth=1)
         if isinstance(keys, Mapping) and not keys.keys() <= {table.name for table in tables}:
             plain = {name: unhashed(own.hashes) if isinstance(own, Distinct) else own for name, own in keys.items()}
             self._merged = MergedKeys(plain, tables)
@@ -403,7 +405,11 @@ class _Lookup:
         }
         if self._merged:
             rows = self._merged.split(rows)
-        converted = {name: like(self._given[name], own, (rooms or {}).get(name)) for name, own in rows.items()}
+        filled = {name: room for name, room in (rooms or {}).items() if room is not None}
+        copy_all_to_device([rows[name] for name in filled], list(filled.values()), "rows")
+        converted = {
+            name: filled[name] if name in filled else like(self._given[name], own) for name, own in rows.items()
+        }
         return TableRows(converted, found.version, found.age_ms)
 
 

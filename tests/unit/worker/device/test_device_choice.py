@@ -37,8 +37,8 @@ def break_gpu(monkeypatch: pytest.MonkeyPatch, error: Exception | int) -> None:
 @pytest.mark.parametrize(
     ("error", "why", "hint"),
     [
-        (NO_CUBLAS, "libcublasLt.so.12", r"pip install 'paramserver\[gpu\]'"),
-        (RuntimeError('Failure finding "libnvrtc.so.12"'), "libnvrtc", r"paramserver\[gpu\]"),
+        (NO_CUBLAS, "libcublasLt.so.12", r"pip install 'paramserver\[gpu(-cuda13)?\]'"),
+        (RuntimeError('Failure finding "libnvrtc.so.12"'), "libnvrtc", r"paramserver\[gpu(-cuda13)?\]"),
         (control.INSUFFICIENT_DRIVER, "cudaErrorInsufficientDriver", "update NVIDIA's driver"),
         (RuntimeError("line\n" * 1000), "RuntimeError: line line", "nvidia-smi"),
         (control.OUT_OF_MEMORY, "cudaErrorMemoryAllocation", "the GPU is free"),

@@ -65,9 +65,12 @@ def test_out_of_memory_errors_are_retryable(error: Exception) -> None:
         (CompileException("kernel.cu(1): error\n" * 10_000), "could not compile"),
         (CUDARuntimeError(35), "update NVIDIA's driver"),
         (CUDARuntimeError(100), "CUDA_VISIBLE_DEVICES"),
-        (ImportError('Failure finding "libcublasLt.so.12": No such file'), r"pip install 'paramserver\[gpu\]'"),
-        (RuntimeError('Failure finding "libnvrtc.so.12": No such file'), r"pip install 'paramserver\[gpu\]'"),
-        (RuntimeError("Failed to find CUDA headers. Please install"), r"pip install 'paramserver\[gpu\]'"),
+        (
+            ImportError('Failure finding "libcublasLt.so.12": No such file'),
+            r"pip install 'paramserver\[gpu(-cuda13)?\]'",
+        ),
+        (RuntimeError('Failure finding "libnvrtc.so.12": No such file'), r"pip install 'paramserver\[gpu(-cuda13)?\]'"),
+        (RuntimeError("Failed to find CUDA headers. Please install"), r"pip install 'paramserver\[gpu(-cuda13)?\]'"),
     ],
     ids=lambda error: type(error).__name__,
 )

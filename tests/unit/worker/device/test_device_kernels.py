@@ -88,7 +88,7 @@ def test_gather_matches_numpy(factor: float) -> None:
     table = Table(inputs)
     flat, first = np.empty(table.elements, np.float32), np.array([kernels.NOTHING], np.uint64)
     limit = kernels.LIMITS[Codec.FP16]
-    run("gather", table.blocks, *table.arrays, flat, np.float32(factor), np.uint32(limit), first)
+    run("gather", table.blocks, *table.arrays, flat, np.float32(factor), np.uint32(limit), first, np.uint32(0))
     with np.errstate(all="ignore"):
         expected = np.concatenate([tensor.astype(np.float32) for tensor in inputs])
         expected = expected * np.float32(factor) if factor != 1 else expected
@@ -118,7 +118,16 @@ def test_gather_widens_every_bfloat16_value_exactly() -> None:
     shorts = np.arange(2**16, dtype=np.uint16)
     table = Table([shorts])
     flat, first = np.empty(shorts.size, np.float32), np.array([kernels.NOTHING], np.uint64)
-    run("gather", table.blocks, *table.arrays, flat, np.float32(1), np.uint32(kernels.LIMITS[Codec.BF16]), first)
+    run(
+        "gather",
+        table.blocks,
+        *table.arrays,
+        flat,
+        np.float32(1),
+        np.uint32(kernels.LIMITS[Codec.BF16]),
+        first,
+        np.uint32(0),
+    )
     assert flat.tobytes() == floats(Encoded(Codec.BF16, shorts)).tobytes()
 
 

@@ -392,7 +392,7 @@ def test_failed_link_creation_leaks_no_device_memory(memory: str) -> None:
         before = pool.used_bytes()
         for after in range(3):
             if memory == "page-locked":
-                control.fail("cudaHostAlloc", control.OUT_OF_MEMORY, after)
+                control.fail("cudaHostRegister", control.OUT_OF_MEMORY, after)
             with pytest.raises(errors.DeviceOutOfMemory), failing_allocations([after] * (memory == "device")):
                 Link(model, device)
         gc.collect()
@@ -475,7 +475,7 @@ def test_out_arrays_are_filled_by_one_kernel_after_pending_reads() -> None:
             for name, array in out.items():
                 assert device.to_host(array).tobytes() == got[name].astype(kinds[name]).tobytes(), name
         assert control.count("queue scatter") == 3
-        # Non-contiguous arrays are copied individually.
+        # Non-contiguous arrays are copied in batches instead.
         strided = {**out, "b": device.from_host(np.zeros(6000, np.float64))[::2]}
         assert np.array_equal(model.pull(out=strided)["b"], strided["b"].get())
         assert control.count("queue scatter") == 3
@@ -589,7 +589,7 @@ def test_error_warns_that_out_arrays_may_mix_versions() -> None:
         model = model_of(client)
         out = {name: device.from_host(np.zeros((*SHAPES[name], 2), np.float32))[..., 0] for name in SHAPES}
         model.pull(out=out)
-        control.fail("queue upload", control.OUT_OF_MEMORY, after=1)
+        control.fail("queue upload", control.OUT_OF_MEMORY)
         with pytest.raises(errors.DeviceOutOfMemory, match="may now mix two versions"):
             model.pull(out=out)
         assert np.array_equal(device.to_host(out["a"]), model.pull(out=out)["a"])
