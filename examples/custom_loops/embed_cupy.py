@@ -46,7 +46,7 @@ def main(servers: str, steps: int) -> None:
             weights_codec="bf16",
         ) as model,
     ):
-        link = paramserver.Link(model)  # A Link connects the model to the first GPU, or to NumPy if there is none.
+        link = paramserver.Link(model)  # A Link selects the GPU of LOCAL_RANK, or NumPy if there is no GPU.
         xp = link.device.xp  # The array module: cupy or numpy.
         weights = link.pull()  # Device arrays by name. Every step reuses these arrays.
         for step in model.steps(steps):

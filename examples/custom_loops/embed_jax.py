@@ -41,7 +41,15 @@ def initial() -> Any:
     }
 
 
+def select_device() -> None:
+    """Compute on the GPU of this rank. By default, every rank would use GPU 0, and reserve most of its memory."""
+    os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
+    devices = jax.local_devices()
+    jax.config.update("jax_default_device", devices[int(os.environ.get("LOCAL_RANK", "0")) % len(devices)])
+
+
 def main(steps: int, name: str) -> None:
+    select_device()
     loss_and_gradient = jax.jit(jax.value_and_grad(loss))
     with paramserver.connect() as client:  # The launcher sets the servers, session file and rank in the environment.
         # With optax alone: opt = optax.adam(1e-2)

@@ -47,12 +47,28 @@ def network() -> keras.Model:
     return keras.Sequential([*layers, keras.layers.Flatten(), keras.layers.Dense(10, activation="softmax")])
 
 
+def select_device() -> None:
+    """Compute on the GPU of this worker. By default, every worker would use GPU 0."""
+    local_rank = int(os.environ.get("LOCAL_RANK", "0"))
+    if keras.backend.backend() == "jax":
+        import jax
+
+        os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")  # JAX would reserve most of the memory.
+        jax.config.update("jax_default_device", jax.local_devices()[local_rank % jax.local_device_count()])
+    elif keras.backend.backend() == "torch":
+        import torch
+
+        if torch.cuda.is_available():
+            torch.cuda.set_device(local_rank % torch.cuda.device_count())
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", metavar="FILE", help="an .npz file with x_train, y_train, x_test and y_test")
     parser.add_argument("--name", default="keras-cnn", help="the name of the run")
     parser.add_argument("--rounds", type=int, default=15, help="stop when the run has completed this many rounds")
     options = parser.parse_args()
+    select_device()
     rank, workers = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 
     (images, labels), test = load(options.data)

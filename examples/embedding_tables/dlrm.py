@@ -247,13 +247,19 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=200, help="optimizer steps (default: 200)")
     parser.add_argument("--batch-size", type=int, default=256, help="samples per rank and step (default: 256)")
     parser.add_argument("--rows", type=int, default=10_000, help="rows per table, also for --serve (default: 10000)")
-    parser.add_argument("--device", default="cpu", help="the device for the dense layers (default: cpu)")
+    parser.add_argument(
+        "--device", default="cpu", help="cpu (default), or cuda for the dense layers on each rank's GPU"
+    )
     parser.add_argument("--name", default="dlrm", help="change this name for new data or flags (default: dlrm)")
     parser.add_argument("--compare", action="store_true", help="afterwards, train the same model with TorchRec alone")
     parser.add_argument("--serve", type=int, metavar="PORT", help="serve the newest step instead of training")
     options = parser.parse_args()
     if min(options.lines, options.batch_size, options.rows) < 1:
         parser.error("--lines, --batch-size and --rows must be at least 1")
+    if options.device == "cuda":  # Otherwise, every rank would use GPU 0.
+        if not torch.cuda.is_available():
+            parser.error("--device cuda: PyTorch finds no GPU")
+        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
     options.name += f"-{options.rows}"  # The mapping from IDs to rows depends on the number of rows.
     if options.serve is not None:
         serve(options)

@@ -62,8 +62,7 @@ def test_guide_code_blocks_run(page: str, cluster: Cluster, tmp_path: Path) -> N
         assert result.returncode == 0, result.stderr
 
 
-@pytest.mark.parametrize(("page", "steps"), [("gpus.md", 5), ("learning-rate.md", 1), ("partial-gradients.md", 2)])
-@pytest.mark.filterwarnings("ignore:computing with NumPy")
+@pytest.mark.parametrize(("page", "steps"), [("learning-rate.md", 1), ("partial-gradients.md", 2)])
 def test_guide_code_fragments_run(page: str, steps: int, cluster: Cluster) -> None:
     """The test defines the names that a page leaves to the reader. The fragments then train the expected steps."""
     ones = {"w": np.ones((4, 2), np.float32), "b": np.ones(2, np.float32)}
@@ -79,7 +78,7 @@ def test_guide_code_fragments_run(page: str, steps: int, cluster: Cluster) -> No
             "backward_pass": lambda *_weights: ones.items(),
         }
         for block in blocks(f"docs/guide/{page}"):
-            exec(block.replace("steps(500)", "steps(5)"), names)
+            exec(block, names)
         assert names["model"].step == steps
         assert (names["weights"]["b"] < 1).all()
 

@@ -6,11 +6,14 @@ import textwrap
 import pytest
 
 from paramserver.lab.cluster import Cluster, ServerOptions
+from tests.adapters.gpu import guide
 from tests.process.restarts import ROOT, SHORT_LEASES, STEPS, restarted_and_undisturbed
+from tests.sampling import rotating
 
 EXAMPLES = {
     f"{page.stem}-{number}": block
     for page in (ROOT / "README.md", *sorted((ROOT / "docs/guide").glob("*.md")))
+    if page != guide.PAGE
     for number, block in enumerate(re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL))
     if re.search(r"\.(push_pull|contribute|finish)\(", block) and "torch" not in block
 }
@@ -54,6 +57,14 @@ def test_a_killed_block_of_the_manual_resumes(servers, name, tmp_path):
         assert version == STEPS + 2
     else:
         assert (version, restarted) == (STEPS, undisturbed)
+
+
+@pytest.mark.cupy
+@pytest.mark.parametrize("number", rotating(range(len(guide.scripts())), 1))
+def test_a_killed_script_of_the_gpu_guide_resumes(servers, number, tmp_path):
+    (tmp_path / "train.py").write_text(guide.scripts()[number])
+    restarted, undisturbed = restarted_and_undisturbed(servers, tmp_path / "train.py")
+    assert (restarted["linear-1"][0], restarted) == (STEPS, undisturbed)
 
 
 @pytest.mark.parametrize("name", ["accumulate", "asyncio", pytest.param("cupy", marks=pytest.mark.cupy), "numpy"])
