@@ -7,8 +7,10 @@ CuPy is imported only when it is requested or a GPU array is passed. This packag
 - `caller` implements the rule for streams and devices, which all other modules follow.
 - `backend` defines the device operations. `host` implements them with NumPy, and `cuda` with the code in `kernels`.
 - `outgoing` copies gradients to the host. `incoming` and `spread` copy weights to the device.
+  `staging` owns their memory, and `batches` copies all other arrays.
 - `arrays` and `dlpack` accept the arrays of other frameworks.
-- `probe` finds a GPU, `guard` translates CUDA errors, and `scaling` implements loss scaling.
+- `probe` finds a GPU, `guard` translates CUDA errors, and `installation` chooses the packages that a hint names.
+- `scaling` implements loss scaling.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.worker.device.backend import Backend
-from paramserver.worker.device.caller import download, is_cupy, on_gpu
+from paramserver.worker.device.caller import copy_to_host, is_cupy, on_gpu
 from paramserver.worker.device.cuda import Cuda
 from paramserver.worker.device.guard import guarded
 from paramserver.worker.device.host import HostBackend
@@ -77,7 +79,7 @@ class Device:
 
     def to_host(self, array: Any, out: npt.NDArray[Any] | None = None) -> npt.NDArray[Any]:
         """Wait for the device and return the values as a host array, which is `out` if that is given."""
-        host = download(array, "an array") if is_cupy(array) else np.asarray(array)
+        host = copy_to_host(array, "an array") if is_cupy(array) else np.asarray(array)
         if out is None:
             return host
         np.copyto(out, host, casting="no")
