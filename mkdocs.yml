@@ -97,6 +97,7 @@ nav:
           - faults.md
           - benchmarks.md
           - benchmarks/faults.md
+          - benchmarks/unattended.md
           - benchmarks/push-pull.md
           - benchmarks/server-cpu.md
           - benchmarks/real-size.md
@@ -108,6 +109,7 @@ nav:
       - operate/sizing.md
       - operate/start.md
       - operate/deploy.md
+      - operate/autoscaling.md
       - operate/security.md
       - operate/monitoring.md
       - operate/runbook.md

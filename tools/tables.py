@@ -26,6 +26,7 @@ from benchmarks.network import report as network
 from benchmarks.push_pull import report as push_pull
 from benchmarks.run import report as run
 from benchmarks.tables import dlrm
+from benchmarks.unattended import report as unattended
 from paramserver.cli.entry import COMMANDS
 from tests.mutations import catalogue
 from tools import options_table
@@ -61,6 +62,8 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "commit": lambda: commit.table(stored("commit")),
     "deployed": lambda: deployed.table(stored("deployed")),
     "long-job": lambda: long_job.table(stored("long_job")),
+    "unattended": lambda: unattended.table(stored("unattended")),
+    "zone-loss": lambda: unattended.table(stored("zone_loss")),
     "dlrm-prefetch": lambda: dlrm.steps_table(stored("dlrm-prefetch")),
     "push-pull": lambda: push_pull.table(stored("push_pull-figures")),
     **{f"network-{name}": lambda make=make: make(stored("network")) for name, make in network.BLOCKS.items()},

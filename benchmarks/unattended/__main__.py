@@ -204,6 +204,8 @@ def main() -> int:
         try:
             with Hosts(machines) as hosts, hosts.entered():
                 train_on_fleet(options, hosts, faults, work, result)
+                if options.out:  # The comparison takes minutes, and an interruption should not lose the measurements.
+                    results.save(result, options.out)
                 compare(options, work, result)
         except (ParameterServerError, ProcessError) as error:
             result["error"] = str(error)

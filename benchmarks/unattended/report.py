@@ -48,7 +48,6 @@ def table(result: Result) -> str:
     summary = (
         f"The job ran {result['steps']} steps, and lost {result['machines_lost']} machines"
         f"{f' and {kills} worker processes' if kills else ''}. A step took {result['calm_step_s']['median']:.1f} s "
-        f"before the first fault. The faults cost {result['lost_share']:.0%} of the training time. The machine's load "
-        f"average at the end was {result['load_average']:.1f}."
+        f"before the first fault. The faults cost {result['lost_share']:.0%} of the training time."
     )
     return sourced([*grid(head + ["With a killed worker"] * bool(kills), rows), "", summary], result)
