@@ -64,7 +64,7 @@ EPILOG = (
     "Of every sixteen seeds, two train a model, one runs the entire system, one also moves replicas, and one saves, "
     "loads and deletes the model. Eleven run clients of a ledger, a register and a counter, five of them during "
     "membership changes. With --kind impaired, a job trains beside one slow, full or disconnected server. With "
-    "--kind unattended, the cluster heals itself, and its backups and rescues are restored."
+    "--kind unattended, servers join, fail and are replaced, and the cluster's backups and rescues are restored."
     "\n\nexample:\n  paramserver sim run --seeds 0:200 --json\n"
 )
 FLAGS = (

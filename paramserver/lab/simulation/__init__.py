@@ -9,7 +9,7 @@ package builds on `paramserver.consensus.simulation`. Read the modules in this o
 * `reference` and `course` compute the expected weights.
 * `elastic`, `counting`, `recipe`, `locks` and `tables` each test one feature.
 * `impaired` tests the servers' policies beside one bad server.
-* `unattended` tests healing, backups and rescues.
+* `unattended` tests admission, joining, healing, backups and rescues.
 """
 
 from paramserver.lab.simulation.training import run_seed

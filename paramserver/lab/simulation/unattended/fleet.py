@@ -86,7 +86,7 @@ class Fleet:
         addresses = self.world.resolve()
         client = SimulatedClient(self.world, f"operator {self._operators}", addresses)
         try:
-            SimulatedAdmin(client, addresses).change(pb.ReshapeRequest(**kind))  # type: ignore[arg-type]
+            SimulatedAdmin(client, addresses).change(pb.ReshapeRequest(**kind))
         finally:
             client.kill()
 
