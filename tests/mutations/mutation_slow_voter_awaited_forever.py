@@ -12,4 +12,4 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Judge, "_note_too_slow", lambda self, evidence, elapsed_ms: None)
+    monkeypatch.setattr(Judge, "_fill_rate", lambda self, slowdown: 0.0)

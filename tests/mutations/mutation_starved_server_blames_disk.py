@@ -12,5 +12,5 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(speed, "_starvation", lambda usage, peers: None)
+    monkeypatch.setattr(speed, "_starvation", lambda usage, peers: 0.0)
     monkeypatch.setattr(speed, "_relative_stretch", lambda usage, peers: 1.0)

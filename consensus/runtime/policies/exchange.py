@@ -8,19 +8,21 @@ Servers before 0.9.0 send no reports. This node judges such a peer with the same
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Mapping
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.policies import speed
+from paramserver.consensus.runtime.policies.capacity import CapacityHistory
+from paramserver.consensus.runtime.policies.diagnosis import Diagnosis
 from paramserver.consensus.runtime.policies.followers import Followers
 from paramserver.consensus.runtime.policies.judge import Evidence, Judge
 from paramserver.consensus.runtime.policies.periods import Periods, RecentTotal
+from paramserver.consensus.runtime.policies.snapshot_allowance import SnapshotWork, allow_for_snapshots
 from paramserver.consensus.runtime.policies.usage import CpuTimes, Usage, UsageMeter
 from paramserver.consensus.runtime.services import Services
-from paramserver.consensus.transport.fitness import Cause, FitnessReport, Observation, Performance, State, Verdict
+from paramserver.consensus.transport.fitness import FitnessReport, Observation, State, Verdict
 
 DENIED_REPORTS = 0.8
 """A snapshot that was denied space counts as a full disk for this many intervals. One denial is not yet a fault."""
@@ -66,22 +68,20 @@ class Fitness:
         self._send = send
         self._has_room = has_room
         self._judge = Judge(periods, services.options.slowdown_max)
+        self._diagnosis = Diagnosis(periods)
+        self.verdict = Verdict()
+        """This node's own verdict."""
         self._meter = UsageMeter(services, cpu_times)
         self._peers: dict[NodeId, _Peer] = {}
         self.usage = Usage()
-        self._performances: deque[Performance] = deque(maxlen=periods.capacity_ms // periods.report_ms)
-        self._performance = Performance()
+        self._capacities = CapacityHistory(periods)
         self._speed: speed.Speed | None = None
+        self._loading = self._delayed_before_loading = False
         self._window_ms = RecentTotal()
         self._paused_ms = 0
         self._denials = 0
         self._denied_until_ms = 0.0
         self._measured = False
-
-    @property
-    def verdict(self) -> Verdict:
-        """This node's own verdict."""
-        return self._judge.verdict
 
     @property
     def steps_down(self) -> bool:
@@ -90,7 +90,7 @@ class Fitness:
 
     def formed_here(self) -> dict[NodeId, Verdict]:
         """Return the verdicts on this node and on its older peers."""
-        older = {node: peer.judge.verdict for node, peer in self._peers.items() if peer.judge is not None}
+        older = {node: peer.judge.decision.verdict for node, peer in self._peers.items() if peer.judge is not None}
         return {self._services.node: self.verdict, **older}
 
     def verdict_of(self, node: NodeId) -> Verdict:
@@ -100,7 +100,7 @@ class Fitness:
         if peer is None:
             return Verdict()
         if peer.judge is not None:
-            return peer.judge.verdict
+            return peer.judge.decision.verdict
         if peer.silent_ms >= self._periods.stuck_ms:
             return Verdict(State.SILENT)
         return peer.report.verdict if peer.report is not None else Verdict()
@@ -132,8 +132,7 @@ class Fitness:
             peer.silent_ms += elapsed_ms
         if interval_over:
             self._close_interval(now_ms)
-        self._judge.update(self._own_evidence(now_ms), elapsed_ms)
-        self._paused_ms = 0
+        self._form_verdict(elapsed_ms, now_ms)
         # A leader that has lost track of this node reports no lag, which must not end a catch-up.
         self._measured &= self.verdict.keeps_up
         for node, peer in self._peers.items():
@@ -142,6 +141,15 @@ class Fitness:
                 peer.judge.update(self._evidence_of_older(observation), elapsed_ms)
             elif self._exchanges_reports(node):
                 self._report(node, peer, observation, due=interval_over)
+
+    def _form_verdict(self, elapsed_ms: int, now_ms: int) -> None:
+        evidence = allow_for_snapshots(self._own_evidence(), self._snapshot_work(now_ms))
+        was_too_slow = self._judge.decision.too_slow
+        decision = self._judge.update(evidence, elapsed_ms)
+        self.verdict = self._diagnosis.update(decision, evidence.speed, elapsed_ms + self._paused_ms)
+        self._paused_ms = 0
+        if decision.too_slow and not was_too_slow:
+            self._capacities.forget_recent()
 
     def _follow_membership(self) -> None:
         nodes = {node for handle in self._groups.values() for node in handle.elsewhere.values() if node}
@@ -177,36 +185,44 @@ class Fitness:
         reports = self._reports()
         as_leader = self._followers.observation(self._services.node, now_ms)
         as_follower = [report.observation for report in reports]
-        self._performances.append(speed.proven(speed.performance_of(self.usage, as_leader, as_follower), self.usage))
-        self._performance = speed.best_of(self._performances)
-        peers = [report.performance for report in reports]
-        if any(handle.loading for handle in self._groups.values()):
-            self._speed = speed.speed_while_loading(self._speed, self.usage, peers)
-        elif not speed.only_sends(self.usage, as_leader, as_follower):
-            self._speed = speed.relative_speed(self.usage, as_leader, as_follower, peers)
+        own, peers = speed.performance_of(self.usage, as_leader, as_follower), [one.performance for one in reports]
+        self._capacities.add(own, self.usage)
+        loading = any(handle.loading for handle in self._groups.values())
+        if speed.only_sends(self.usage, as_leader, as_follower) and not loading:
+            return
+        if not self._loading:
+            self._delayed_before_loading = self._speed is not None and self._speed.delayed
+        decline = self._capacities.decline(self.usage, own, peers)
+        self._speed, self._loading = speed.relative_speed(self.usage, as_leader, as_follower, peers, decline), loading
 
-    def _own_evidence(self, now_ms: int) -> Evidence:
-        writer, denials = self._services.writer, self._services.dropped["snapshot_no_space"]
-        if denials != self._denials:
-            self._denials, self._denied_until_ms = denials, now_ms + DENIED_REPORTS * self._periods.report_ms
-        # On a volume that is large enough, a log that waits for the snapshots which release it is only slow.
-        compacting = self._has_room() and self._services.writing.all_taken()
+    def _own_evidence(self) -> Evidence:
+        writer = self._services.writer
         observations = [report.observation for report in self._reports()]
         return Evidence(
             has_replicas=bool(self._groups),
             measured=self._measured,
-            disk_full=(writer.full() and not compacting) or now_ms < self._denied_until_ms,
+            disk_full=writer.full(),
             has_room=self._has_room(),
             # A process that gets no CPU time cannot complete writes either.
             disk_stalled=writer.stalled and self.usage.cpu_waiting < speed.STARVED,
             lagging=any(map(self._is_lagging, observations)),
             far_behind=any(map(self._is_far_behind, observations)),
             stuck=any(one.stuck for one in observations),
-            writing_snapshots=self.usage.awaiting_snapshots >= speed.SIGNIFICANT
-            and self.usage.snapshot_bytes_per_s > 0,
             limiting=any(one.limiting for one in observations),
             speed=self._speed,
             paused_ms=self._paused_ms,
+        )
+
+    def _snapshot_work(self, now_ms: int) -> SnapshotWork:
+        denials = self._services.dropped["snapshot_no_space"]
+        if denials != self._denials:
+            self._denials, self._denied_until_ms = denials, now_ms + DENIED_REPORTS * self._periods.report_ms
+        return SnapshotWork(
+            holds_up_log=self.usage.awaiting_snapshots >= speed.SIGNIFICANT and self.usage.snapshot_bytes_per_s > 0,
+            compacting=self._services.writing.all_taken(),
+            denied_space=now_ms < self._denied_until_ms,
+            loading=self._loading,
+            delayed_before_loading=self._delayed_before_loading,
         )
 
     def _evidence_of_older(self, observation: Observation) -> Evidence:
@@ -220,7 +236,7 @@ class Fitness:
             far_behind=self._is_far_behind(observation),
             stuck=observation.stuck,
             limiting=observation.limiting,
-            speed=speed.Speed(slowdown, Cause.UNKNOWN, observation.busy >= speed.SIGNIFICANT) if slowdown else None,
+            speed=speed.Speed(slowdown, significant=observation.busy >= speed.SIGNIFICANT) if slowdown else None,
         )
 
     def _is_lagging(self, observation: Observation) -> bool:
@@ -239,7 +255,7 @@ class Fitness:
             report = FitnessReport(
                 incarnation=self._services.incarnation,
                 verdict=self.verdict,
-                performance=self._performance,
+                performance=self._capacities.best,
                 observation=observation,
             )
             self._send(node, report)

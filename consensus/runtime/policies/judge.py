@@ -1,7 +1,10 @@
-"""Form a node's verdict from the evidence about it (C11 one-verdict). This is the only place that judges a node.
+"""Decide a node's state from the evidence about it (C11 one-verdict).
 
 A node judges itself, from its own measurements and from those of its leaders, and tells its peers the result. All
 leaders therefore follow the same verdict, even while the metadata group has no leader.
+
+The judge reads one slowdown and a few flags. It knows no causes, which `diagnosis.py` names afterwards, and no
+snapshots, for which `snapshot_allowance.py` has already adjusted the evidence.
 
 A fault must last before it makes a node `UNFIT`, and good evidence must last before the fault ends:
 
@@ -14,23 +17,37 @@ A fault must last before it makes a node `UNFIT`, and good evidence must last be
 A node that was too slow then only follows for two minutes, because a follower has less to do than a leader. Each
 relapse doubles that probation, and the time for which a disk must have space.
 
+Four other places have thresholds of their own. `runtime/disk.py` decides when a disk has stalled, and `followers.py`
+when a follower is stuck. In the server, `observe/redundancy.py` limits the lag of a node that reports no verdict, and
+healing decides when a node is replaced.
+
 This module reads no clock and sends nothing.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.policies.periods import Periods
 from paramserver.consensus.runtime.policies.speed import SLOWER, Speed
-from paramserver.consensus.transport.fitness import Cause, State, Verdict
+from paramserver.consensus.transport.fitness import State, Verdict
 
 RECOVERED = 0.8
 """The share of the limit to which a slowdown must fall, so that a node at the limit does not alternate."""
+FAR_BEYOND = 2.0
+"""At this multiple of the limit, no noise explains a slowdown."""
 DOUBLINGS_MAX = 5
 FORGIVEN_PROBATIONS = 30
 """A fault is no longer a relapse after this many probations without a fault, which is an hour."""
+
+# The suspicion that a node exceeds the limit lasts `judge_ms`. These rates fill and drain it, per unit of time.
+AT_LIMIT_RATE = 1.0
+"""Just beyond the limit, the node costs little more than it may, so the judge takes the full time."""
+FAR_BEYOND_RATE = 3.0
+"""At `FAR_BEYOND`, the job loses most of its speed, so the judge takes a third of the time."""
+GOOD_SPEED_RATE = 2.0
+"""A good speed drains the suspicion in half of the time, which still covers three measurements."""
+IDLE_RATE = 0.5
+"""Without load, a repaired node could never prove itself, so its fault slowly expires."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,8 +66,7 @@ class Evidence:
     far_behind: bool = False
     """Whether it needs a snapshot, or lacks entries that are older than `lag_ms_max`."""
     stuck: bool = False
-    writing_snapshots: bool = False
-    """Whether its log waits for snapshots that make progress."""
+    """Whether it lags, and has stored nothing of some leader for `stuck_ms`."""
     limiting: bool = False
     """Whether commands have recently waited for it."""
     speed: Speed | None = None
@@ -58,21 +74,41 @@ class Evidence:
     """The time that its process has lost since the previous evidence. It is not part of the elapsed time."""
 
 
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """A node's state, and the findings from which it follows."""
+
+    state: State = State.UNKNOWN
+    slowdown: float = 0.0
+    """The slowdown that has led to the state, or 0 if none has."""
+    full: bool = False
+    stalled: bool = False
+    too_slow: bool = False
+    """Whether the node has exceeded the limit for long enough, and has not recovered."""
+    suspected: bool = False
+    """Whether the judge remembers any slowness of the node."""
+
+    @property
+    def verdict(self) -> Verdict:
+        """The verdict without a cause."""
+        return Verdict(self.state, slowdown=self.slowdown)
+
+
 class _Suspicion:
     """The time for which a fault was seen. The fault is confirmed from `limit_ms` on, until that time is back at 0."""
 
     def __init__(self, limit_ms: int) -> None:
         self._limit_ms = limit_ms
-        self._seen_ms = 0.0
+        self.seen_ms = 0.0
         self.confirmed = False
         self.occurrences = 0
 
     def add(self, change_ms: float) -> None:
-        self._seen_ms = min(max(self._seen_ms + change_ms, 0.0), self._limit_ms)
-        if self._seen_ms == self._limit_ms and not self.confirmed:
+        self.seen_ms = min(max(self.seen_ms + change_ms, 0.0), self._limit_ms)
+        if self.seen_ms == self._limit_ms and not self.confirmed:
             self.confirmed = True
             self.occurrences += 1
-        elif not self._seen_ms:
+        elif not self.seen_ms:
             self.confirmed = False
 
     @property
@@ -81,57 +117,44 @@ class _Suspicion:
         return 1 << min(max(0, self.occurrences - 1), DOUBLINGS_MAX)
 
 
-class _SlowSuspicion(_Suspicion):
-    """A suspicion that a node is slow. It names the cause that most of its evidence has shown."""
-
-    def __init__(self, limit_ms: int) -> None:
-        super().__init__(limit_ms)
-        self._causes: dict[Cause, float] = {}
-        self.cause, self.slowdown = Cause.UNKNOWN, 0.0
-
-    def add_evidence(self, speed: Speed, weight_ms: float) -> None:
-        if not self._seen_ms:
-            self._causes.clear()
-        # Old evidence fades, so that a new cause can replace an old one.
-        kept = max(0.0, 1 - weight_ms / self._limit_ms)
-        self._causes = {cause: weight * kept for cause, weight in self._causes.items()}
-        # Evidence without a cause does not refute one. For example, a log is idle while its node receives snapshots.
-        cause = self.cause if self.confirmed and speed.cause is Cause.UNKNOWN else speed.cause
-        self._causes[cause] = self._causes.get(cause, 0.0) + weight_ms
-        self.cause, self.slowdown = max(self._causes, key=self._causes.__getitem__), speed.slowdown
-        self.add(weight_ms)
-
-
 class Judge:
-    """The verdict on one node, and the memory from which the next verdict follows."""
+    """The decision on one node, and the memory from which the next decision follows."""
 
     def __init__(self, periods: Periods, slowdown_max: int) -> None:
-        self.verdict = Verdict()
+        self.decision = Decision()
         self._periods = periods
         # With a `slowdown_max` of 1, leaders never wait. That does not make every slightly slower node faulty.
-        self._slowdown_max = max(2, slowdown_max)
+        self._limit = max(2, slowdown_max)
         self._full = _Suspicion(periods.report_ms)
         self._stalled = _Suspicion(periods.stuck_ms)
-        self._sets_pace = _SlowSuspicion(periods.window_ms)
-        """That the node sets the pace."""
-        self._beyond_limit = _SlowSuspicion(periods.judge_ms)
-        """That the node exceeds `slowdown_max`."""
+        self._sets_pace = _Suspicion(periods.window_ms)
+        self._beyond_limit = _Suspicion(periods.judge_ms)
+        self._own_fault = _Suspicion(periods.window_ms)
+        self._pace_slowdown = self._excessive_slowdown = 0.0
+        """The latest slowdowns that have added to `_sets_pace` and to `_beyond_limit`."""
         self._left_behind = False
-        """Whether the node has lagged since it was found too slow."""
+        """Whether the node is unfit because it is too slow."""
         self._probation_ms = self._well_ms = 0
 
-    def update(self, evidence: Evidence, elapsed_ms: int) -> Verdict:
-        """Account for `elapsed_ms` in which the evidence held, and return the new verdict."""
+    def update(self, evidence: Evidence, elapsed_ms: int) -> Decision:
+        """Account for `elapsed_ms` in which the evidence held, and return the new decision."""
         self._note_full(evidence, elapsed_ms)
-        if self._full.confirmed and evidence.speed is not None and evidence.speed.cause is Cause.UNKNOWN:
-            evidence = replace(evidence, speed=None)  # The full disk explains why the node stores so little.
-        self._note_stalled(evidence, elapsed_ms)
-        self._note_slower(evidence.speed, elapsed_ms + self._lost_ms(evidence))
-        self._note_too_slow(evidence, elapsed_ms)
-        self._left_behind = self._beyond_limit.confirmed and (self._left_behind or evidence.lagging)
+        self._stalled.add(elapsed_ms if evidence.disk_stalled else -elapsed_ms)
+        self._note_speed(evidence, elapsed_ms)
+        # A distant node responds late but keeps up. That is no fault, unless the node has found one in itself.
+        faulty = self._left_behind or evidence.lagging or self._own_fault.confirmed
+        self._left_behind = self._beyond_limit.confirmed and faulty
         self._count_good_time(elapsed_ms)
-        self.verdict = self._fault() or self._working(evidence)
-        return self.verdict
+        self.decision = Decision(
+            *self._state(evidence),
+            full=self._full.confirmed,
+            stalled=self._stalled.confirmed,
+            too_slow=self._beyond_limit.confirmed,
+            suspected=bool(self._sets_pace.seen_ms or self._beyond_limit.seen_ms or self._probation_ms),
+        )
+        return self.decision
+
+    # --- timers -----------------------------------------------------------------------------------------------------
 
     def _note_full(self, evidence: Evidence, elapsed_ms: int) -> None:
         periods = self._periods
@@ -140,50 +163,44 @@ class Judge:
         recovered_ms = elapsed_ms * periods.report_ms / (recovery_ms * self._full.back_off)
         self._full.add(elapsed_ms if evidence.disk_full else -recovered_ms)
 
-    def _note_stalled(self, evidence: Evidence, elapsed_ms: int) -> None:
+    def _note_speed(self, evidence: Evidence, elapsed_ms: int) -> None:
         speed = evidence.speed
-        too_slow = speed is not None and speed.significant and speed.slowdown > self._slowdown_max
-        # A far slower disk can look stalled first. Its alarm must not end just before it is found too slow.
-        undecided = self._stalled.confirmed and too_slow and not self._beyond_limit.confirmed
-        if evidence.disk_stalled:
-            self._stalled.add(elapsed_ms)
-        elif not undecided:
-            self._stalled.add(-elapsed_ms)
+        own_fault = speed is not None and speed.own_fault
+        if self._full.confirmed and not own_fault:
+            speed = None  # The full disk explains why the node stores so little.
+        slowdown = speed.slowdown if speed is not None and speed.significant else 0.0
+        # Lost time counts, or else the less a node ran, the later it would be found. One long pause is still no fault.
+        slow_ms = elapsed_ms + min(evidence.paused_ms, self._periods.report_ms)
 
-    def _lost_ms(self, evidence: Evidence) -> int:
-        """Return the paused time that counts. Otherwise, the less a node ran, the later it would be found."""
-        if evidence.speed is None or evidence.speed.cause not in (Cause.PAUSES, Cause.CPU):
-            return 0
-        return min(evidence.paused_ms, self._periods.report_ms)  # One long pause is still no fault.
-
-    def _note_slower(self, speed: Speed | None, elapsed_ms: int) -> None:
-        if speed is None or not speed.significant or speed.slowdown < SLOWER:
+        self._own_fault.add(slow_ms if own_fault else -elapsed_ms)
+        if slowdown >= SLOWER:
+            self._sets_pace.add(slow_ms)
+            self._pace_slowdown = slowdown
+        else:
             self._sets_pace.add(-elapsed_ms)
-        elif speed.without_snapshots is None:  # Nodes write their snapshots at different times.
-            self._sets_pace.add_evidence(speed, elapsed_ms)
-        elif speed.cause is Cause.SLOW_DISK and speed.without_snapshots >= SLOWER:
-            # A slow disk on a small volume writes snapshots nearly all the time.
-            self._sets_pace.add_evidence(replace(speed, slowdown=speed.without_snapshots), elapsed_ms)
+        if slowdown > self._limit:
+            self._beyond_limit.add(self._fill_rate(slowdown) * slow_ms)
+            self._excessive_slowdown = slowdown
+        else:
+            self._beyond_limit.add(-self._drain_rate(speed, evidence) * elapsed_ms)
 
-    def _note_too_slow(self, evidence: Evidence, elapsed_ms: int) -> None:
-        speed, limit = evidence.speed, self._slowdown_max
-        if speed is not None and speed.without_snapshots is not None and evidence.has_room:
-            # Only a volume below the minimum size makes a node's snapshots its own fault.
-            speed = replace(speed, slowdown=speed.without_snapshots)
-        if speed is not None and speed.significant and speed.slowdown > limit:
-            elapsed_ms += self._lost_ms(evidence)
-            self._beyond_limit.add_evidence(speed, self._weight(speed) * elapsed_ms)
-        elif evidence.stuck:
-            return  # A node that stores nothing looks idle between its transfers, which does not show that it is fast.
-        elif speed is not None and speed.slowdown <= limit and not self._beyond_limit.confirmed:
+    def _fill_rate(self, slowdown: float) -> float:
+        """Return the rate for a slowdown beyond the limit, which rises evenly up to `FAR_BEYOND`."""
+        excess = min(1.0, (slowdown / self._limit - 1) / (FAR_BEYOND - 1))
+        return AT_LIMIT_RATE + excess * (FAR_BEYOND_RATE - AT_LIMIT_RATE)
+
+    def _drain_rate(self, speed: Speed | None, evidence: Evidence) -> float:
+        """Return the rate for a time in which the node did not exceed the limit."""
+        if evidence.stuck:
+            return 0.0  # A node that stores nothing looks idle between its transfers, which does not show its speed.
+        limit, confirmed = self._limit, self._beyond_limit.confirmed
+        if speed is not None and speed.significant and not confirmed:
             # In a long step, the slowdown swings around its mean. A value just within the limit proves little.
-            margin = min(1.0, (limit - speed.slowdown) / (limit - 1)) if speed.significant else 1.0
-            self._beyond_limit.add(-2 * margin * elapsed_ms)
-        elif speed is not None and speed.slowdown <= limit * RECOVERED:
-            self._beyond_limit.add(-2 * elapsed_ms)
-        elif not evidence.lagging and (speed is None or not speed.significant):
-            # Without any load, a repaired node could never prove itself, so its fault slowly expires.
-            self._beyond_limit.add(-elapsed_ms / 2)
+            return GOOD_SPEED_RATE * min(1.0, (limit - speed.slowdown) / (limit - 1))
+        if speed is not None and speed.slowdown <= (RECOVERED * limit if confirmed else limit):
+            return GOOD_SPEED_RATE
+        idle = not evidence.lagging and (speed is None or not speed.significant)
+        return IDLE_RATE if idle else 0.0
 
     def _count_good_time(self, elapsed_ms: int) -> None:
         if self._beyond_limit.confirmed:
@@ -194,46 +211,27 @@ class Judge:
         if self._well_ms > FORGIVEN_PROBATIONS * self._periods.probation_ms:
             self._beyond_limit.occurrences = self._full.occurrences = 0
 
-    def _fault(self) -> Verdict | None:
-        slow = self._beyond_limit
-        # A slow node can fill its volume before it has stored its snapshots, so the root cause comes first.
-        if slow.confirmed and slow.cause in (Cause.SLOW_DISK, Cause.CPU, Cause.PAUSES) and not self._stalled.confirmed:
-            return Verdict(State.UNFIT, slow.cause, slow.slowdown)
-        if self._full.confirmed:
-            return Verdict(State.UNFIT, Cause.FULL_DISK)
-        if self._stalled.confirmed:
-            return Verdict(State.UNFIT, Cause.STALLED_DISK)
-        # A distant node responds late but keeps up. That is no fault, unless the node has found a cause in itself.
-        if slow.confirmed and (self._left_behind or slow.cause is not Cause.UNKNOWN):
-            return Verdict(State.UNFIT, slow.cause, slow.slowdown)
-        return None
+    # --- the state --------------------------------------------------------------------------------------------------
 
-    def _working(self, evidence: Evidence) -> Verdict:
-        """Return the verdict on a node without a lasting fault."""
+    def _state(self, evidence: Evidence) -> tuple[State, float]:
+        """Return the first state that applies, and the slowdown that has led to it."""
+        if self._left_behind:
+            return State.UNFIT, self._excessive_slowdown
+        if self._full.confirmed or self._stalled.confirmed:
+            return State.UNFIT, 0.0
         if not evidence.has_replicas:
-            return Verdict(State.EMPTY)
-        slower = (self._sets_pace.cause, self._sets_pace.slowdown) if self._sets_pace.confirmed else ()
-        if evidence.stuck and not self._is_occupied(evidence):
-            return Verdict(State.STUCK)
-        if evidence.far_behind or (evidence.lagging and not self.verdict.keeps_up):
-            return Verdict(State.CATCHING_UP, *slower)
+            return State.EMPTY, 0.0
+        if evidence.stuck and not self._serves_other_leaders(evidence.speed):
+            return State.STUCK, 0.0
+        pace_slowdown = self._pace_slowdown if self._sets_pace.confirmed else 0.0
+        if evidence.far_behind or (evidence.lagging and not self.decision.verdict.keeps_up):
+            return State.CATCHING_UP, pace_slowdown
         if not evidence.measured:
-            return Verdict(State.UNKNOWN)
+            return State.UNKNOWN, 0.0
         if self._probation_ms:
-            return Verdict(State.FOLLOWING, self._beyond_limit.cause, self._beyond_limit.slowdown)
-        return Verdict(State.SLOWER if slower or evidence.limiting else State.FIT, *slower)
+            return State.FOLLOWING, self._excessive_slowdown
+        return State.SLOWER if pace_slowdown or evidence.limiting else State.FIT, pace_slowdown
 
-    def _is_occupied(self, evidence: Evidence) -> bool:
-        """Return whether one leader's entries merely wait behind the node's snapshots, or behind other entries."""
-        if evidence.writing_snapshots:
-            return True
-        speed = evidence.speed
-        return speed is not None and speed.cause in (Cause.SLOW_DISK, Cause.CPU) and self._excess(speed) <= 1
-
-    def _weight(self, speed: Speed) -> float:
-        """Return how many times the time at this speed counts, from once at the limit to three times at twice that."""
-        return 1 + 2 * min(1.0, self._excess(speed))
-
-    def _excess(self, speed: Speed) -> float:
-        """Return the share by which the slowdown without snapshots exceeds the limit."""
-        return max(0.0, (speed.without_snapshots or speed.slowdown) / self._slowdown_max - 1)
+    def _serves_other_leaders(self, speed: Speed | None) -> bool:
+        """Return whether the node works, slowly, so that one leader's entries merely wait behind those of others."""
+        return speed is not None and speed.own_fault and speed.slowdown <= FAR_BEYOND * self._limit

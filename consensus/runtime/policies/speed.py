@@ -1,12 +1,23 @@
-"""Estimate how many times slower than its peers a node is, and why. These are pure functions of the reports.
+"""Estimate how many times slower than its peers a node is. These are pure functions of the reports.
 
-A node can be slow in three ways, and the largest slowdown counts:
+**The model.** All replicas of a group store the same entries. A node is *busy* while it has entries to store, whether
+its link, its CPU or its disk delays them. Its *capacity* is the data that it stores per busy second. Two ratios are
+upper limits on its slowdown, so the lower one counts:
 
-* It stores entries slowly. This covers its disk, its link and its CPU alike.
-* Its event loop waits for a core. A leader that waits delays its followers too, so their speeds would not reveal it.
-* Its event loop is paused.
+* The *backlog ratio* is its busy time, divided by the busy time of a quorum of the other replicas. It is too high if
+  several leaders wait for the node.
+* The *capacity ratio* is its peers' capacity, divided by its own. It is too high if the node has smaller entries.
 
-Every estimate is relative. If all nodes have slow disks or share too few cores, none of them is slow.
+**An example.** A job writes 50 MB/s. Nodes 1 and 2 are busy for 10% of the time, so their capacity is 500 MB/s. Node 3
+is busy for 80%, so its capacity is 62.5 MB/s. Both ratios are 8. If node 3 also wrote 150 MB/s of snapshots in that
+time, it would store 250 MB per busy second, and its slowdown without snapshots would be 2.
+
+A node's event loop can also be *delayed*, because it waits for a core or its process pauses. A delayed leader delays
+its followers too, so the ratios would not reveal it. A loop that loses 90% of its time, while its peers lose none, has
+a slowdown of 10. The larger of the two slowdowns counts.
+
+Every estimate is relative. If all nodes have slow disks or share too few cores, none of them is slow. `capacity.py`
+covers the case that most of them have become slow.
 """
 
 from __future__ import annotations
@@ -17,7 +28,7 @@ from statistics import median_high, median_low
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.policies.usage import Usage
-from paramserver.consensus.transport.fitness import Cause, Observation, Performance
+from paramserver.consensus.transport.fitness import Observation, Performance
 
 SIGNIFICANT = 0.3
 """A resource that takes less than this share of the time cannot cost a job much, however slow it is."""
@@ -43,12 +54,35 @@ DISK_EXPLAINS = 0.6
 
 @dataclass(frozen=True, slots=True)
 class Speed:
+    """One measurement. The judge reads `slowdown`, `significant` and `own_fault`. The rest is for the diagnosis."""
+
     slowdown: float
-    cause: Cause
-    significant: bool
+    significant: bool = True
     """Whether the slow resource takes enough time to limit a job."""
     without_snapshots: float | None = None
-    """While the node writes snapshots, which every node does at some time, the slowdown that remains without them."""
+    """While the node writes snapshots, the slowdown that would remain without them."""
+    disk: float = 0.0
+    """The slowdown of the disk, counting all that it writes, or 0 if the entries mostly wait for something else."""
+    writes_wait_for_core: bool = False
+    """Whether the node waits so much longer for a core than its peers that `disk` may measure that wait instead."""
+    starvation: float = 0.0
+    """The slowdown of the event loop from waiting for a core, or 0 if it waits little."""
+    pauses: float = 0.0
+    """The slowdown of the event loop from pauses, or 0 if it pauses little."""
+    delayed: bool = False
+    """Whether `starvation` or `pauses` explains the slowdown."""
+
+    @property
+    def own_fault(self) -> bool:
+        """Whether the node has found the reason for the slowdown in itself, so that distance cannot explain it."""
+        snapshots_take_disk = self.disk > 0 and self.without_snapshots is not None
+        too_many_snapshots = snapshots_take_disk and self.slowdown > SLOWER * SNAPSHOT_FACTOR_USUAL
+        return self.delayed or self.disk >= SLOWER or too_many_snapshots
+
+    def of_event_loop(self) -> Speed | None:
+        """Return the speed that the delays of the event loop alone would give, or None if there are none."""
+        delay = max(self.starvation, self.pauses)
+        return Speed(delay, starvation=self.starvation, pauses=self.pauses, delayed=True) if delay else None
 
 
 def performance_of(usage: Usage, as_leader: Observation, as_follower: Sequence[Observation]) -> Performance:
@@ -70,24 +104,21 @@ def performance_of(usage: Usage, as_leader: Observation, as_follower: Sequence[O
     )
 
 
-def proven(performance: Performance, usage: Usage) -> Performance:
-    """Limit the capacity that a node reports to the rate that its own log has certainly reached.
-
-    An entry counts when it is stored, although its time may belong to an earlier interval. Under a light load, that can
-    double the capacity, and a healthy peer that is catching up would look slow in comparison.
-    """
-    certain = max(0.0, usage.log_bytes_per_s - usage.one_entry_bytes_per_s) / max(usage.disk_busy, RESOLUTION)
-    return replace(performance, capacity_bytes_per_s=min(performance.capacity_bytes_per_s, certain))
+def disk_bytes_per_s(usage: Usage, own: Performance) -> float:
+    """Return all that the disk writes, per second in which entries wait for it."""
+    stored = max(own.stored_bytes_per_s, usage.log_bytes_per_s + usage.received_bytes_per_s)
+    return (stored + usage.snapshot_bytes_per_s) / _disk_time(usage)
 
 
-def best_of(performances: Sequence[Performance]) -> Performance:
-    """Return the latest performance, with the highest capacity that the node has recently shown under load.
+def _disk_time(usage: Usage) -> float:
+    return max(usage.disk_busy, usage.awaiting_snapshots, RESOLUTION)
 
-    A node that waits for a slower one has little to measure, so its latest capacity would understate its speed.
-    """
-    most = max(one.stored_bytes_per_s for one in performances)
-    capacity = max(one.capacity_bytes_per_s for one in performances if one.stored_bytes_per_s >= COMPARABLE * most)
-    return replace(performances[-1], stored_bytes_per_s=most, capacity_bytes_per_s=capacity)
+
+def shortfall(expected_bytes_per_s: float, bytes_per_s: float) -> float:
+    """Return how many times the expected rate exceeds the other, up to `SLOWDOWN_MEASURED_MAX`."""
+    if not expected_bytes_per_s:
+        return 0.0
+    return expected_bytes_per_s / max(bytes_per_s, expected_bytes_per_s / SLOWDOWN_MEASURED_MAX)
 
 
 def only_sends(usage: Usage, as_leader: Observation, as_follower: Sequence[Observation]) -> bool:
@@ -109,28 +140,27 @@ def _busy(usage: Usage, observations: Sequence[Observation]) -> float:
 
 
 def relative_speed(
-    usage: Usage, as_leader: Observation, as_follower: Sequence[Observation], peers: Sequence[Performance]
+    usage: Usage,
+    as_leader: Observation,
+    as_follower: Sequence[Observation],
+    peers: Sequence[Performance],
+    decline: float = 0.0,
 ) -> Speed | None:
-    """Return the speed of a node relative to its peers, or None if it has had too little to do."""
+    """Return the speed of a node relative to its peers, or None if it has had too little to do.
+
+    `decline` is a lower limit on the slowdown of its disk, from `capacity.py`.
+    """
     if not peers:
         return None
-    storing = _storing(usage, as_leader, as_follower, peers)
-    # Waiting for a core also makes writes look slow, so that cause comes first.
-    if delay := _delay(usage, peers):
-        if storing is None or not storing.significant or storing.slowdown < delay.slowdown:
-            return delay
-        if delay.slowdown > DELAY_EXPLAINS:
-            return Speed(storing.slowdown, delay.cause, significant=True)
-    return storing
-
-
-def speed_while_loading(before: Speed | None, usage: Usage, peers: Sequence[Performance]) -> Speed | None:
-    """Return the speed of a node that is loading a snapshot, which delays all its groups, however fast the node is.
-
-    Only waits and pauses that began `before` still count. A node that hardly runs loads one snapshot after another.
-    """
-    was_delayed = before is not None and before.cause in (Cause.CPU, Cause.PAUSES)
-    return _delay(usage, peers) if was_delayed and peers else None
+    storing = _storing(usage, as_leader, as_follower, peers, decline)
+    starvation, pauses = _starvation(usage, peers), _pauses(usage, peers)
+    if not (delay := max(starvation, pauses)):
+        return storing
+    if storing is None or not storing.significant or storing.slowdown < delay:
+        return Speed(delay, starvation=starvation, pauses=pauses, delayed=True)
+    if delay > DELAY_EXPLAINS:
+        return Speed(storing.slowdown, starvation=starvation, pauses=pauses, delayed=True)
+    return replace(storing, starvation=starvation, pauses=pauses)
 
 
 def backlog_ratio(observation: Observation) -> float:
@@ -142,12 +172,16 @@ def backlog_ratio(observation: Observation) -> float:
     admitted, stored = observation.admitted_bytes_per_s, observation.stored_bytes_per_s
     # A node that is always busy and still falls behind would need more time than there is.
     falls_behind = observation.busy > 1 - MEASURABLE and admitted > stored
-    shortfall = admitted / max(stored, admitted / SLOWDOWN_MEASURED_MAX) if falls_behind else 1.0
-    return observation.busy * shortfall / max(observation.others_busy, RESOLUTION)
+    needed_time = observation.busy * (shortfall(admitted, stored) if falls_behind else 1.0)
+    return needed_time / max(observation.others_busy, RESOLUTION)
 
 
 def _storing(
-    usage: Usage, as_leader: Observation, as_follower: Sequence[Observation], peers: Sequence[Performance]
+    usage: Usage,
+    as_leader: Observation,
+    as_follower: Sequence[Observation],
+    peers: Sequence[Performance],
+    decline: float,
 ) -> Speed | None:
     observations = [as_leader, *as_follower]
     if all(max(one.busy, one.others_busy) < MEASURABLE for one in observations):
@@ -159,28 +193,21 @@ def _storing(
         return None
     usual_capacity = median_low(capacities)
     worst_backlog_ratio = max(backlog_ratio(_with_unseen_backlog(one, usage)) for one in observations)
+    waits_for_disk = _disk_time(usage) > busy * DISK_EXPLAINS
 
     def slowdown_at(capacity: float) -> float:
-        # Nodes with smaller entries have a lower capacity without being slower, so this ratio is an upper limit too.
-        capacity_ratio = usual_capacity / max(capacity, usual_capacity / SLOWDOWN_MEASURED_MAX)
-        return min(capacity_ratio, worst_backlog_ratio)
+        return max(decline, min(shortfall(usual_capacity, capacity), worst_backlog_ratio))
 
-    slowdown = slowdown_at(own.capacity_bytes_per_s)
     snapshotting = usage.snapshot_bytes_per_s > MEASURABLE * own.stored_bytes_per_s
-    disk_time = max(usage.disk_busy, usage.awaiting_snapshots, RESOLUTION)
-    written = max(own.stored_bytes_per_s, usage.log_bytes_per_s + usage.received_bytes_per_s)
-    disk_slowdown = slowdown_at((written + usage.snapshot_bytes_per_s) / disk_time)
-    cause = Cause.UNKNOWN
-    without_snapshots = slowdown  # Snapshots excuse nothing while the entries wait for something other than the disk.
-    if disk_time > busy * DISK_EXPLAINS:
-        without_snapshots = slowdown_at(own.capacity_bytes_per_s + usage.snapshot_bytes_per_s / busy)
-        if usage.cpu_waiting >= SIGNIFICANT and _relative_stretch(usage, peers) > DELAY_EXPLAINS:
-            cause = Cause.UNKNOWN  # Its writes wait for a core too, so their duration says nothing about the disk.
-        elif disk_slowdown >= SLOWER:
-            cause = Cause.SLOW_DISK
-        elif snapshotting and slowdown > SLOWER * SNAPSHOT_FACTOR_USUAL:
-            cause = Cause.SMALL_VOLUME
-    return Speed(slowdown, cause, busy >= SIGNIFICANT, without_snapshots if snapshotting else None)
+    # Snapshots take no time from entries that wait for something other than the disk.
+    snapshot_capacity = usage.snapshot_bytes_per_s / busy if waits_for_disk else 0.0
+    return Speed(
+        slowdown_at(own.capacity_bytes_per_s),
+        significant=busy >= SIGNIFICANT,
+        without_snapshots=slowdown_at(own.capacity_bytes_per_s + snapshot_capacity) if snapshotting else None,
+        disk=slowdown_at(disk_bytes_per_s(usage, own)) if waits_for_disk else 0.0,
+        writes_wait_for_core=usage.cpu_waiting >= SIGNIFICANT and _relative_stretch(usage, peers) > DELAY_EXPLAINS,
+    )
 
 
 def _with_unseen_backlog(observation: Observation, usage: Usage) -> Observation:
@@ -190,26 +217,20 @@ def _with_unseen_backlog(observation: Observation, usage: Usage) -> Observation:
     return replace(observation, busy=max(observation.busy, min(1.0, usage.disk_busy + usage.paused)))
 
 
-def _delay(usage: Usage, peers: Sequence[Performance]) -> Speed | None:
-    delays = [_starvation(usage, peers), _pauses(usage, peers)]
-    return max(filter(None, delays), key=lambda one: one.slowdown, default=None)
-
-
-def _starvation(usage: Usage, peers: Sequence[Performance]) -> Speed | None:
+def _starvation(usage: Usage, peers: Sequence[Performance]) -> float:
     measured = [one for one in peers if one.cpu_running]
     if usage.cpu_waiting < STARVED or not measured:
-        return None
+        return 0.0
     # On an overloaded machine, a busier node waits longer without being slower. It waits as long per unit of work.
     per_work = _relative_stretch(usage, peers)
     per_time = _time_left(median_high(one.cpu_waiting for one in measured)) / _time_left(usage.cpu_waiting)
-    return Speed(min(per_work, per_time), Cause.CPU, significant=True)
+    return min(per_work, per_time)
 
 
-def _pauses(usage: Usage, peers: Sequence[Performance]) -> Speed | None:
+def _pauses(usage: Usage, peers: Sequence[Performance]) -> float:
     if usage.paused - usage.cpu_waiting < STARVED:
-        return None  # A loop that waits for a core misses its ticks too.
-    slowdown = _time_left(median_high(one.paused for one in peers)) / _time_left(usage.paused)
-    return Speed(slowdown, Cause.PAUSES, significant=True)
+        return 0.0  # A loop that waits for a core misses its ticks too.
+    return _time_left(median_high(one.paused for one in peers)) / _time_left(usage.paused)
 
 
 def _relative_stretch(usage: Usage, peers: Sequence[Performance]) -> float:

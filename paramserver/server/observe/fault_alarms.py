@@ -9,11 +9,17 @@ import logging
 import math
 from collections.abc import Callable, Mapping
 
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.transport.fitness import Cause, State, Verdict
 
 log = logging.getLogger("paramserver")
 
+STALL_LINGERS = 30
+"""The calls of `log_changes`, one per second, for which the end of a stall is not logged.
+
+A far slower disk can look stalled first, and is found too slow within this time. One fault must raise one alarm.
+"""
 REMEDIES = {
     Cause.UNKNOWN: "check its network link and its machine, or raise --slowdown-max",
     Cause.SLOW_DISK: "check or replace the disk, or raise --slowdown-max",
@@ -21,6 +27,16 @@ REMEDIES = {
     Cause.CPU: "raise its CPU limit, or stop other programs on its machine",
     Cause.PAUSES: "check its machine for swapping or suspension",
 }
+
+
+@dataclass(slots=True)
+class _Raised:
+    """An alarm that was logged."""
+
+    ending: str
+    """The line to log when it ends."""
+    lingers: int = 0
+    """The calls of `log_changes` for which it continues without a fault."""
 
 
 class FaultAlarms:
@@ -38,8 +54,7 @@ class FaultAlarms:
         self._missing_bytes = missing_bytes
         self._data_dir = data_dir
         self._verdicts = verdicts
-        self._endings: dict[NodeId, str] = {}
-        """For each alarm that was logged, the line to log when it ends."""
+        self._raised: dict[NodeId, _Raised] = {}
 
     def lines(self) -> list[str]:
         return [self._alarm(node, verdict) for node, verdict in self._unfit().items()]
@@ -47,13 +62,16 @@ class FaultAlarms:
     def log_changes(self) -> list[str]:
         """Log each alarm that began or ended since the last call, and return those that began."""
         unfit, began = self._unfit(), []
-        for node in sorted(self._endings.keys() - unfit.keys()):
-            log.warning("%s", self._endings.pop(node))
+        for node in sorted(self._raised.keys() - unfit.keys()):
+            self._raised[node].lingers -= 1
+            if self._raised[node].lingers < 0:
+                log.warning("%s", self._raised.pop(node).ending)
         for node, verdict in unfit.items():
-            if node not in self._endings:
-                self._endings[node] = self._ending(node, verdict)
+            if node not in self._raised:
+                self._raised[node] = _Raised(self._ending(node, verdict))
                 began.append(self._alarm(node, verdict))
                 log.error("%s", began[-1])
+            self._raised[node].lingers = STALL_LINGERS if verdict.cause is Cause.STALLED_DISK else 0
         return began
 
     def _unfit(self) -> dict[NodeId, Verdict]:

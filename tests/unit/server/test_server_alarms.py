@@ -5,7 +5,7 @@ import pytest
 from paramserver.consensus.transport.fitness import Cause, State, Verdict
 from paramserver.server import memory
 from paramserver.server.config import NodeConfig
-from paramserver.server.observe.fault_alarms import FaultAlarms
+from paramserver.server.observe.fault_alarms import STALL_LINGERS, FaultAlarms
 
 
 def test_an_alarm_is_logged_once_when_it_begins_and_once_when_it_ends(caplog):
@@ -25,6 +25,27 @@ def test_an_alarm_is_logged_once_when_it_begins_and_once_when_it_ends(caplog):
     assert "its CPU is throttled or overloaded (7 times slower)" in alarms.lines()[0]
     assert logged(Verdict(State.FOLLOWING), Verdict(State.FIT)) == ["the alarm that node 3 was left behind has ended"]
     assert alarms.lines() == []
+
+
+def test_a_disk_that_first_looks_stalled_and_is_then_found_too_slow_raises_one_alarm():
+    stalled, too_slow = Verdict(State.UNFIT, Cause.STALLED_DISK), Verdict(State.UNFIT, Cause.SLOW_DISK, 11)
+    verdicts = {}
+    alarms, began = FaultAlarms("data", lambda: verdicts), []
+    for verdicts[3] in stalled, *[Verdict(State.SLOWER)] * 10, too_slow:
+        began += alarms.log_changes()
+    assert len(began) == 1
+
+
+def test_the_end_of_a_stall_shows_in_the_status_at_once_and_in_the_log_later(caplog):
+    verdicts = {3: Verdict(State.UNFIT, Cause.STALLED_DISK)}
+    alarms = FaultAlarms("data", lambda: verdicts)
+    alarms.log_changes()
+    verdicts[3] = Verdict(State.FIT)
+    assert alarms.lines() == []
+    for _ in range(STALL_LINGERS + 1):
+        assert len(caplog.messages) == 1
+        alarms.log_changes()
+    assert caplog.messages[1:] == ["the disk of node 3 is no longer stalled"]
 
 
 @pytest.mark.parametrize("cause", Cause)

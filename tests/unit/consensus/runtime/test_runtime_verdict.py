@@ -7,28 +7,57 @@ import pytest
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.policies import speed
+from paramserver.consensus.runtime.policies.capacity import CapacityHistory, proven
+from paramserver.consensus.runtime.policies.diagnosis import Diagnosis, cause_of
 from paramserver.consensus.runtime.policies.judge import Evidence, Judge
 from paramserver.consensus.runtime.policies.periods import Periods
+from paramserver.consensus.runtime.policies.snapshot_allowance import SnapshotWork, allow_for_snapshots
 from paramserver.consensus.runtime.policies.speed import Speed
 from paramserver.consensus.runtime.policies.usage import Usage
 from paramserver.consensus.transport.fitness import Cause, Observation, Performance, State
 from tests.unit.consensus.runtime.cluster import Cluster
 
+PERIODS = Periods(30_000)
+
 
 def slow(slowdown, cause=Cause.SLOW_DISK, *, lagging=False, without_snapshots=None):
-    return Evidence(speed=Speed(slowdown, cause, True, without_snapshots), lagging=lagging)
+    """Return the evidence of a node that is slow, with the symptoms of that cause."""
+    symptoms = {
+        Cause.UNKNOWN: {},
+        Cause.SLOW_DISK: {"disk": slowdown},
+        Cause.CPU: {"starvation": slowdown, "delayed": True},
+        Cause.PAUSES: {"pauses": slowdown, "delayed": True},
+    }
+    return Evidence(speed=Speed(slowdown, without_snapshots=without_snapshots, **symptoms[cause]), lagging=lagging)
 
 
+def verdict_after(history):
+    """Each part of the history has its seconds, its evidence, and optionally the node's work on snapshots."""
+    judge, diagnosis = Judge(PERIODS, slowdown_max=3), Diagnosis(PERIODS)
+    for seconds, measured, *work in history:
+        evidence = allow_for_snapshots(measured, *work or [SnapshotWork()])
+        for _ in range(round(seconds * 10)):
+            verdict = diagnosis.update(judge.update(evidence, 100), evidence.speed, 100)
+    assert verdict.state is judge.decision.state
+    return verdict
+
+
+HELD_UP, COMPACTING = SnapshotWork(holds_up_log=True), SnapshotWork(compacting=True)
 IDLE, GOOD, FULL = Evidence(), slow(1, Cause.UNKNOWN), Evidence(disk_full=True)
 CASES = {
     "not measured": ([(60, Evidence(measured=False))], State.UNKNOWN),
     "no replicas": ([(1, Evidence(has_replicas=False))], State.EMPTY),
     "restarted and behind": ([(1, Evidence(lagging=True))], State.CATCHING_UP),
     "stores nothing": ([(1, Evidence(lagging=True, stuck=True))], State.STUCK),
-    "busy with its snapshots": (
-        [(6, slow(2)), (1, replace(slow(9), stuck=True, writing_snapshots=True))],
+    "busy with its snapshots": ([(6, slow(2)), (1, replace(slow(9), stuck=True), HELD_UP)], State.SLOWER),
+    "throttled, and busy with its snapshots": (
+        [(6, slow(2, Cause.CPU)), (1, replace(slow(9, Cause.CPU), stuck=True), HELD_UP)],
         State.SLOWER,
     ),
+    "full while it compacts": ([(5, FULL, COMPACTING)], State.FIT),
+    "full while it compacts on too small a volume": ([(1, replace(FULL, has_room=False), COMPACTING)], State.UNFIT),
+    "no space for its snapshots": ([(1, IDLE, replace(COMPACTING, denied_space=True))], State.UNFIT),
+    "slow while it loads a snapshot": ([(30, slow(9), SnapshotWork(loading=True))], State.FIT),
     "busy with other leaders": ([(6, slow(3)), (1, replace(slow(3), stuck=True))], State.SLOWER),
     "slower, and then stores nothing": ([(6, slow(2)), (1, replace(slow(9), stuck=True))], State.STUCK),
     "within the limit": ([(600, slow(2.5))], State.SLOWER),
@@ -43,6 +72,10 @@ CASES = {
     "snapshots on too small a volume": ([(30, replace(slow(7, without_snapshots=1), has_room=False))], State.UNFIT),
     "a job that pushes in bursts": ([(6, slow(7)), (15, IDLE), (7, slow(7))], State.UNFIT),
     "distant, but keeps up": ([(30, slow(50, Cause.UNKNOWN))], State.FOLLOWING),
+    "distant, with one slow write": (
+        [(30, slow(50, Cause.UNKNOWN)), (4, slow(50)), (30, slow(50, Cause.UNKNOWN))],
+        State.FOLLOWING,
+    ),
     "slow for no known cause": ([(30, slow(50, Cause.UNKNOWN, lagging=True))], State.UNFIT),
     "runs for a tenth of the time": ([(1, replace(slow(10, Cause.PAUSES), paused_ms=900))], State.UNFIT),
     "has hardly run for five seconds": ([(0.5, replace(slow(10, Cause.PAUSES), paused_ms=900))], State.SLOWER),
@@ -63,7 +96,7 @@ CASES = {
     "has space again": ([(1, FULL), (6, IDLE)], State.FIT),
     "slow only while full": ([(60, replace(slow(100, Cause.UNKNOWN), disk_full=True)), (6, GOOD)], State.FIT),
     "still too small": ([(1, FULL), (60, Evidence(has_room=False))], State.UNFIT),
-    "stalled, and then far slower": ([(3, Evidence(disk_stalled=True)), (5, slow(11))], State.UNFIT),
+    "stalled, and then far slower": ([(3, Evidence(disk_stalled=True)), (10, slow(11))], State.UNFIT),
     "stalled, and then well": ([(3, Evidence(disk_stalled=True)), (3, GOOD)], State.FIT),
     "one slow write": ([(2, Evidence(disk_stalled=True))], State.FIT),
     "stalled": ([(3, Evidence(disk_stalled=True))], State.UNFIT),
@@ -73,19 +106,26 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_the_state_follows_from_the_evidence(case):
     history, expected = CASES[case]
-    judge = Judge(Periods(30_000), slowdown_max=3)
-    for seconds, evidence in history:
-        for _ in range(round(seconds * 10)):
-            judge.update(evidence, 100)
-    assert judge.verdict.state is expected
+    assert verdict_after(history).state is expected
 
 
-@pytest.mark.parametrize(("later", "named"), [(Cause.UNKNOWN, Cause.SLOW_DISK), (Cause.CPU, Cause.CPU)])
-def test_only_another_cause_replaces_the_cause_of_a_lasting_fault(later, named):
-    judge = Judge(Periods(30_000), slowdown_max=3)
-    for cause in [Cause.SLOW_DISK] * 10 + [later] * 60:
-        judge.update(slow(7, cause, lagging=True), 1000)
-    assert judge.verdict.cause is named
+FULL_AND_SLOW, STALLED = replace(slow(7), disk_full=True), Evidence(disk_stalled=True)
+DIAGNOSES = {
+    "evidence without a cause refutes none": ([(10, slow(7)), (60, slow(7, Cause.UNKNOWN))], Cause.SLOW_DISK),
+    "another cause replaces the first": ([(10, slow(7)), (60, slow(7, Cause.CPU))], Cause.CPU),
+    "one odd measurement changes nothing": ([(20, slow(7, Cause.CPU)), (5, slow(7))], Cause.CPU),
+    "a slow disk fills its volume": ([(10, FULL_AND_SLOW)], Cause.SLOW_DISK),
+    "full, and not yet too slow": ([(6, FULL_AND_SLOW)], Cause.FULL_DISK),
+    "a slow disk stalls": ([(10, slow(7)), (3, STALLED)], Cause.STALLED_DISK),
+    "the cause lasts through the probation": ([(10, slow(7)), (60, GOOD)], Cause.SLOW_DISK),
+    "an old cause is forgotten": ([(60, slow(2)), (6, GOOD), (5, slow(2, Cause.UNKNOWN))], Cause.UNKNOWN),
+}
+
+
+@pytest.mark.parametrize("case", DIAGNOSES)
+def test_the_cause_follows_from_the_evidence(case):
+    history, expected = DIAGNOSES[case]
+    assert verdict_after(history).cause is expected
 
 
 PEER = Performance(stored_bytes_per_s=10, capacity_bytes_per_s=100, cpu_running=0.3, cpu_waiting=0.02)
@@ -106,13 +146,13 @@ LAGGARD = Observation(admitted_bytes_per_s=10, stored_bytes_per_s=10, busy=1, ot
 )
 def test_a_cause_is_named_only_with_evidence(usage, cause):
     found = speed.relative_speed(usage, Observation(), [LAGGARD], [PEER, PEER])
-    assert (found.cause, round(found.slowdown)) == (cause, 10)
+    assert (cause_of(found), round(found.slowdown)) == (cause, 10)
 
 
 def test_a_slow_disk_does_not_look_fast_while_its_leader_has_no_snapshot_to_send():
     waiting = replace(LAGGARD, needs_snapshot=True, stored_bytes_per_s=1, busy=0.3, others_busy=0.9)
     found = speed.relative_speed(Usage(disk_busy=1), Observation(), [waiting], [PEER, PEER])
-    assert (found.cause, round(found.slowdown)) == (Cause.SLOW_DISK, 11)
+    assert (cause_of(found), round(found.slowdown)) == (Cause.SLOW_DISK, 11)
 
 
 def test_the_entries_of_a_group_that_no_leader_measures_do_not_make_a_disk_look_slow():
@@ -130,7 +170,50 @@ def test_snapshots_excuse_only_the_time_that_entries_wait_for_the_disk(disk_busy
 @pytest.mark.parametrize(("entries", "capacity"), [(1, 0), (2, 50), (100, 99)])
 def test_a_node_does_not_report_a_capacity_that_rests_on_one_entry(entries, capacity):
     usage = Usage(disk_busy=0.1, log_bytes_per_s=10, one_entry_bytes_per_s=10 / entries)
-    assert speed.proven(PEER, usage).capacity_bytes_per_s == pytest.approx(capacity)
+    assert proven(PEER, usage).capacity_bytes_per_s == pytest.approx(capacity)
+
+
+def history_of(*periods):
+    """Return a node's history and its last usage. Each period has its seconds, and the rate of its saturated disk."""
+    history = CapacityHistory(PERIODS)
+    for seconds, rate in periods:
+        usage = Usage(disk_busy=1, log_bytes_per_s=rate, one_entry_bytes_per_s=1e-6)
+        for _ in range(seconds):
+            history.add(Performance(stored_bytes_per_s=rate, capacity_bytes_per_s=rate), usage)
+    return history, usage
+
+
+def test_a_node_that_waits_for_a_slow_peer_reports_its_speed_for_longer_than_a_verdict_takes():
+    assert history_of((5, 100), (55, 30))[0].best.capacity_bytes_per_s == pytest.approx(100)
+    assert history_of((5, 100), (60, 30))[0].best.capacity_bytes_per_s == pytest.approx(30)
+
+
+DECLINES = {
+    "two of three became slow": ([(10, 400), (600, 50)], (400, 50), 8),
+    "all became slow": ([(10, 400), (600, 50)], (50, 50), 1),
+    "all became slow, and the peers still report their best": ([(10, 400), (50, 50)], (400, 400), 1),
+    "one peer has always been faster": ([(600, 50)], (400, 50), 1),
+    "a cache absorbed the first burst": ([(3, 400), (600, 50)], (400, 50), 1),
+    "repaired": ([(10, 400), (600, 50), (1, 400)], (400, 50), 1),
+}
+
+
+@pytest.mark.parametrize("case", DECLINES)
+def test_a_node_has_declined_only_if_its_record_and_a_peer_are_both_faster(case):
+    periods, peers, expected = DECLINES[case]
+    history, usage = history_of(*periods)
+    performances = [Performance(capacity_bytes_per_s=one) for one in peers]
+    assert history.decline(usage, Performance(), performances) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"one_entry_bytes_per_s": 1e-9}, {"cpu_waiting": 0.5}, {"snapshot_bytes_per_s": 350}, {"disk_busy": 0.2}],
+    ids=["smaller entries", "a CPU quota", "snapshots", "little load"],
+)
+def test_a_lower_rate_for_another_reason_is_no_decline(change):
+    history, usage = history_of((10, 400), (600, 50))
+    assert history.decline(replace(usage, **change), Performance(), [Performance(capacity_bytes_per_s=400)]) <= 1
 
 
 def test_nodes_that_are_equally_slow_or_starved_are_not_slower():
