@@ -11,7 +11,10 @@ DENIED = (errno.ENOSPC, errno.EDQUOT)
 
 
 def allocatable_bytes(filesystem: FileSystem, path: str, wanted_bytes: int, precision_bytes: int) -> int | None:
-    """Return how much of `wanted_bytes` a new file at `path` can get, or None if another error prevents the trial."""
+    """Return how much of `wanted_bytes` a new file at `path` can get, or None if another error prevents the trial.
+
+    A file system without `fallocate`, such as NFS before 4.2, always prevents it.
+    """
     try:
         if _fits(filesystem, path, wanted_bytes):
             return wanted_bytes
@@ -31,6 +34,7 @@ def _fits(filesystem: FileSystem, path: str, size: int) -> bool:
     try:
         with contextlib.closing(filesystem.open(path, create=True)) as file:
             # Without a name, the file returns its space even if the process is killed.
+            # `OsFile` recognizes a trial by that too.
             filesystem.unlink(path)
             file.preallocate(size, fill=False)
     except OSError as error:

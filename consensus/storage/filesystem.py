@@ -8,17 +8,20 @@ Invariants:
 * A call either completes or raises `OSError`. It never retries after an error.
 * When the process runs out of file descriptors, a call uses the reserve in `consensus.descriptors`. If the reserve is
   also empty, the call raises without having changed anything.
+* Space that is allocated to a deleted file is a trial (`allocation.py`). It causes no writes, and `close` frees it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import fcntl
+import functools
 import os
 import struct
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from paramserver.consensus.core.interface import Payload
@@ -47,6 +50,7 @@ class OsFile:
     def __init__(self, descriptor: int, path: str) -> None:
         self._descriptor = descriptor
         self.path = path
+        self._is_trial = False
 
     def pwrite(self, buffers: Sequence[Payload], offset: int) -> None:
         for start in range(0, len(buffers), BUFFERS_MAX):
@@ -79,7 +83,11 @@ class OsFile:
 
     def preallocate(self, length: int, *, fill: bool = True) -> None:
         self._overwrite_in_place()
-        os.posix_fallocate(self._descriptor, 0, length)
+        self._is_trial = not fill and not os.path.exists(self.path)
+        if self._is_trial:
+            _fallocate(self._descriptor, length)
+        else:
+            os.posix_fallocate(self._descriptor, 0, length)
         if not fill:
             return
         # Allocating the space is not enough. After the first write to a newly allocated extent, a sync must also commit
@@ -103,8 +111,27 @@ class OsFile:
     def close(self) -> None:
         if self._descriptor >= 0:
             descriptor, self._descriptor = self._descriptor, -1
+            if self._is_trial:
+                # XFS frees a deleted file in the background, so the volume would look smaller for a while.
+                with contextlib.suppress(OSError):
+                    os.ftruncate(descriptor, 0)
             os.close(descriptor)
             RESERVE.refill()
+
+
+def _fallocate(descriptor: int, length: int) -> None:
+    """Allocate space, or raise `OSError(EOPNOTSUPP)` where `os.posix_fallocate` would write to every block instead."""
+    while _libc_fallocate()(descriptor, 0, 0, length):
+        if (number := ctypes.get_errno()) != errno.EINTR:
+            raise OSError(number, os.strerror(number))
+
+
+@functools.cache
+def _libc_fallocate() -> Callable[[int, int, int, int], int]:
+    libc = ctypes.CDLL(None, use_errno=True)
+    function = getattr(libc, "fallocate64", None) or libc.fallocate  # musl has only the latter, with 64-bit offsets.
+    function.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
+    return function
 
 
 def _rest(buffers: list[Payload], written: int) -> list[Payload]:
