@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections import deque
 from collections.abc import Callable, Collection, Set
 
@@ -12,14 +11,11 @@ from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.storage.errors import StorageError
 from paramserver.consensus.transport.fitness import Cause, State, Verdict
 from paramserver.server.observe.node_status import name_of
+from paramserver.server.observe.process import process_times
 from paramserver.v1 import paramserver_pb2 as pb
 
 MEASURE_S = 2.0
 CPU_SAMPLES = 10
-
-
-def _process_times() -> tuple[float, float]:
-    return time.monotonic(), time.process_time()
 
 
 def _message_of(verdict: Verdict) -> pb.NodeVerdict:
@@ -37,7 +33,7 @@ class ResourceUsage:
         runtime: NodeRuntime,
         peers: Callable[[], Collection[int]],
         connected: Callable[[], Set[int]],
-        times: Callable[[], tuple[float, float]] = _process_times,
+        times: Callable[[], tuple[float, float]] = process_times,
     ) -> None:
         self._runtime = runtime
         self._peers = peers
