@@ -27,8 +27,43 @@ from paramserver.consensus.transport.fitness import Cause, Verdict
 SEGMENT_BYTES = WalOptions().segment_bytes
 SEGMENTS_MIN = 3
 """A log needs an active segment, a spare, and one segment that is being compacted."""
+SEGMENTS_OPEN = 2
+"""The active segment and its spare, which no snapshot can release."""
+SNAPSHOT_COPIES = 2
+"""A node keeps each snapshot until its successor is complete, and may receive all successors at once."""
+LOG_STATES_MIN = 1
+"""The smallest volume has this many times the state for the log, which must outlast the transfer of all snapshots."""
 EXTRA_SPARES_MAX = 16
+"""This keeps the unused files of a very large state at 1 GiB."""
+COMPACT_SHARE = 1 / 2
+"""The share of the log's space at which snapshots begin. The rest takes the entries that arrive meanwhile."""
+GROWTH_SHARE = 1 / 2
+"""The share of that rest which the log is planned to take. The remainder is a margin for slow snapshots."""
+
+# These are shares of the state.
+STEP_SHARE = 1 / 3
+"""One step logs one gradient per weight, and a state usually has at least three values per weight."""
+COMPACT_SHARE_MIN = 1 / 8
+"""The least log between two rounds of snapshots, so that a tight volume writes at most eight times its log in them."""
+HEADERS_SHARE = 1 / 256
+"""A margin for the headers and checksums in the files of snapshots."""
+
+# These are shares of a segment, so that they shrink with it. The sizes are those for the default of 64 MiB.
+RESERVE_SHARE = WalOptions().reserve_bytes / SEGMENT_BYTES
+"""The log's reserve file (4 MiB)."""
+RESERVE_FILES = 2
+"""A reserve file that was used is replaced before it can be deleted."""
+BLOCKS_SHARE = 1 / 64
+"""A margin for the last, partly filled block of each snapshot's file (1 MiB)."""
+NEGLIGIBLE_SHARE = 1 / 16
+"""A part of a step that is not worth a spare segment (4 MiB). Otherwise, even a tiny model would get one."""
+GROWTH_SHARE_MIN = 1 / 16
+"""The log may grow by this much during a round of snapshots on any volume (4 MiB), so that training never stops."""
+
+SPARES_SHARE = 1 / 3
+"""The share of the segments beyond `SEGMENTS_MIN` that may be spares. Each of them makes snapshots more frequent."""
 COMPACT_MS = 100
+"""The interval between checks of the log's size. A fast disk writes about one segment in this time."""
 MEASURE_MS = 250
 """The interval between measurements of a full disk. Otherwise, the growth of the log triggers them."""
 DENIED_TRIAL_MS, QUOTA_TRIAL_MS = 1000, 60_000
@@ -37,7 +72,8 @@ DENIED_TRIAL_MS, QUOTA_TRIAL_MS = 1000, 60_000
 
 def volume_bytes_min(state_bytes: int, segment_bytes: int = SEGMENT_BYTES) -> int:
     """Return the smallest volume on which a node with that state can train and recover indefinitely."""
-    return 3 * state_bytes + SEGMENTS_MIN * segment_bytes + segment_bytes // 8
+    states = SNAPSHOT_COPIES + LOG_STATES_MIN
+    return states * state_bytes + SEGMENTS_MIN * segment_bytes + _reserve_bytes(segment_bytes)
 
 
 def log_bytes_max(state_bytes: int, volume_bytes: int) -> int:
@@ -46,26 +82,32 @@ def log_bytes_max(state_bytes: int, volume_bytes: int) -> int:
     return min(due_bytes, max(SEGMENT_BYTES, _compact_at_bytes(state_bytes, volume_bytes, SEGMENT_BYTES)))
 
 
+def _reserve_bytes(segment_bytes: int) -> int:
+    return int(RESERVE_FILES * RESERVE_SHARE * segment_bytes)
+
+
 def _segments(state_bytes: int, volume_bytes: int, segment_bytes: int) -> int:
-    """Return the number of segments that fit beside the snapshots and the log's reserve file."""
-    rest_bytes = volume_bytes - _on_disk(2 * state_bytes, segment_bytes) - segment_bytes // 8
+    """Return the number of segments that fit beside the snapshots and the log's reserve files."""
+    rest_bytes = volume_bytes - _on_disk(SNAPSHOT_COPIES * state_bytes, segment_bytes) - _reserve_bytes(segment_bytes)
     return rest_bytes // segment_bytes
 
 
 def _on_disk(snapshot_bytes: int, segment_bytes: int) -> int:
     """The files of snapshots have headers, and fill whole blocks."""
-    return snapshot_bytes + snapshot_bytes // 256 + segment_bytes // 64
+    return snapshot_bytes + int(HEADERS_SHARE * snapshot_bytes) + int(BLOCKS_SHARE * segment_bytes)
 
 
 def _compact_at_bytes(state_bytes: int, volume_bytes: int, segment_bytes: int) -> int:
-    unused = 2 + _extra_spares(state_bytes, volume_bytes, segment_bytes)
-    return max(state_bytes // 8, (_segments(state_bytes, volume_bytes, segment_bytes) - unused) * segment_bytes // 2)
+    unused = SEGMENTS_OPEN + _extra_spares(state_bytes, volume_bytes, segment_bytes)
+    log_bytes = (_segments(state_bytes, volume_bytes, segment_bytes) - unused) * segment_bytes
+    return int(max(COMPACT_SHARE_MIN * state_bytes, COMPACT_SHARE * log_bytes))
 
 
 def _extra_spares(state_bytes: int, volume_bytes: int, segment_bytes: int) -> int:
-    """Return the segments for the rest of a step, which is at most a third of the state, as far as they fit."""
-    wanted = (state_bytes // 3 + segment_bytes * 15 // 16) // segment_bytes
-    affordable = (_segments(state_bytes, volume_bytes, segment_bytes) - SEGMENTS_MIN) // 3
+    """Return the segments for the rest of a step, as far as they fit."""
+    rounding_bytes = int((1 - NEGLIGIBLE_SHARE) * segment_bytes)
+    wanted = (int(STEP_SHARE * state_bytes) + rounding_bytes) // segment_bytes
+    affordable = int(SPARES_SHARE * (_segments(state_bytes, volume_bytes, segment_bytes) - SEGMENTS_MIN))
     return max(0, min(wanted, affordable, EXTRA_SPARES_MAX))
 
 
@@ -113,7 +155,7 @@ class DiskBudget:
         services, space = self._services, self._services.writer.space
         state_bytes = sum(one.snapshots.writer.state_bytes for one in self._groups.values() if one.snapshots)
         log_bytes = (len(space.closed) + SEGMENTS_MIN + space.extra_spares) * space.segment_bytes
-        needed_bytes = log_bytes + _on_disk(2 * state_bytes, space.segment_bytes)
+        needed_bytes = log_bytes + _on_disk(SNAPSHOT_COPIES * state_bytes, space.segment_bytes)
         since_ms = now_ms - self._tried_ms
         denied = self._is_short() and since_ms >= DENIED_TRIAL_MS
         again = denied or (self.volume.quota_bytes > 0 and since_ms >= QUOTA_TRIAL_MS)
@@ -138,7 +180,7 @@ class DiskBudget:
         second.append(max((min(pair) for one, pair in sizes.items() if not one.transferring), default=0))
         needed = sum(map(max, sizes.values())) + sum(second)
         bytes_max = self.volume_bytes - _on_disk(needed, space.segment_bytes)
-        if bytes_max > (len(space.closed) + 2) * space.segment_bytes:
+        if bytes_max > (len(space.closed) + SEGMENTS_OPEN) * space.segment_bytes:
             self._workable_volume_bytes = self.volume_bytes
         # The spares exist for the moment when other files fill the volume, so they must outlast that.
         spares = _extra_spares(
@@ -155,7 +197,8 @@ class DiskBudget:
         state_bytes = sum(one.writer.state_bytes for one in replicas.values())
         at_bytes = _compact_at_bytes(state_bytes, self.volume_bytes, space.segment_bytes)
         # The bursts at the start and at the end of a snapshot are not held back, and can fill a segment.
-        growth_bytes = max(0, min(at_bytes // 2, at_bytes - space.segment_bytes)) + space.segment_bytes // 16
+        planned_bytes = max(0, min(int(GROWTH_SHARE * at_bytes), at_bytes - space.segment_bytes))
+        growth_bytes = planned_bytes + int(GROWTH_SHARE_MIN * space.segment_bytes)
         services.share.log_per_snapshot_byte = growth_bytes / max(1, state_bytes)
         self.has_room = self.volume_bytes >= volume_bytes_min(state_bytes, space.segment_bytes)
         closed = space.closed
@@ -166,9 +209,10 @@ class DiskBudget:
             age_bytes = (len(closed) - position) * space.segment_bytes
             if age_bytes <= at_bytes and not full:
                 return
+            overdue = COMPACT_SHARE * age_bytes > at_bytes  # The log has used all of its space.
             for group, index in last_indexes.items():
                 if group in replicas:
-                    urgent = full or age_bytes > 2 * at_bytes or self._kept_in_vain(self._groups[group], index)
+                    urgent = full or overdue or self._kept_in_vain(self._groups[group], index)
                     replicas[group].compact(index, urgent=urgent)
 
     def _kept_in_vain(self, handle: GroupHandle, index: int) -> bool:

@@ -2,7 +2,7 @@
 
 `statvfs` shows neither user quotas nor btrfs qgroups. A log that discovered such a *quota* only by filling it would
 leave no room for the snapshots that release the log. The node therefore tries to allocate space before it needs it, in
-a file that it deletes at once.
+a file that it deletes at once. A file system without `fallocate` allows no such trial, so its quota is not found.
 
 The methods block on the disk.
 """
@@ -10,6 +10,11 @@ The methods block on the disk.
 from __future__ import annotations
 
 from paramserver.consensus.runtime.services import Services
+
+TRIAL_MARGIN = 1.25
+"""A trial asks for this many times the needed space, so that the number of trials is logarithmic in the log's size."""
+PRECISION_SHARE = 1 / 16
+"""A quota is found to within this share of a segment. The log grows by whole segments, so more would not help it."""
 
 
 class Volume:
@@ -47,10 +52,10 @@ class Volume:
         ceiling_bytes = self._reported_bytes() - segment_bytes
         if not again and (self.quota_bytes or min(needed_bytes, ceiling_bytes) <= self._proven_bytes):
             return
-        # The extra quarter keeps the number of trials logarithmic in the size of the log.
-        goal_bytes = min(max(needed_bytes * 5 // 4, self.quota_bytes + segment_bytes), ceiling_bytes)
+        goal_bytes = min(max(int(TRIAL_MARGIN * needed_bytes), self.quota_bytes + segment_bytes), ceiling_bytes)
         asked_bytes = goal_bytes - self._used_bytes()
-        granted_bytes = self._store.allocatable_bytes(asked_bytes, segment_bytes // 16) if asked_bytes > 0 else None
+        precision_bytes = int(PRECISION_SHARE * segment_bytes)
+        granted_bytes = self._store.allocatable_bytes(asked_bytes, precision_bytes) if asked_bytes > 0 else None
         if granted_bytes is None:
             return
         reached_bytes = self._used_bytes() + granted_bytes
