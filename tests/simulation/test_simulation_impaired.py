@@ -15,7 +15,6 @@ FIXED_SEEDS = {
     "slow disk with pauses": (174, ["cause slow disk", "verdict following", "rejoined"]),
     "CPU quota": (190, ["cause cpu", "verdict unfit"]),
     "hidden quota": (198, ["quota found", "stopped after health --strict", "waits ended"]),
-    "slower within the limit": (31, ["verdict slower", "set the pace"]),
 }
 """A seed for each fault, and the states that it must reach. The mutations of the policies name these cases."""
 
@@ -62,6 +61,7 @@ PAST_FAILURES = {
     "a link just beyond the limit was not found within a minute": 5262,
     "a second reserve file took the space of the next snapshot": 5737,
 }
+"""A seed's run shifts with the code, so each of these faults also has a unit test or a scripted one."""
 
 
 @pytest.mark.long

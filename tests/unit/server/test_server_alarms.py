@@ -2,6 +2,9 @@
 
 import pytest
 
+from paramserver.common import errors
+from paramserver.consensus.runtime import RuntimeOptions
+from paramserver.consensus.runtime.policies.periods import Periods
 from paramserver.consensus.transport.fitness import Cause, State, Verdict
 from paramserver.server import memory
 from paramserver.server.config import NodeConfig
@@ -53,6 +56,11 @@ def test_every_cause_has_an_alarm_that_names_the_node(cause):
     (line,) = FaultAlarms("data", lambda: {3: Verdict(State.UNFIT, cause, 5)}).lines()
     assert "node 3" in line
     assert ("unknown" in line) == (cause is Cause.UNKNOWN)
+
+
+def test_workers_retry_a_briefly_full_log_long_before_it_counts_as_a_fault():
+    """On a small volume, the log is often full until a snapshot is complete. Workers must not idle for longer."""
+    assert errors.disk_full(1).retry_after_ms <= Periods(RuntimeOptions().judge_ms).report_ms / 4
 
 
 def test_a_memory_limit_that_allows_training_but_not_a_recovery_raises_an_alarm():

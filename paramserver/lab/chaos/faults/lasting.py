@@ -7,6 +7,7 @@ restarts without its impairment.
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -18,8 +19,9 @@ from paramserver.lab.chaos import cpu_quota
 from paramserver.lab.chaos.kinds import Injection, Need, fault
 from paramserver.lab.chaos.observed import LARGE
 from paramserver.lab.chaos.scene import ASK_S, Draw, Scene
-from paramserver.lab.progress import progress_problem
+from paramserver.lab.progress import SEVERE, progress_problem
 from paramserver.processes.errors import ProcessError
+from paramserver.server.defaults import SLOWDOWN_MAX
 from paramserver.server.observe.node_status import reached
 from paramserver.server.observe.verdict import fault_known_to_peers
 
@@ -85,11 +87,26 @@ def limit_cpu(scene: Scene, draw: Draw) -> Injection:
     def throttle(node: int) -> contextlib.AbstractContextManager[None]:
         return cpu_quota.limited(scene.cluster.servers[node].pid, draw["cores"])
 
-    yield from _compare_with_death(scene, draw, throttle, (Cause.CPU,))
+    def tolerated_slowdown(node: int) -> float:
+        """A quota is severe only if the server has used far more. Under a light load, it may set the pace."""
+        statuses = reached(scene.cluster.statuses(timeout_s=5 * ASK_S))
+        used_cores = next((one.pace.cpu_cores for one in statuses if one.node == node and one.pace), math.inf)
+        slowdown = used_cores / draw["cores"]
+        return 1.0 if slowdown >= SEVERE else max(slowdown, SLOWDOWN_MAX)
+
+    yield from _compare_with_death(scene, draw, throttle, (Cause.CPU,), tolerated_slowdown)
 
 
-def _compare_with_death(scene: Scene, draw: Draw, impair: Impair, causes: tuple[Cause, ...]) -> Injection:
+def _compare_with_death(
+    scene: Scene,
+    draw: Draw,
+    impair: Impair,
+    causes: tuple[Cause, ...],
+    tolerated_slowdown: Callable[[int], float] = lambda _: 1.0,
+) -> Injection:
+    """`tolerated_slowdown` returns what the node may cost while it is awaited. By default, the fault is severe."""
     group, node = scene.leader(draw)
+    tolerated = tolerated_slowdown(node)
     scene.begins()
     with impair(node):
         time.sleep(draw["settle_s"])
@@ -98,7 +115,7 @@ def _compare_with_death(scene: Scene, draw: Draw, impair: Impair, causes: tuple[
     scene.cluster.kill(node)
     share = impaired_speed / _speed(scene)
     scene.note(f"the job had {share:.2f} of its speed with node {node} dead; {_described(verdict)}")
-    if problem := progress_problem(share, verdict):
+    if problem := progress_problem(share, verdict, tolerated_slowdown=tolerated):
         raise ProcessError(problem, "see the servers' logs")
     if verdict.cause not in (Cause.UNKNOWN, *causes):
         raise ProcessError(f"node {node} names a wrong cause: {verdict.describe()}", "see its log")

@@ -49,8 +49,9 @@ def _spec(name: str, size_bytes: int, ranks: int) -> ModelSpec:
 
 
 class ImpairedLoad(SystemLoad):
-    def __init__(self, seed: int, scenario: Scenario) -> None:
+    def __init__(self, seed: int, scenario: Scenario, script: type[Script] = Script) -> None:
         super().__init__(seed=seed, load_ms=0)
+        self._script = script
         self._scenario = scenario
         self.training = SteadyTraining(seed, _spec("job", scenario.model_mb * MB, scenario.ranks))
         self.lease_ms = defaults.LEASE_MS
@@ -64,10 +65,11 @@ class ImpairedLoad(SystemLoad):
         JITTER.seed(f"{self._seed}/jitter")
         self.cluster, scenario = cluster, self._scenario
         self._machines = Machines(cluster, scenario)
-        job = self._start_job(self.training, think_ms=(0, 2))
+        compute_ms = round(scenario.compute_s * SECOND_US / MS)
+        job = self._start_job(self.training, think_ms=(compute_ms, compute_ms + 2))
         if scenario.locks:
             self._start(Locker(self, "locker"))
-        script = Script(
+        script = self._script(
             cluster,
             scenario,
             machines=self._machines,
@@ -160,8 +162,12 @@ class ImpairedLoad(SystemLoad):
 
 def run_impaired_case(case: Case) -> Report:
     """Run the seed's scenario. The same case always gives the same report and trace hash."""
-    scenario = draw_scenario(case)
-    load = ImpairedLoad(case.seed, scenario)
+    return run_scenario(case, draw_scenario(case))
+
+
+def run_scenario(case: Case, scenario: Scenario, script: type[Script] = Script) -> Report:
+    """Run any scenario on the case's cluster. A test writes one down, so that it does not shift with the draws."""
+    load = ImpairedLoad(case.seed, scenario, script)
     cluster = Cluster(
         seed=case.seed,
         nodes=case.node_ids,

@@ -29,6 +29,10 @@ class Operator:
             for node, host in self._cluster.nodes.items()
         ]
 
+    def alarms(self, node: NodeId) -> list[str]:
+        """Return the alarms in the status of a running node."""
+        return list(self._server(node).status().alarms)
+
     def may_stop(self) -> dict[NodeId, str]:
         """Poll once. Return the running nodes that may be stopped, each with the check that allows it."""
         answers = self.statuses()

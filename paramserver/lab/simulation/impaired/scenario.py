@@ -90,6 +90,8 @@ class Scenario:
     """The length of the victim's pauses, and the time between them. Other impairments may come with pauses too."""
     lost_links: tuple[tuple[NodeId, NodeId], ...]
     ending: Ending
+    compute_s: float = 0.0
+    """The time for which the job computes between its steps. The servers are idle meanwhile."""
 
     def describe(self) -> str:
         return ", ".join(f"{name} {getattr(self, name)}" for name in self.__slots__)
@@ -155,6 +157,7 @@ def draw_scenario(case: Case) -> Scenario:
         pauses_s=_draw_pauses(source, impairment),
         lost_links=_draw_lost_links(source, victim, nodes) if impairment is Impairment.ONE_WAY_LOSS else (),
         ending=source.choice(list(Ending)),
+        compute_s=round(source.uniform(0.5, 2), 1) if source.random() < 1 / 3 else 0.0,
     )
 
 

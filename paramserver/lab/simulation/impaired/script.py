@@ -1,11 +1,11 @@
 """Leads through one run, and checks three properties. Times are in scaled seconds.
 
 * **Calm.** Without a fault, no leadership moves and no alarm is raised. A lasting fault causes at most one alarm, and
-  exactly one if it is severe. A mild one causes none.
-* **Progress.** A minute after the fault, the job has `SPEED_MIN` of the speed that it has with the victim dead. A
-  victim within `slowdown_max` may set the pace instead.
-* **Truth.** Whenever `health` allows it, the script really stops a server, and training must continue. A named cause is
-  the injected one.
+  exactly one if it is severe or makes the victim unfit. A mild one causes none.
+* **Progress.** In the first minute, no step takes longer than `STEP_S_MAX`. The job then has `SPEED_MIN` of the speed
+  that it has with the victim dead. A victim that is still awaited may set the pace instead, unless its fault is severe.
+* **Truth.** Whenever `health` allows it, the script really stops a server, and training must continue. Once no fault is
+  left, `health` must allow that. A named cause is the injected one, and a severe fault must be named.
 
 The script is a generator. It yields whenever it waits, and the simulation resumes it a little later.
 """
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator
+from itertools import pairwise
 from typing import TypeAlias, TypeVar
 
 from paramserver.consensus.core.interface import NodeId
@@ -23,10 +24,10 @@ from paramserver.consensus.simulation.schedule import stream
 from paramserver.consensus.transport.fitness import Cause, State, Verdict
 from paramserver.lab.progress import SPEED_MIN, progress_problem
 from paramserver.lab.simulation.impaired.clients import Trainer
+from paramserver.lab.simulation.impaired.expectations import TRUE_CAUSES, is_mild, is_severe, tolerated_slowdown
 from paramserver.lab.simulation.impaired.machines import Machines
 from paramserver.lab.simulation.impaired.operator import Operator
 from paramserver.lab.simulation.impaired.scenario import SECOND_US, Ending, Impairment, Scenario, Space
-from paramserver.server.defaults import SLOWDOWN_MAX
 from paramserver.server.observe.node_status import name_of
 
 T = TypeVar("T")
@@ -38,19 +39,10 @@ MEASURE_S = 15
 SNAPSHOT_SHARE_MAX = 0.2
 """On an ample volume, rounds of snapshots are rare, and one of them can fill `MEASURE_S`. A measurement then continues,
 for up to a minute, until snapshots are at most this share of what the healthy servers have written."""
-SEVERE = 1.5 * SLOWDOWN_MAX
-"""A server that is this many times slower must be left behind. Nearer to the limit, either outcome is right."""
-MILD = SLOWDOWN_MAX / 1.5
-"""A disk that is at most this many times slower must not be left behind."""
-SLOWING = (Impairment.SLOW_DISK, Impairment.SLOW_LINK, Impairment.CPU_QUOTA)
-TRUE_CAUSES = {
-    Impairment.SLOW_DISK: {Cause.SLOW_DISK, Cause.STALLED_DISK},
-    Impairment.HUNG_DISK: {Cause.SLOW_DISK, Cause.STALLED_DISK},
-    Impairment.CPU_QUOTA: {Cause.CPU},
-    Impairment.FILLED_VOLUME: {Cause.FULL_DISK, Cause.SMALL_VOLUME},
-    Impairment.DISK_QUOTA: {Cause.FULL_DISK, Cause.SMALL_VOLUME},
-    Impairment.PAUSES: {Cause.PAUSES},
-}
+STEP_S_MAX = 30
+"""A worker's default timeout. Progress renews that timeout, so the workers alone would accept a longer step."""
+CATCH_UP_S = 3 * MINUTE_S
+"""The time in which a repaired server must keep up again."""
 MUST_BE_REACHED = (
     *(f"verdict {name_of(state)}" for state in State),
     *(f"cause {name_of(cause)}" for cause in Cause if cause is not Cause.SMALL_VOLUME),
@@ -103,13 +95,14 @@ class Script:
         if scenario.impairment is Impairment.NONE:
             self._strand(max(self._cluster.nodes))  # This node leads a data group, but not the metadata group.
             yield from self._stay_calm(MINUTE_S * 3 / 4)
-            yield from self._stop_whichever_may()
+            yield from self._stop_one()
             return
         yield from self._stay_calm(self._random.uniform(1, 4))
 
         self._note(f"node {scenario.victim} is impaired: {scenario.describe()}")
         self._cluster.faults[scenario.impairment.value] += 1
         self._machines.impair()
+        steps_before = len(self._job.ends_us)
         yield from self._wait(MINUTE_S / 2)
         # A server can adapt to a quota. The model that is created next may then exceed it, which is a second fault.
         adapted = scenario.impairment is Impairment.DISK_QUOTA and scenario.space is Space.AMPLE
@@ -118,7 +111,9 @@ class Script:
         yield from self._wait(MINUTE_S / 2)
         verdict = self._verdict_of_victim()
         impaired_speed = yield from self._speed()
-        self._check_alarms(second_fault=adapted)
+        self._check_longest_step(steps_before)
+        self._check_alarms(was_unfit=verdict.state is State.UNFIT, second_fault=adapted)
+        self._check_report()
 
         if scenario.ending is Ending.REPAIRED and scenario.impairment is not Impairment.HUNG_DISK:
             yield from self._repair_in_place()
@@ -127,7 +122,11 @@ class Script:
         dead_speed = yield from self._speed_without_victim()
         self._check_progress(impaired_speed, dead_speed, verdict)
         self._bring_back()
-        yield from self._stop_whichever_may(within_s=5 if scenario.ending is Ending.WIPED else 20)
+        if scenario.ending in (Ending.REPAIRED, Ending.RESTARTED):
+            yield from self._stop_one()
+        else:
+            # Healing is off, so the victim's groups may lack a replica for good, and `health` may rightly never agree.
+            yield from self._stop_whichever_may(within_s=5 if scenario.ending is Ending.WIPED else 20)
         if scenario.impairment is Impairment.HUNG_DISK and self._machines.impaired:
             self._victim.kill("only a restart ends a hung write")
 
@@ -175,13 +174,11 @@ class Script:
             moves = self._cluster.terms - terms
             raise Violated(f"without a fault, leadership moved {moves} times, and the alarms were {dict(self._alarms)}")
 
-    def _check_alarms(self, *, second_fault: bool) -> None:
+    def _check_alarms(self, *, was_unfit: bool, second_fault: bool) -> None:
         scenario, alarms = self._scenario, self._alarms
-        severe = scenario.impairment is Impairment.HUNG_DISK
-        severe |= scenario.impairment in SLOWING and scenario.slowdown >= SEVERE
-        mild = scenario.impairment is Impairment.SLOW_DISK and scenario.slowdown <= MILD and not scenario.pauses_s
-        allowed = (1,) if severe else (0,) if mild else (0, 1, 2) if second_fault else (0, 1)
-        if alarms.total() not in allowed or alarms.total() != alarms[scenario.victim]:
+        fewest = 1 if was_unfit or is_severe(scenario) else 0
+        most = 0 if is_mild(scenario) else 2 if second_fault else 1
+        if not fewest <= alarms.total() <= most or alarms.total() != alarms[scenario.victim]:
             raise Violated(f"the fault of node {scenario.victim} caused the alarms {dict(alarms)}")
 
     # --- progress
@@ -199,6 +196,12 @@ class Script:
         yield from self._steps(1, MINUTE_S, "the job made no step")
         ends_us = self._job.ends_us[first:]
         return (len(ends_us) - 1) * SECOND_US / (ends_us[-1] - ends_us[0])
+
+    def _check_longest_step(self, steps_before: int) -> None:
+        """Check the steps that have ended since the job had made `steps_before`."""
+        longest_us = max(end - begin for begin, end in pairwise(self._job.ends_us[steps_before - 1 :]))
+        if longest_us > STEP_S_MAX * SECOND_US:
+            raise Violated(f"a step took {longest_us / SECOND_US:.0f} s after the fault")
 
     def _written_bytes(self) -> Counter[str]:
         """Return what the healthy servers have written to their logs and to their snapshots."""
@@ -231,9 +234,7 @@ class Script:
         self._note(f"the job had {share:.2f} of its speed without the victim")
         if share >= SPEED_MIN:
             return
-        within_limit = scenario.impairment not in SLOWING or scenario.slowdown < SEVERE
-        within_limit &= scenario.impairment not in (Impairment.HUNG_DISK, Impairment.ONE_WAY_LOSS)
-        if problem := progress_problem(share, verdict, may_set_pace=within_limit):
+        if problem := progress_problem(share, verdict, tolerated_slowdown=tolerated_slowdown(scenario)):
             raise Violated(problem)
         self._reach("set the pace")
 
@@ -241,7 +242,7 @@ class Script:
         self._note("the victim is repaired")
         was_unfit = self._verdict_of_victim().state is State.UNFIT
         self._machines.repair()
-        yield from self._until(lambda: self._verdict_of_victim().keeps_up, 3 * MINUTE_S, "the victim did not rejoin")
+        yield from self._until(lambda: self._verdict_of_victim().keeps_up, CATCH_UP_S, "the victim did not rejoin")
         if was_unfit:
             self._reach("rejoined")
 
@@ -256,8 +257,23 @@ class Script:
 
     # --- truth
 
-    def _stop_whichever_may(self, within_s: float = 20) -> Waiting[None]:
-        """Stop a healthy server at the first moment at which `health` allows it, if there is one."""
+    def _check_report(self) -> None:
+        """Check what the victim's status shows while its fault lasts."""
+        scenario, verdict = self._scenario, self._verdict_of_victim()
+        unfit = verdict.state is State.UNFIT
+        if unfit and not any(f"node {scenario.victim} " in one for one in self._operator.alarms(scenario.victim)):
+            raise Violated(f"the status of node {scenario.victim} shows no alarm, although its verdict is {verdict}")
+        named = verdict.cause is not Cause.UNKNOWN or scenario.impairment not in TRUE_CAUSES
+        if is_severe(scenario) and not (unfit and named):
+            raise Violated(f"the fault of node {scenario.victim} is severe, but its verdict is {verdict}")
+
+    def _stop_one(self) -> Waiting[None]:
+        """Stop a server of a cluster without a fault, which `health` must allow."""
+        if not (yield from self._stop_whichever_may(CATCH_UP_S)):
+            raise Violated(f"no fault is left, but health allowed no stop within {CATCH_UP_S} s")
+
+    def _stop_whichever_may(self, within_s: float) -> Waiting[bool]:
+        """Stop a healthy server at the first moment at which `health` allows it, and return whether there was one."""
         end_s, allowed = self._now_s + within_s, dict[NodeId, str]()
         while not allowed and self._now_s < end_s:
             yield from self._wait(0.25)
@@ -265,7 +281,7 @@ class Script:
             if self._scenario.impairment is not Impairment.NONE:
                 allowed.pop(self._scenario.victim, None)
         if not allowed:
-            return
+            return False
         node = self._random.choice(sorted(allowed))
         host, check = self._cluster.nodes[node], allowed[node]
         self._note(f"node {node} is stopped, as {check} allows")
@@ -273,6 +289,7 @@ class Script:
         host.kill("the script ends it")
         yield from self._steps(3, MINUTE_S, f"{check} allowed stopping node {node}, but the job did not continue")
         host.start()
+        return True
 
     def _watch(self) -> None:
         """Check the causes that the servers name, and count the states that they reach."""
@@ -292,6 +309,7 @@ class Script:
     def _check_cause(self, node: NodeId, verdict: Verdict) -> None:
         scenario = self._scenario
         impaired = node == scenario.victim and scenario.impairment is not Impairment.NONE
+        # A server needs time to find a cause, and may find none near the limit. `_check_report` requires the others.
         causes = {Cause.UNKNOWN, *(TRUE_CAUSES.get(scenario.impairment, ()) if impaired else ())}
         if scenario.space is not Space.AMPLE:
             # The seed has injected the small volume too, and a server that lags needs more space.
