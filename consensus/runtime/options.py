@@ -92,7 +92,10 @@ class RuntimeOptions:
     volume_bytes: int = 0
     """The most space that the log and the snapshots may use, or 0 for as much as the volume grants."""
     small_command_bytes: int = 2048
-    """Commands up to this size wait neither for followers nor for snapshots, and may be urgent on a full disk."""
+    """Commands up to this size are not paced and do not wait for snapshots, and may be urgent on a full disk.
+
+    They still wait behind their group's delayed commands, unless they are urgent.
+    """
     priority_groups: frozenset[GroupId] = frozenset()
     """The groups whose small entries pass other groups' entries on the network and in applying (C12 small-passes)."""
     note_bytes_max: int = 4096
