@@ -36,9 +36,9 @@ HEALTHY = Scenario(
 )
 
 
-def run(scenario, script=Script):
+def run(scenario, script=Script, seed=0):
     with campaign.quiet():
-        report = run_scenario(draw_impaired_case(0, nodes=len(NODES)), scenario, script)
+        report = run_scenario(draw_impaired_case(seed, nodes=len(NODES)), scenario, script)
     report.raise_if_failed()
     return report
 
@@ -61,6 +61,18 @@ def test_scenario_keeps_progress_truth_and_calm(name):
     scenario, states = SCENARIOS[name]
     counts = run(scenario).counts
     assert [state for state in states if not counts.get(state)] == []
+
+
+def test_a_server_that_restarts_with_a_slow_link_does_not_blame_its_disk():
+    """Its disk looks busy for the first seconds. The rates and the seed only decide how the measurements fall."""
+    machines = replace(
+        HEALTHY,
+        disk_mb_per_s={1: 29.0, 2: 28.3, 3: 29.1},
+        link_mb_per_s={1: 186.6, 2: 153.7, 3: 100.6},
+        core_mb_per_s={1: 105.4, 2: 119.3, 3: 121.5},
+    )
+    fault = replace(machines, impairment=Impairment.SLOW_LINK, victim=3, slowdown=3.1, ending=Ending.STILL_IMPAIRED)
+    run(replace(fault, ranks=2, locks=True), seed=6109)
 
 
 class SlowDisks(Script):

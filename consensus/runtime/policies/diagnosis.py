@@ -15,6 +15,8 @@ from paramserver.consensus.transport.fitness import Cause, State, Verdict
 
 FADING_WINDOWS = 2
 """Votes fade over this many measurements' time, so that one odd measurement cannot change the cause."""
+STARTING_WINDOWS = 2
+"""Just after a start, a healthy disk looks busy but stores little. Measurements include that time for this long."""
 ROOT_CAUSES = (Cause.SLOW_DISK, Cause.CPU, Cause.PAUSES)
 """A node that is too slow for these reasons can fill its volume before it has stored its snapshots."""
 
@@ -34,10 +36,13 @@ class Diagnosis:
     def __init__(self, periods: Periods) -> None:
         self._fading_ms = FADING_WINDOWS * periods.window_ms
         self._votes_ms: dict[Cause, float] = {}
+        self._starting_ms = STARTING_WINDOWS * periods.window_ms
+        """The time until measurements vote."""
 
     def update(self, decision: Decision, speed: Speed | None, elapsed_ms: int) -> Verdict:
         """Account for `elapsed_ms` at that speed, and return the decision together with its cause."""
-        if not decision.suspected:
+        self._starting_ms = max(0, self._starting_ms - elapsed_ms)
+        if self._starting_ms or not decision.suspected:
             self._votes_ms.clear()
         elif speed is not None and speed.significant and speed.slowdown >= SLOWER:
             self._vote(cause_of(speed), decision, elapsed_ms)

@@ -125,7 +125,11 @@ DIAGNOSES = {
 @pytest.mark.parametrize("case", DIAGNOSES)
 def test_the_cause_follows_from_the_evidence(case):
     history, expected = DIAGNOSES[case]
-    assert verdict_after(history).cause is expected
+    assert verdict_after([(10, IDLE), *history]).cause is expected
+
+
+def test_a_disk_that_looks_slow_just_after_a_start_is_not_named():
+    assert verdict_after([(9, slow(2)), (2, slow(3, Cause.UNKNOWN))]).cause is Cause.UNKNOWN
 
 
 PEER = Performance(stored_bytes_per_s=10, capacity_bytes_per_s=100, cpu_running=0.3, cpu_waiting=0.02)
