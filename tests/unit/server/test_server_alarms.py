@@ -2,10 +2,13 @@
 
 import pytest
 
+from paramserver.common import errors
+from paramserver.consensus.runtime import RuntimeOptions
+from paramserver.consensus.runtime.policies.periods import Periods
 from paramserver.consensus.transport.fitness import Cause, State, Verdict
 from paramserver.server import memory
 from paramserver.server.config import NodeConfig
-from paramserver.server.observe.fault_alarms import FaultAlarms
+from paramserver.server.observe.fault_alarms import STALL_LINGERS, FaultAlarms
 
 
 def test_an_alarm_is_logged_once_when_it_begins_and_once_when_it_ends(caplog):
@@ -27,11 +30,37 @@ def test_an_alarm_is_logged_once_when_it_begins_and_once_when_it_ends(caplog):
     assert alarms.lines() == []
 
 
+def test_a_disk_that_first_looks_stalled_and_is_then_found_too_slow_raises_one_alarm():
+    stalled, too_slow = Verdict(State.UNFIT, Cause.STALLED_DISK), Verdict(State.UNFIT, Cause.SLOW_DISK, 11)
+    verdicts = {}
+    alarms, began = FaultAlarms("data", lambda: verdicts), []
+    for verdicts[3] in stalled, *[Verdict(State.SLOWER)] * 10, too_slow:
+        began += alarms.log_changes()
+    assert len(began) == 1
+
+
+def test_the_end_of_a_stall_shows_in_the_status_at_once_and_in_the_log_later(caplog):
+    verdicts = {3: Verdict(State.UNFIT, Cause.STALLED_DISK)}
+    alarms = FaultAlarms("data", lambda: verdicts)
+    alarms.log_changes()
+    verdicts[3] = Verdict(State.FIT)
+    assert alarms.lines() == []
+    for _ in range(STALL_LINGERS + 1):
+        assert len(caplog.messages) == 1
+        alarms.log_changes()
+    assert caplog.messages[1:] == ["the disk of node 3 is no longer stalled"]
+
+
 @pytest.mark.parametrize("cause", Cause)
 def test_every_cause_has_an_alarm_that_names_the_node(cause):
     (line,) = FaultAlarms("data", lambda: {3: Verdict(State.UNFIT, cause, 5)}).lines()
     assert "node 3" in line
     assert ("unknown" in line) == (cause is Cause.UNKNOWN)
+
+
+def test_workers_retry_a_briefly_full_log_long_before_it_counts_as_a_fault():
+    """On a small volume, the log is often full until a snapshot is complete. Workers must not idle for longer."""
+    assert errors.disk_full(1).retry_after_ms <= Periods(RuntimeOptions().judge_ms).report_ms / 4
 
 
 def test_a_memory_limit_that_allows_training_but_not_a_recovery_raises_an_alarm():
