@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
 from collections.abc import Callable, Collection, Container, Set
 from typing import NoReturn, Protocol
 
@@ -73,7 +72,7 @@ class Member:
         *,
         features: Collection[str],
         surroundings: Surroundings,
-        now_s: Callable[[], float] = time.time,
+        now_s: Callable[[], float],
         random_bytes: Callable[[int], bytes] = os.urandom,
     ) -> None:
         self._config = config

@@ -8,11 +8,12 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement import joining
 from paramserver.server.catalogue.placement.facts import Absence, Absences, ClusterFacts, Founding, NodeFacts
 from paramserver.server.catalogue.placement.records import Reshape
-from paramserver.server.catalogue.state import NodeState
+from paramserver.server.catalogue.state import NodeRecord, NodeState
+from tests.unit.server.catalogue.logs import after, snapshot_of
 from tests.unit.server.catalogue.shape import FakeCluster
-from tests.unit.server.catalogue.test_catalogue_opening import FIRST, after, snapshot_of
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-facts.snapshot"
+FIRST = NodeRecord(1, "h:1", bytes([1]) * 16)
 FACTS = ClusterFacts(Founding(b"f" * 16, 1234), (NodeFacts(1, FIRST.node_uuid, frozenset({"locks", "cut"}), 56),))
 ABSENCES = Absences((Absence(1, 7000, 800),))
 

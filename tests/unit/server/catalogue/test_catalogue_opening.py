@@ -5,33 +5,19 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal
-from paramserver.consensus.core.interface import Entry, EntryKind
 from paramserver.consensus.runtime.interface import Refused
 from paramserver.net.access import Access
-from paramserver.server.catalogue import commands
-from paramserver.server.catalogue.commands import CommandEnvelope, OpenCluster, RegisterNode
+from paramserver.server.catalogue.commands import OpenCluster, RegisterNode
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import NodeRecord
 from paramserver.server.features import CLOSED_CLUSTERS, STARTS_OPEN
 from tests.unit import skipping
 from tests.unit.server.catalogue.leader_helpers import World
+from tests.unit.server.catalogue.logs import after, snapshot_of
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-closed.snapshot"
 FIRST, SECOND = (NodeRecord(node, f"h:{node}", bytes([node]) * 16) for node in (1, 2))
-
-
-def after(*log):
-    machine = CatalogueMachine((1,))
-    for index, command in enumerate(log, start=1):
-        payload = commands.encode(CommandEnvelope(command))
-        assert machine.apply(Entry(1, index, EntryKind.NORMAL, payload, crc32c(payload))).ok
-    return machine
-
-
-def snapshot_of(machine):
-    return b"".join(machine.snapshot())
 
 
 def test_only_the_first_registration_closes_a_cluster():

@@ -1,0 +1,19 @@
+"""Builds the metadata group's state from a list of commands."""
+
+from paramserver.common.checksum import crc32c
+from paramserver.consensus.core.interface import Entry, EntryKind
+from paramserver.server.catalogue import commands
+from paramserver.server.catalogue.commands import CommandEnvelope
+from paramserver.server.catalogue.machine import CatalogueMachine
+
+
+def after(*log):
+    machine = CatalogueMachine((1,))
+    for index, command in enumerate(log, start=1):
+        payload = commands.encode(CommandEnvelope(command))
+        assert machine.apply(Entry(1, index, EntryKind.NORMAL, payload, crc32c(payload))).ok
+    return machine
+
+
+def snapshot_of(machine):
+    return b"".join(machine.snapshot())
