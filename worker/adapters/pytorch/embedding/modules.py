@@ -42,6 +42,7 @@ from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, MEMBER_BITS, Table
 from paramserver.numerics.types import Flat
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.staging import to_device
+from paramserver.worker.adapters.pytorch.embedding import placeholder
 from paramserver.worker.adapters.pytorch.embedding.sparse_features import integers
 from paramserver.worker.checkpoint.tables import TABLES
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
@@ -55,9 +56,11 @@ _NO_WEIGHT = (
     "init_scale= or from_pretrained() to initialize them"
 )
 _NOT_SAVED = "a state_dict does not contain the rows of embedding tables; save them with optimizer.model.save(path)"
+_TO_PLAIN = "for save_pretrained() or torch.save(), first make a copy with the rows: paramserver.torch.to_plain(module)"
 _NOT_COPIED = (
     "a pickled or copied module does not contain the rows of its embedding tables; save them with "
-    "optimizer.model.save(path), and connect a copy with paramserver.torch.attach_tables"
+    "optimizer.model.save(path), and connect a copy with paramserver.torch.attach_tables; "
+    "paramserver.torch.to_plain(module) returns a copy with the rows"
 )
 _NOT_INITIALIZED = (
     "skip it with isinstance(module, paramserver.torch.Embedding) or EmbeddingBag, and pass init_scale= or use "
@@ -238,9 +241,7 @@ class TableModule(torch.nn.Module):
                 indexes = to_device(torch.from_numpy(places), total.device)
                 gradient = total.index_add_(0, indexes, torch.cat([earlier, gradient]))
             self.touched.grad = None
-            # Resize the placeholder without allocating memory, because PyTorch requires `grad` to have the parameter's
-            # shape.
-            self.touched.data = gradient.new_zeros(()).expand(gradient.shape)
+            placeholder.resize(self.touched, gradient)
             self.touched.grad = gradient.contiguous()
             # Bypass `Module.__setattr__`, which is slow.
             self.__dict__.update(_hashes=hashes, _counts=counts, _grad_version=internals.version(self.touched.grad))
@@ -320,7 +321,7 @@ class TableModule(torch.nn.Module):
         super().register_parameter(name, param)
 
     def _save_to_state_dict(self, *_: Any, **__: Any) -> None:
-        warnings.warn(_NOT_SAVED, stacklevel=1)
+        warnings.warn(f"{_NOT_SAVED}; {_TO_PLAIN}", stacklevel=1)
 
     def _load_from_state_dict(self, state_dict: Mapping[str, Any], prefix: str, *arguments: Any) -> None:
         if prefix + "weight" in state_dict:

@@ -27,6 +27,7 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Flat
 from paramserver.worker.adapters.pytorch.common.staging import to_host
 from paramserver.worker.adapters.pytorch.embedding.modules import Found, check_free, read_with, tables_in
+from paramserver.worker.adapters.pytorch.embedding.placeholder import rejecting_writes
 from paramserver.worker.adapters.pytorch.optimizer.hyperparameters import Hyperparameters
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.checkpoint.table_import import from_export, with_files_opened
@@ -155,6 +156,7 @@ class ModuleTables:
             attached.callback(module.__dict__.update, _read=None, _notify=None)
             attached.callback(placeholder.requires_grad_().register_hook(partial(_reject_use, names)).remove)
             placeholder.requires_grad_(trained)
+            attached.enter_context(rejecting_writes(placeholder, names))
         return attached
 
     @property
