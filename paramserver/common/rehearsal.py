@@ -25,6 +25,10 @@ CONNECTED, INEXACT = "connected", "inexact"
 WHY_INEXACT = "faults change the result of elastic or asynchronous training, and of training with error feedback"
 REJECTED = "rejected"
 """This file has a line for each action that the rehearsal has rejected."""
+UNTRACKED_NAMES, LIMITS = "untracked", "limits"
+"""These files have a line for each warning of a PyTorch worker about its loop. The first names variables that a restart
+would reset. The second gives the reason why a restart cannot repeat an iteration exactly.
+"""
 EXITS = "exits"
 """The launcher appends an `Exit` to this file when a worker finishes, and when a worker's failure causes a restart."""
 FULL_SPEED = "full-speed"

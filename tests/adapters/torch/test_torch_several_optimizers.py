@@ -11,7 +11,6 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import paramserver
 from paramserver import errors
-from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import GradientCollector
 from tests.adapters.torch.ranks import Job, Net, assert_equal, loss_of, step_once
 
 ITERATIONS = 4
@@ -109,7 +108,7 @@ def test_gan_is_bit_identical_after_a_kill_at_each_optimizer_step(servers, caplo
                 gan(jobs, tracked, loop, losses, (iteration, place), critic_steps)
     assert_equal(gan(jobs, tracked, loop, losses, None, critic_steps), reference)
     assert losses == expected
-    assert all("its weights are gone" in message for message in caplog.messages)
+    assert all("its weights are gone" in one or "more than once per iteration" in one for one in caplog.messages)
     assert bool(caplog.messages) == (critic_steps > 1)
 
 
@@ -128,35 +127,6 @@ def test_one_rank_restarts_between_the_two_steps_while_the_other_waits(servers):
         return jobs[0].run(train)[1]
 
     assert_equal(run((2, 0)), run(None))
-
-
-@pytest.mark.parametrize("zeroed", ["module", "optimizer"])
-def test_gradients_from_another_optimizers_pass_are_not_sent_early(servers, monkeypatch, zeroed):
-    """They would carry the rate from before the scheduler's step, and conflict with a faster rank's final push."""
-    jobs, early, begin = (Job(servers, 2), Job(servers, 2)), set(), GradientCollector._begin_early
-
-    def begin_early(collector):
-        early.add(collector._steps._handle.name)
-        return begin(collector)
-
-    def train(rank):
-        generator, critic = layers(0, 4, 64, 32), layers(1, 32, 64, 1)
-        with (
-            jobs[0].wrap(torch.optim.Adam(generator.parameters()), generator, rank) as for_generator,
-            jobs[1].wrap(torch.optim.Adam(critic.parameters(), 0.01), critic, rank) as for_critic,
-        ):
-            for _ in range(ITERATIONS):
-                fake = generator(torch.randn(8, 4))
-                (critic if zeroed == "module" else for_critic).zero_grad()
-                critic(fake.detach()).sigmoid().mean().backward()
-                for_critic.step()
-                for_generator.zero_grad()
-                critic(fake).sigmoid().mean().backward()
-                for_generator.step()
-
-    monkeypatch.setattr(GradientCollector, "_begin_early", begin_early)
-    jobs[0].run(train)
-    assert early == {jobs[0].name}
 
 
 def build(job, **options):
@@ -220,7 +190,7 @@ def test_gradients_that_a_restart_would_lose_are_reported(servers, caplog):
             loss_of(second, step).backward()
             step_once(net, optimizer, step)
         other.step()
-    assert "accumulates gradients over several steps" in caplog.text
+    assert "with gradients of an earlier iteration" in caplog.text
 
 
 def test_separately_tracked_optimizers_cannot_alternate(servers):

@@ -13,21 +13,22 @@ from tests.unit.worker.helpers import client_of
 
 
 def test_a_gradient_that_is_not_finite_names_its_tensor(servers: str) -> None:
-    """A NaN raises in step() during the first step, and in backward() later. Training continues in both cases."""
+    """A NaN raises in step(), even if gradients are sent during backward(). Training then continues."""
     net = net_of()
     with paramserver.connect(servers) as client, optimizer_of(client, net, name="not finite") as optimizer:
         (loss_of(net, 0) * torch.nan).backward()
         with pytest.raises(errors.NonFinite, match=r"nan in tensor '2.bias' at element 0"):
             optimizer.step()
         assert optimizer.model.step == 0
+        assert optimizer.model.counts.rejected == 1
         standard_step(net, optimizer, 0)
-        optimizer.zero_grad()
-        with pytest.raises(errors.NonFinite, match=r"gradient of step 1: nan in tensor '2.*this tensor was not put"):
-            (loss_of(net, 1) * torch.nan).backward()
-        assert optimizer.model.counts.rejected == 2
-        # The first tensor was rejected, so nothing was sent and the step can be recomputed.
         standard_step(net, optimizer, 1)
-        assert optimizer.model.step == 2
+        optimizer.zero_grad()
+        (loss_of(net, 2) * torch.nan).backward()
+        with pytest.raises(errors.NonFinite, match=r"gradient of step 2: nan in tensor '2"):
+            optimizer.step()
+        standard_step(net, optimizer, 2)
+        assert optimizer.model.step == 3
 
 
 @pytest.mark.parametrize("overlap", [True, False])

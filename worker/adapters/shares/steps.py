@@ -100,8 +100,9 @@ class SharedSteps(SharedRank):
         self._run(work, timeout, self._what("pull"))
         return values
 
-    def repeat_last_step(self) -> None:
-        self._set_step(self.step - 1)
+    def seek(self, step: int) -> None:
+        """Make `step` the next step, to repeat it after a restart."""
+        self._set_step(step)
 
     def push(
         self,

@@ -54,7 +54,7 @@ class BackwardEnd:
 
     def watch(self) -> None:
         """Arrange for the callback to run when the current backward pass ends. Hooks may call this repeatedly."""
-        backward = torch._C._current_graph_task_id()
+        backward = current_backward()
         if backward != -1 and backward not in self._queued:
             self._queued.add(backward)
             queue, ended = torch.autograd.Variable._execution_engine.queue_callback, partial(self._ended, backward)
@@ -77,6 +77,42 @@ class BackwardEnd:
         following = next((node for node, _ in outer.next_functions if node is not None), None)
         if following is not None:
             hook = following.register_prehook(resumed)
+
+
+def current_backward() -> int:
+    """Return a number that identifies the backward pass that this thread is running, or -1."""
+    return torch._C._current_graph_task_id()
+
+
+def user_of_gradient() -> str:
+    """Return who runs the operation that calls `__torch_function__`: "script", "unscale_", or "" for anyone else.
+
+    Hooks, `zero_grad()`, a GradScaler and this package handle a rank's own gradient just as they do under DDP.
+    """
+    if current_backward() != -1:
+        return ""
+    frame: FrameType | None = sys._getframe(1)
+    while frame and str(frame.f_globals.get("__name__")).startswith("paramserver."):
+        frame = frame.f_back
+    user = "script"
+    while frame and (module := str(frame.f_globals.get("__name__"))).partition(".")[0] == "torch":
+        if module.endswith("amp.grad_scaler") and frame.f_code.co_name == "unscale_":
+            return "unscale_"
+        if module.endswith("amp.grad_scaler") or frame.f_code.co_name == "zero_grad":
+            user = ""
+        frame = frame.f_back
+    return "" if frame is None or module.startswith("paramserver.") else user
+
+
+def call_plainly(function: Any, given: Any, named: Any) -> Any:
+    """Call a function of PyTorch as if no argument had a `__torch_function__`."""
+    with torch._C.DisableTorchFunctionSubclass():
+        return function(*given, **named)
+
+
+def unscaled_by(function: Any, given: Any) -> list[torch.Tensor]:
+    """Return the gradients that this call unscales, if it is the operation of `GradScaler.unscale_`."""
+    return given[0] if function is torch._amp_foreach_non_finite_check_and_unscale_ else []
 
 
 def in_autograd_grad(leaf: Any) -> bool:

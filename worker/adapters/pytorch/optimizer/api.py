@@ -97,8 +97,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             ranks: The number of ranks. None reads the environment, and means 1 if the variable is not set.
             overlap: If True, gradients are sent during `backward()` when that is safe, and the script must not change
                 them before `step()`. If False, the script may change them. Unlike under DDP, such a change applies to
-                this rank's gradient before the mean is taken. With `mode=paramserver.asp()` or `ssp()`, changes are
-                always allowed.
+                this rank's gradient before the mean is taken, and logs a warning. With `mode=paramserver.asp()` or
+                `ssp()`, changes are always allowed.
             unused: How to treat a parameter without a gradient. "skip" leaves it unchanged, as PyTorch does. "zeros"
                 uses a zero gradient, and "error" raises an error. The default is "skip" for a model with parameter
                 groups, and "error" for a model without them. A model created for a `torch.optim` optimizer always has
@@ -325,8 +325,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Reset the gradients as in PyTorch, including any that this step has already sent. Raises nothing."""
         super().zero_grad(set_to_none)
         self._participant.gradients.discard()
-        if (tracker := self._participant.tracker) is not None:
-            tracker.zeroed()
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -347,6 +345,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         that are equal on all ranks, such as an average of the weights, may be larger.
 
         After a restart, `model.step` may move back by one. That step is computed again, but it is not applied twice.
+        If a restart cannot repeat the loop's iterations exactly, a warning names the line and the reason.
 
         The state of this thread's other open optimizers is stored too. To add objects for one of them, call its own
         `track`.

@@ -32,6 +32,7 @@ from paramserver.worker.adapters.pytorch.optimizer.gradients.final_gradients imp
 from paramserver.worker.adapters.pytorch.optimizer.options import Options
 from paramserver.worker.adapters.pytorch.optimizer.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.optimizer.state import moments
+from paramserver.worker.adapters.pytorch.optimizer.state.continuation import FIRST_STEP
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.optimizer.weights import loading
@@ -43,6 +44,7 @@ from paramserver.worker.group import WorkerGroup
 
 log = logging.getLogger("paramserver")
 
+WEIGHTS_GONE = "%r repeats step %d to restore the tracked state; its loss differs because its weights are gone"
 _STATELESS = SimpleNamespace(state_dict=dict, load_state_dict=lambda _: None)
 _threads = threading.local()
 """`_threads.open` lists weak references to the participants that the current thread has created, oldest first."""
@@ -73,6 +75,8 @@ class Participant(abc.ABC):
         self.tracker: Tracker | SecondaryOptimizer | None = None
         self.started = False
         """Whether this process has finished a step."""
+        self._last_applied = self._applied = 0
+        """After a restart, this rank repeats the steps until `_last_applied`, and pushes none below `_applied`."""
         self._checked = self._warned = self._announced = self._overrides_weights = self._left = False
 
     def join(self) -> None:
@@ -106,7 +110,7 @@ class Participant(abc.ABC):
             )
         self._check_before_first_step()
         self.check_run(RunIdentity.require_hyperparameters)
-        follower = SecondaryOptimizer(tracker, self._new_tracker({}), self.rewind_to, self.settings.param_groups)
+        follower = SecondaryOptimizer(tracker, self._new_tracker({}), self.rewind_to)
         tracker.add(follower)
         self.tracker = self.gradients.tracker = follower
         self._checked = False
@@ -123,10 +127,15 @@ class Participant(abc.ABC):
         model = self.model
         self.check_run(lambda run: _check_tracked(run, given))
         tracker = self._new_tracker(given)
+        tracker.iterations.checked = not (self.options.asynchronous or self.options.elastic)
         try:
             step, state = (None if self._imported else tracker.find()) or (model.step, None)
-            if step < model.step:
-                self.rewind()
+            if state is not None and FIRST_STEP in state:
+                self.rewind_to(step)
+            elif step < model.step:
+                self.rewind_to(step)
+                # This rank has not submitted a later step, so the servers still have the result of the repeated one.
+                self._applied = 0
             tracker.start(state)
             for other in self._neighbors():
                 if other.tracker is None:
@@ -192,9 +201,13 @@ class Participant(abc.ABC):
         buffers = self._check_weights(may_restore=False)
         if not self.started:
             self._group.decide(self._check_resumed)
-        if self.tracker is not None:
-            self.tracker.before_step()
+        self._store_record()
         return buffers
+
+    def _store_record(self) -> None:
+        if self.tracker is not None:
+            self.tracker.stepping()
+            self.tracker.before_step()
 
     def _stepped(self, *, identical: bool) -> None:
         self.started, self._imported = True, None
@@ -224,26 +237,39 @@ class Participant(abc.ABC):
     @abc.abstractmethod
     def _new_tracker(self, objects: dict[str, Any]) -> Tracker: ...
 
-    @abc.abstractmethod
-    def rewind(self) -> None:
-        """Go back to the last step that the servers applied, so that the script repeats it.
-
-        The script then also repeats the code that follows its `step()` call.
-        """
+    # --- repeating steps after a restart
 
     def rewind_to(self, step: int) -> None:
-        """Take this follower back to `step`, which is the follower's step number in the state that `track()` stored.
+        """Go back to a step that the servers have applied, so that the script repeats it and the code after it.
 
-        Raises:
-            FailedPrecondition: The participant cannot go back that far.
+        The servers may still have the weights of the last applied step. Pushing that step again only fetches its
+        result. Earlier steps are *passed over*: the script computes them with the oldest weights that remain.
         """
-        if step != self.model.step - 1:
-            raise FailedPrecondition(
-                f"the optimizers are out of step: model {self.model.name!r} has made {self.model.step - step} steps in "
-                "the interrupted iteration, and a process group can repeat only one",
-                "step each optimizer at most once per iteration, and call begin_step() at its beginning",
-            )
-        self.rewind()
+        model = self.model
+        self._applied = model.step - 1 if self._load_previous() else model.step
+        if step < self._applied and self._group.leads:
+            log.warning(WEIGHTS_GONE, model.name, step)
+        self._last_applied = model.step - 1
+        self._seek(step)
+        self.gradients.replaying = True
+
+    def _load_previous(self) -> bool:
+        """Set the module to the weights before the last applied step, and return False if they are gone."""
+        raise NotImplementedError
+
+    def _seek(self, step: int) -> None:
+        """Make `step` the model's next step."""
+        raise NotImplementedError
+
+    def _pass_over(self) -> bool:
+        """Finish a repeated step without pushing it, because the servers may no longer have its result."""
+        self._store_record()
+        self.gradients.discard()
+        self._seek(self.model.step + 1)
+        if self.model.step == self._applied:
+            self.gradients.replaying = self.model.step == self._last_applied
+            self.broadcast_parameters()  # Undo the changes that the repeated forward passes made to the buffers.
+        return True
 
     # --- the script's own checkpoints
 

@@ -10,7 +10,6 @@ would make the result differ from the result of PyTorch's own optimizer.
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -22,6 +21,7 @@ from paramserver.numerics.types import Flat
 from paramserver.worker.adapters.pytorch.common.process_group import wrappers_around
 from paramserver.worker.adapters.pytorch.embedding.modules import tables_in
 from paramserver.worker.adapters.pytorch.embedding.table_names import naming_members
+from paramserver.worker.adapters.pytorch.optimizer.gradients import conflicts
 from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import GradientCollector, Scaling
 from paramserver.worker.adapters.pytorch.optimizer.gradients.mean_gradients import MeanGradients
 from paramserver.worker.adapters.pytorch.optimizer.hyperparameters import to_torch
@@ -34,8 +34,6 @@ from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.worker.types.tensors import Tensors
-
-log = logging.getLogger("paramserver")
 
 
 class ServerUpdate(SingleProcess):
@@ -55,8 +53,7 @@ class ServerUpdate(SingleProcess):
             settings = Ungrouped(owner, optimizer, options.unused, options.timeout)
         else:
             settings = OptimizerSettings(owner, optimizer, options.unused)
-        self._applied = 0
-        """The steps below this number were applied before a restart. This rank repeats them without pushing."""
+        self._disagreement: FailedPrecondition | None = None
         self._table_modules = tables_in(source) if isinstance(source, torch.nn.Module | list) else {}
         with naming_members(self._table_modules):
             super().__init__(settings, source, options, options.model)
@@ -66,10 +63,12 @@ class ServerUpdate(SingleProcess):
         watch = options.overlap and not options.asynchronous and (steps.preparer.piecewise or self.settings.grouped)
         parts = steps, self._weights.parameters, self._tables, self.settings, self.transfer.out
         gradients: GradientCollector
+        averaged = self.processes > 1 and not options.asynchronous
         if watch and options.model["local_update"]:
-            gradients = MeanGradients(*parts, watch=True, prepare=self._prepare_to_send, timeout=self._timeout)
+            hooks: dict[str, Any] = {"prepare": self._prepare_to_send, "timeout": self._timeout}
+            gradients = MeanGradients(*parts, watch=True, averaged=averaged, **hooks)
         else:
-            gradients = GradientCollector(*parts, watch=watch)
+            gradients = GradientCollector(*parts, watch=watch, averaged=averaged)
         undo.enter_context(self._tables.attach(self.model, self._read_rows, gradients.note))
         return gradients
 
@@ -80,16 +79,18 @@ class ServerUpdate(SingleProcess):
             return self._step(scaling, timeout)
 
     def _step(self, scaling: Scaling | None, timeout: float | None) -> bool:
-        gradients, version = self.gradients, self.model.step + 1
+        gradients = self.gradients
+        if self._disagreement is not None:
+            raise self._disagreement
         if self.model.step < self._applied:
             return self._pass_over()
+        version = self.model.step + 1
         try:
             future = self._steps.resume(timeout) if gradients.waiting else self._submit(scaling, timeout)
             if future is None:
                 return False
             gradients.waiting = True
-            with self._tables.reading_ahead(self.model, version):
-                future.result()
+            self._wait(future, version, timeout)
             # Copy the weights before marking the step as done. After an error or Ctrl-C, the next step() call then
             # repeats the copy.
             self.transfer.copy_step()
@@ -98,11 +99,21 @@ class ServerUpdate(SingleProcess):
                 gradients.discard()
                 gradients.scale_lost |= scaling is not None and scaling.scale is not None
             raise
-        if not self.started and self.processes > 1 and self._neighbors() and not isinstance(gradients, MeanGradients):
-            gradients.share_loop()
         gradients.done()
         self._stepped(identical=self._steps.identical)
         return True
+
+    def _wait(self, future: Future[Tensors], version: int, timeout: float | None) -> None:
+        try:
+            with self._tables.reading_ahead(self.model, version):
+                future.result()
+        except FailedPrecondition as error:
+            if self.options.asynchronous or not conflicts.is_conflict(error):
+                raise
+            gradients = self.gradients
+            if not conflicts.settle(self._steps, gradients.plan(), lambda: gradients.send_again(timeout), timeout):
+                self._disagreement = error
+                raise
 
     def _submit(self, scaling: Scaling | None, timeout: float | None) -> Future[Tensors] | None:
         """Check the step and send it.
@@ -126,6 +137,7 @@ class ServerUpdate(SingleProcess):
         if not overflow:
             gradients.check_unchanged(unscaled=scaling is not None and scaling.scale is None)
         self.settings.check()
+        gradients.uses.stepping(unscaled=scaling is not None and scaling.scale is None)
         buffers = self._weights.values(self._before_step())
         return gradients.send(scaling, buffers, timeout)
 
@@ -154,6 +166,11 @@ class ServerUpdate(SingleProcess):
             # newer rows. This is safe because the step's result is discarded, and `rewind_to` has already warned that
             # the reported loss will differ.
             rows = self.model.tables.lookup(keys, min_version=self.model.step, timeout=self._timeout)
+        except FailedPrecondition as error:
+            if not conflicts.is_conflict(error):
+                raise
+            self.gradients.reconnect(self._timeout)
+            rows = self._read_rows(keys)
         return rows
 
     # --- resuming
@@ -161,41 +178,21 @@ class ServerUpdate(SingleProcess):
     def _import(self, step: int, state: Mapping[str, Any]) -> None:
         self._start_at(step, lambda checkpoint: moments.fill(checkpoint, state))
 
-    def rewind(self) -> None:
-        self.rewind_to(self.model.step - 1)
-        # `rewind_to` may have set `_applied`, which keeps the repeated step from being pushed. Clear it, because
-        # pushing is safe here. This rank has not submitted a later step, so the servers still have the repeated step's
-        # result.
-        self._applied = 0
-
-    def rewind_to(self, step: int) -> None:
-        model = self.model
-        kept = step == model.step - 1
+    def _load_previous(self) -> bool:
+        kept = True
         try:
             # In asynchronous training, each block of the weights advances separately. There is no earlier version of
             # the complete model to pull, so keep the newest weights.
-            if kept and not self.options.asynchronous:
-                model.pull(version=step, out=self.transfer.out, timeout=self._timeout)
+            if not self.options.asynchronous:
+                self.model.pull(version=self.model.step - 1, out=self.transfer.out, timeout=self._timeout)
         except Gone:
             kept = False
-        if not kept:
-            message = "%r repeats step %d to restore the tracked state; its loss differs because its weights are gone"
-            log.warning(message, model.name, step)
-            self._applied = model.step
+            self.model.pull(out=self.transfer.out, timeout=self._timeout)
         self.transfer.copy_all()
-        self._steps.seek(step)
-        self.gradients.replaying = True
+        return kept
 
-    def _pass_over(self) -> bool:
-        """Finish a repeated step without pushing it, because the servers may no longer have its result."""
-        if self.tracker is not None:
-            self.tracker.before_step()
-        self.gradients.discard()
-        self._steps.seek(self.model.step + 1)
-        if self.model.step == self._applied:
-            self.gradients.replaying = False
-            self.broadcast_parameters()  # Undo the changes that the repeated forward passes made to the buffers.
-        return True
+    def _seek(self, step: int) -> None:
+        self._steps.seek(step)
 
     def broadcast_parameters(self) -> None:
         if self.gradients.waiting:

@@ -39,6 +39,7 @@ from paramserver.worker.adapters.pytorch.optimizer.gradients.all_reduce import A
 from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import Scaling
 from paramserver.worker.adapters.pytorch.optimizer.options import Options
 from paramserver.worker.adapters.pytorch.optimizer.own_optimizers import OwnOptimizers, OwnSettings
+from paramserver.worker.adapters.pytorch.optimizer.participant import WEIGHTS_GONE
 from paramserver.worker.adapters.pytorch.optimizer.single_process import SingleProcess, reusable
 from paramserver.worker.adapters.pytorch.optimizer.state.boundary import Boundary
 from paramserver.worker.adapters.pytorch.optimizer.state.large_objects import OBJECTS, SharingTracker
@@ -48,13 +49,14 @@ from paramserver.worker.adapters.pytorch.optimizer.weights import loading
 from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, digests_of, placed
 from paramserver.worker.api.model.loop import WorkerSteps
 from paramserver.worker.api.model.shares import Shares
-from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
+from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError
+from paramserver.worker.errors import NonFinite as NonFiniteError
 from paramserver.worker.types.param_groups import checked_norm
 
 log = logging.getLogger("paramserver")
 
-_OF_THE_MEAN = ("codec", "log_codec", "reduction", "non_finite")
-_OF_THE_UPDATE = ("max_grad_norm", "local_update")
+_OF_THE_MEAN = ("codec", "log_codec", "reduction")
+_OF_THE_UPDATE = ("max_grad_norm", "local_update", "non_finite")
 _SEVERAL = "pass a list of optimizers to one DistributedOptimizer"
 
 
@@ -79,6 +81,13 @@ def _check_options(source: Any, options: Options, reason: str) -> None:
             raise unsupported(option, reason, ".grad holds the mean after backward(), so clip or check it there")
     if "weights_codec" in options.model:
         raise unsupported("weights_codec", reason, "remove it; a step downloads the mean gradient, in log_codec")
+
+
+def _policy_of(options: Options) -> NonFinite:
+    given = options.model.get("non_finite") or NonFinite.REJECT
+    if (policy := NonFinite.__members__.get(str(given).upper(), given)) not in tuple(NonFinite):
+        raise InvalidArgument(f"non_finite: expected REJECT, SKIP or ALLOW, received {given!r}")
+    return NonFinite(policy)
 
 
 class _Skipped(Exception):
@@ -116,6 +125,9 @@ class WorkerUpdate(SingleProcess):
         source = reusable(source)
         _check_options(source, options, reason)
         self._reason, self._max_norm = reason, checked_norm(options.model["max_grad_norm"])
+        self._policy = _policy_of(options)
+        self._rejected_at: int | None = None
+        """The number of exchanges when `step()` last raised NonFinite."""
         # The main model only stores weights. Each block comes from one rank, so the sum is that rank's exact values.
         stored = {key: value for key, value in options.model.items() if key not in (*_OF_THE_MEAN, *_OF_THE_UPDATE)}
         stored |= {"reduction": Reduction.SUM, "non_finite": NonFinite.ALLOW}
@@ -140,7 +152,7 @@ class WorkerUpdate(SingleProcess):
         self._marked = -1
         """The last step whose beginning the script has marked with `begin_step`."""
         self._trailing = False
-        """Whether the last step was marked and this one is not yet. Backward passes then belong to the last step."""
+        """Whether a marked iteration has made a step. Backward passes then belong to it, until the next mark."""
         self._optimizer_digest = ""
         self._marks = self._late = self._committed = self._warned_behind = False
         try:
@@ -157,10 +169,6 @@ class WorkerUpdate(SingleProcess):
 
     def _new_gradients(self, undo: contextlib.ExitStack) -> AllReduce:
         mean = {key: value for key, value in self.options.model.items() if key in (*_OF_THE_MEAN, "block_bytes")}
-        if skips := mean.get("non_finite") is NonFinite.SKIP:
-            # `AllReduce` itself skips the step on all ranks, so the servers do not need `non_finite`. Removing the
-            # option lets gradients be sent during the backward pass.
-            del mean["non_finite"]
         gradients = AllReduce(
             self.client,
             self.model,
@@ -168,7 +176,6 @@ class WorkerUpdate(SingleProcess):
             mean | {"timeout": self._timeout},
             overlap=self.options.overlap,
             zeros=self.settings.unused == "zeros",
-            skips=skips,
             computing=self._computing,
             committing=self._committing,
         )
@@ -258,16 +265,15 @@ class WorkerUpdate(SingleProcess):
                 return dict(self.shared.read(step)[OBJECTS])
         return dict(self._stored[OBJECTS])
 
-    def rewind(self) -> None:
-        """Repeat the previous step without updating the weights, to bring the tracked objects up to date.
+    def rewind_to(self, step: int) -> None:
+        """Repeat the steps since `step` without updating the weights, to bring the tracked objects up to date.
 
-        This is needed if the previous process stored its final weights, but not the objects that were passed to
-        `track()`.
+        This is needed if the weights were stored in the middle of an iteration, or if the previous process stored its
+        final weights but not the objects that were passed to `track()`.
         """
-        message = "%r repeats step %d to restore the tracked state; its loss differs because its weights are gone"
-        log.warning(message, self.model.name, self.model.step - 1)
-        self._advance(self.model.step - 1)
-        self._steps.seek(self.model.step)
+        log.warning(WEIGHTS_GONE, self.model.name, step)
+        self._advance(step)
+        self._steps.seek(step)
         self.gradients.replaying = True
 
     def _make_initial(self, parameters: list[str]) -> None:
@@ -296,7 +302,8 @@ class WorkerUpdate(SingleProcess):
 
     def begin_step(self) -> None:
         self._marked, self.gradients.detached = self.model.step, False
-        self._trailing = False
+        if self._trailing:
+            self._trailing, self.gradients.passes = False, 0
         super().begin_step()
         self._boundary.reached()
         if self.tracker is None:
@@ -337,7 +344,7 @@ class WorkerUpdate(SingleProcess):
         """Make a step in which the optimizer calls the closure. Each call leaves the mean gradient in `.grad`."""
         if scaling is not None or self.gradients.replaying or not self.optimizers.takes_closure:
             loss = closure()
-            self._step(lambda: self._update(scaling, timeout, lambda: _only_once(loss)))
+            self._step(lambda: self._update(scaling, timeout, lambda: _only_once(loss)), scaling, timeout)
             return
         calls = 0
 
@@ -359,13 +366,13 @@ class WorkerUpdate(SingleProcess):
                     "call the closure yourself, and then step()",
                 )
 
-        self._step(update)
+        self._step(update, scaling, timeout)
 
     def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
-        self._step(lambda: self._update(scaling, timeout))
+        self._step(lambda: self._update(scaling, timeout), scaling, timeout)
         return True
 
-    def _step(self, update: Callable[[], None]) -> None:
+    def _step(self, update: Callable[[], None], scaling: Scaling | None, timeout: float | None) -> None:
         gradients, progress = self.gradients, self._progress
         self._steps.check()
         if gradients.detached and not gradients.replaying:
@@ -375,24 +382,36 @@ class WorkerUpdate(SingleProcess):
             )
             log.warning(message, progress.step)
         gradients.detached = False
+        tracker = self.tracker
+        if tracker is not None:
+            tracker.stepping()
         if self._trailing:
-            # The script has stopped marking its steps, so the backward passes since the last step belong to this one.
+            # This step has no mark of its own, so the backward passes since the last step belong to it.
             self._trailing, self._late = False, True
             self._computing()
             self._committing()
-        elif gradients.discarded and self._marked != progress.step:
-            self._check_state_unchanged()
+        else:
+            if gradients.discarded and self._marked != progress.step:
+                self._check_state_unchanged()
+            if tracker is not None and tracker.continues:
+                self._committing()
         repeated = gradients.replaying
-        if gradients.replaying:
+        if repeated:
             self._committing()
+            self._prepare(scaling, timeout)
+            if self._stored is not None and progress.step + 1 == self._opened_at:
+                progress.grad_norm, progress.skipped = self._stored["last step"]
             self._steps.seek(progress.step + 1)
         else:
             update()
             self._stored = None
         gradients.done()
+        gradients.replaying = progress.step + 1 < self._opened_at
         self._weights.changes.begin_step(self._weights.local)
-        self._trailing, self._late = self._marked == progress.step, False
-        gradients.detached = repeated and self._trailing
+        self._trailing = self._marked == progress.step or (tracker is not None and tracker.within_marks)
+        self._late = False
+        # A state that was stored at a mark includes the backward passes before that mark.
+        gradients.detached = repeated and self._trailing and self._stored is not None and self._stored["marks"]
         self._advance(progress.step + 1)
         self._boundary.stepped()
         self._stepped(identical=gradients.identical)
@@ -412,9 +431,16 @@ class WorkerUpdate(SingleProcess):
     @torch.no_grad()
     def _prepare(self, scaling: Scaling | None, timeout: float | None) -> bool:
         """Leave the unscaled and clipped mean in `.grad`. Return whether the step must be skipped."""
-        overflow = scaling is not None and scaling.overflow
-        self.gradients.complete(overflow=overflow, timeout=timeout)
-        skip = overflow or self.gradients.skipped
+        self.gradients.complete(timeout)
+        failed = None if self._policy is NonFinite.ALLOW and scaling is None else self.gradients.non_finite()
+        if failed is not None and scaling is None and self._policy is NonFinite.REJECT:
+            self._rejected_at = self.gradients.position
+            raise NonFiniteError(
+                f"mean gradient of step {self.model.step}: nan or infinity in tensor {failed!r}; nothing was applied",
+                "every rank gets this error; call zero_grad() and continue with another batch, or pass "
+                "non_finite=paramserver.NonFinite.SKIP",
+            )
+        skip = failed is not None or (scaling is not None and scaling.overflow)
         named, norm = self._weights.parameters, math.nan
         self.settings.check_missing([name for name, one in named.items() if one.grad is None and one.requires_grad])
         if not skip and scaling is not None:
@@ -440,7 +466,7 @@ class WorkerUpdate(SingleProcess):
 
         The previous process made the same changes before it stored its state, so they would otherwise be applied twice.
         """
-        if self.started and self._stored is not None and self.tracker is not None:
+        if self.started and self._stored is not None and self.tracker is not None and not self.gradients.replaying:
             stored, self._stored = self._stored, None
             self._restore_optimizers()
             self.optimizers.restore_groups(stored)
@@ -457,7 +483,7 @@ class WorkerUpdate(SingleProcess):
         if step <= self._opened_at:
             return
         if step > self._captured:
-            self._marks = self._marked == step - early
+            self._marks = self._trailing if early else self._marked == step
         if step > self._captured or (self.shared.pending and not early):
             self._position = gradients.at_last_step if self._late else gradients.position
         digests, own = self._parameter_digests(), self.optimizers.capture(self._names)
@@ -544,6 +570,14 @@ class WorkerUpdate(SingleProcess):
     def _at_exit(self) -> None:
         if not hasattr(sys, "last_value"):  # Python sets `sys.last_value` after an uncaught exception.
             self._finish()
+        else:
+            self._forget_rejected()
+
+    def _forget_rejected(self) -> None:
+        """If NonFinite has ended the script, let the next run compute that step again instead of reading its mean."""
+        if self._rejected_at == self.gradients.position and not self._steps.closed and self._pid == os.getpid():
+            with contextlib.suppress(ParameterServerError):
+                self.gradients.report_unused()
 
     @property
     def _unstored(self) -> bool:
@@ -561,6 +595,7 @@ class WorkerUpdate(SingleProcess):
                 self.tracker.leaving = True
             if self._unstored:
                 self._warn_unstored()
+            self._forget_rejected()
         else:
             self.flush()
             self.gradients.kept.release(self._position)
@@ -573,6 +608,8 @@ class WorkerUpdate(SingleProcess):
             # Store nothing after an exception, because the code after the last step may have run only partly.
             if sys.exception() is self._handled:
                 self._finish()
+            else:
+                self._forget_rejected()
         finally:
             super().close()
 
@@ -589,6 +626,13 @@ class _WorkerTracker(SharingTracker):
 
     def _iteration(self) -> contextlib.AbstractContextManager[None]:
         return self._steps.iteration()
+
+    def start(self, state: dict[str, Any] | None) -> None:
+        self._update.gradients.failed_passes = list((state or {}).get("failed passes", ()))
+        super().start(state)
+
+    def _since_first_step(self) -> dict[str, Any]:
+        return super()._since_first_step() | {"failed passes": self._update.gradients.failed_passes}
 
     def _read_objects(self, step: int) -> Mapping[str, Any]:
         return self._update.stored_objects(step)

@@ -12,6 +12,7 @@ from types import CodeType, FrameType
 from typing import NamedTuple
 
 _COUNTING = {"islice", "range", "takewhile"}
+_NO_SUCCESSOR = ("RETURN", "RAISE", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 
 
 class Loop(NamedTuple):
@@ -45,10 +46,31 @@ def instructions(code: CodeType) -> list[dis.Instruction]:
     return list(dis.get_instructions(code))
 
 
+def instruction_at(code: CodeType, offset: int) -> dis.Instruction:
+    """Return the instruction at an offset, which may point into the instruction's inline cache."""
+    found = instructions(code)
+    return found[bisect.bisect_right(found, offset, key=lambda one: one.offset) - 1]
+
+
 def position(frame: FrameType) -> int:
     """Return the offset of the current instruction. In Python 3.12, `f_lasti` may point into its inline cache."""
-    code = instructions(frame.f_code)
-    return code[bisect.bisect_right(code, frame.f_lasti, key=lambda one: one.offset) - 1].offset
+    return instruction_at(frame.f_code, frame.f_lasti).offset
+
+
+@functools.lru_cache(maxsize=256)
+def reaches(code: CodeType, start: int, goal: int, *, forward: bool = False) -> bool:
+    """Return whether control can pass between two offsets without an exception. `forward` excludes backward jumps."""
+    by_offset = {one.offset: one for one in instructions(code)}
+    seen, pending = set(), [start]
+    while pending:
+        if (offset := pending.pop()) not in seen:
+            seen.add(offset)
+            one = by_offset.get(offset)  # An offset without an instruction belongs to an inline cache.
+            if one and one.opcode in dis.hasjrel and not (forward and one.argval <= offset):
+                pending.append(one.argval)
+            if not (one and one.opname.startswith(_NO_SUCCESSOR)) and offset < len(code.co_code):
+                pending.append(offset + 2)
+    return goal in seen
 
 
 @functools.lru_cache(maxsize=256)

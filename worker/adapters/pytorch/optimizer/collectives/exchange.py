@@ -34,6 +34,7 @@ from paramserver.worker.adapters.pytorch.common.connection import once_free
 from paramserver.worker.adapters.pytorch.optimizer.collectives import unsupported
 from paramserver.worker.adapters.pytorch.optimizer.collectives.places import Ambiguous, Place, Places
 from paramserver.worker.adapters.pytorch.optimizer.settings import RESTART_TIMEOUT_S
+from paramserver.worker.adapters.pytorch.optimizer.state.gathers import remembered
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.api.model.gather import gather_once
 from paramserver.worker.api.model.model import Model, steps_of
@@ -216,9 +217,9 @@ class CollectiveExchange:
                 )
 
     def _gather(self, place: Place, start: int, value: Any, operation: str, timeout: float | None = None) -> list[Any]:
-        steps = place.steps or steps_of(self._model(place.model))
+        steps, key = place.steps or steps_of(self._model(place.model)), f"{place.key}/{start}"
         try:
-            values = gather_once(steps, value, place.step, f"{place.key}/{start}", timeout or self.timeout)
+            values = remembered(steps, key, lambda: gather_once(steps, value, place.step, key, timeout or self.timeout))
         except DeadlineExceeded as error:
             raise DeadlineExceeded(f"{operation}, {place.description}: {error.cause}", _SAME_CALLS) from None
         if absent := sorted(set(range(self._ranks)) - set(values.ranks)):

@@ -7,11 +7,15 @@ are simply replaced by the mean.
 Gradients are sent during the backward pass, but the servers do not apply their sums until the pass has ended (S15
 held-sums). The mean is durable before the script sees it. A restarted rank therefore reads the same mean that the other
 ranks used, instead of computing a new one.
+
+NaN and infinity are averaged like any other value, so every rank sees them and makes the same decision, as under DDP.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import itertools
 import threading
 import weakref
 from collections.abc import Callable, Mapping
@@ -21,6 +25,7 @@ from typing import Any
 import torch
 
 from paramserver.model.companions import means_name
+from paramserver.model.spec import NonFinite as Policy
 from paramserver.model.spec import TensorSpec
 from paramserver.numerics.optimizers import Replace
 from paramserver.worker.adapters.pytorch.common import internals, staging
@@ -31,17 +36,27 @@ from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.handover import Handover
 from paramserver.worker.api.model.model import Model, steps_of
-from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, Gone, InvalidArgument, NonFinite
+from paramserver.worker.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    Gone,
+    InvalidArgument,
+    NonFinite,
+    SpecMismatch,
+)
 
 FLAGS = "paramserver.flags"
 """The name of an extra tensor in the companion, which holds one flag per parameter and a final overflow flag.
 
-A rank sets a parameter's flag to 1 if it has a gradient for that parameter.
+A rank sets a parameter's flag to 1 if it has a gradient for that parameter. A companion from a release before 0.10.0
+rejects values that are not finite, so a rank sets the overflow flag instead of sending them.
 """
 UNUSED = "unused"
 """The key of the record that `report_unused` stores. A script may exit after backward passes without calling `step()`,
 and the record tells the next run to ignore the means of those passes.
 """
+FAILED_PASSES_MAX = 32
+"""The number of passes with a non-finite mean that are remembered. A restart needs only those of one iteration."""
 ALL_RANKS = "every rank must make the same backward passes; put any extra backward pass under optimizer.no_sync()"
 
 
@@ -57,7 +72,6 @@ class AllReduce:
         *,
         overlap: bool,
         zeros: bool,
-        skips: bool,
         computing: Callable[[], None],
         committing: Callable[[], list[str]],
     ) -> None:
@@ -66,7 +80,6 @@ class AllReduce:
         Args:
             options: The options that `Client.model` receives for the companion.
             zeros: Whether a missing gradient counts as zeros.
-            skips: Whether a non-finite gradient skips the step.
             computing: Called for each computed gradient.
             committing: Called before an exchange becomes durable. It returns the names of the changed buffers.
         """
@@ -74,7 +87,6 @@ class AllReduce:
         self._timeout: float | None = options["timeout"]
         self._streams, self._zeros, self._computing, self._committing = overlap, zeros, computing, committing
         self._names = [one.name for one in model.spec.tensors if not one.buffer]
-        self._skips = skips
         self._lock = threading.RLock()
         self._hooks: dict[str, Any] = {}
         self._end = internals.BackwardEnd(self._ended)
@@ -106,14 +118,20 @@ class AllReduce:
         """Whether an exchange has been submitted and has not finished."""
         self.replaying = False
         """Whether the current step is a repeat of a step whose result is stored. Such a step exchanges nothing."""
-        self.skipped = False
-        """Whether a rank had an overflow in this step. The step's remaining backward passes then exchange nothing."""
+        self._non_finite = False
+        """Whether the last mean had a value that is not finite."""
+        self.passes = 0
+        """The number of means since the last step or mark."""
+        self.failed_passes: list[list[int]] = []
+        """The step and the value of `passes` for the latest means that were not finite.
+
+        A repeated step exchanges nothing. It gets NaN in the same passes, so that the script decides as it did before.
+        """
         self.changed_buffers: set[str] = set()
         """The names of the module's buffers that exchanges have changed. `WorkerUpdate` still has to store these
         buffers in the main model, which holds the weights.
         """
         self._averaged = self._irregular = self._superseded = False
-        self._rejected: NonFinite | None = None
         self._register()
 
     def _register(self) -> None:
@@ -147,7 +165,13 @@ class AllReduce:
             opening = functools.partial(self._client.model, means_name(owner.spec.name, owner.model), tensors)
             given = {"optimizer": Replace(), "param_groups": [Replace()], "local_update": True, **self._options}
             given |= {"rank": self._owner.rank, "ranks": owner.spec.ranks}
-            self._model = once_free(lambda: opening(initial=initial if self._owner.rank == 0 else None, **given))
+            given["initial"] = initial if self._owner.rank == 0 else None
+            try:
+                self._model = once_free(lambda: opening(**given, non_finite=Policy.ALLOW))
+            except SpecMismatch as mismatch:
+                if (found := mismatch.found) is None or found.non_finite is Policy.ALLOW:
+                    raise
+                self._model = once_free(lambda: opening(**given, non_finite=found.non_finite))
             self._out = self._model.buffer()
             self.values = {name: torch.from_numpy(array) for name, array in self._out.items()}
             """The result of the last exchange, by tensor name."""
@@ -198,14 +222,12 @@ class AllReduce:
             if self.detached and not self.replaying:
                 return
             self._computing()
-            if self.local or self.skipped or self.replaying:
+            if self.local:
                 return
             self._end.watch()
-            if self._streams and not self._irregular and self.position == self.connect().step:
-                try:
+            if self._streams and not (self._irregular or self.replaying) and self.position == self.connect().step:
+                with contextlib.suppress(NonFinite):  # `_send` tries again.
                     self._put(self._begin(), name)
-                except NonFinite as error:
-                    self._rejected, self._irregular = error, True
 
     def _check_accumulates(self, name: str, gradient: torch.Tensor) -> None:
         known = self._delivered.pop(name, None)
@@ -266,13 +288,7 @@ class AllReduce:
 
     def _ended(self) -> None:
         with self._lock:
-            try:
-                self._exchange(self._timeout)
-            except NonFinite as error:
-                if error is not self._rejected:
-                    raise
-                # This rank's gradient is not finite. `step()` will raise the error or skip the step, and the other
-                # ranks wait until then.
+            self._exchange(self._timeout)
 
     def discard(self) -> None:
         """Note that the script has zeroed the gradients, so anything that was already sent is out of date."""
@@ -280,25 +296,26 @@ class AllReduce:
 
     # --- in step()
 
-    def complete(self, *, overflow: bool, timeout: float | None) -> None:
-        """Exchange the gradients, unless `.grad` already holds the mean. Raises NonFinite or DeadlineExceeded."""
+    def complete(self, timeout: float | None) -> None:
+        """Exchange the gradients, unless `.grad` already holds the mean. Raises DeadlineExceeded."""
         with self._lock:
-            if self.skipped or self._averaged:
+            if self._averaged:
                 return
             # After a restart, this rank is repeating the step with fewer backward passes than before. The servers have
             # overwritten the mean of the pass that this rank has just made, so use the newest mean instead.
             if self._superseded:
                 self.position = self.connect().step - 1
             self._computing()
-            try:
-                self._exchange(timeout, overflow=overflow)
-            except NonFinite as error:
-                if error is not self._rejected or not self._skips:
-                    raise
-                self._exchange(timeout, overflow=True)
+            self._exchange(timeout)
+
+    def non_finite(self) -> str | None:
+        """Return a parameter whose mean was not finite, unless the script has replaced those values in `.grad`."""
+        gradients = ((name, one.grad) for name, one in self._weights.parameters.items() if self._non_finite)
+        return next((name for name, one in gradients if one is not None and not one.isfinite().all()), None)
 
     def done(self) -> None:
-        self._averaged = self.skipped = self.replaying = self.discarded = False
+        self._averaged = self._non_finite = self.replaying = self.discarded = False
+        self.passes = 0
         self.at_last_step, self._delivered = self.position, {}
         self.kept.needed.add(self.position)
         self._register()
@@ -306,16 +323,20 @@ class AllReduce:
     # --- an exchange
 
     @torch.no_grad()
-    def _exchange(self, timeout: float | None, *, overflow: bool = False) -> None:
+    def _exchange(self, timeout: float | None) -> None:
+        if self.replaying:
+            self._repeat()
+            return
         model = self.connect()
         try:
             if self.waiting:
                 steps_of(model).resume(timeout).result()
             elif self.position < model.step:
                 if not self._read_stored(model, timeout):
+                    self.passes += 1
                     return
             else:
-                self._send(model, timeout, overflow=overflow)
+                self._send(model, timeout)
         except DeadlineExceeded as error:
             explained = DeadlineExceeded(error.cause, ALL_RANKS)
             explained.why = error.why
@@ -327,6 +348,13 @@ class AllReduce:
         self._deliver()
         self._advance()
         self.waiting, self._averaged, self._superseded = False, True, False
+
+    def _repeat(self) -> None:
+        self._non_finite = [self._owner.step, self.passes] in self.failed_passes
+        self._averaged, self.passes = True, self.passes + 1
+        for parameter in self._weights.parameters.values() if self._non_finite else ():
+            if parameter.grad is not None:
+                parameter.grad.fill_(torch.nan)
 
     def _read_stored(self, model: Model, timeout: float | None) -> bool:
         """Read the mean that the other ranks computed for this exchange before this rank restarted.
@@ -345,27 +373,24 @@ class AllReduce:
         self.changed_buffers.update(one.name for one in model.spec.tensors if one.buffer)
         return True
 
-    def _send(self, model: Model, timeout: float | None, *, overflow: bool) -> None:
+    def _send(self, model: Model, timeout: float | None) -> None:
         parameters, steps = self._weights.parameters, steps_of(model)
-        if self._open is not None and not overflow:
-            if self._irregular or any(parameters[name].grad is None for name in self._sending):
-                self._drop_copies()
-                steps.withdraw(timeout)
-                self._open, self._streams = None, self._streams and self._rejected is not None
-        self._irregular, self._rejected = False, None
-        opened = self._begin()
-        if overflow:
+        if self._open is not None and (self._irregular or any(parameters[one].grad is None for one in self._sending)):
             self._drop_copies()
+            steps.withdraw(timeout)
+            self._open, self._streams = None, False
+        self._irregular = overflow = False
+        opened = self._begin()
         try:
-            started = {FLAGS, *self._sending}
-            for name in () if overflow else self._names:
+            started = set(self._sending)
+            for name in self._names:
                 if name not in started:
                     self._put(opened, name)
             self._flush(opened)
             self._copier.wait()
-        except NonFinite as error:
-            self._rejected, self._irregular = error, True
-            raise
+        except NonFinite:
+            self._drop_copies()
+            overflow = True
         changed = self._committing()
         self.kept.keep(model, self.position - 1)
         buffers = self._weights.values(changed) if model.rank == 0 else {}
@@ -377,9 +402,18 @@ class AllReduce:
         self._open, self.waiting = None, True
         future.result()
 
+    def _is_finite(self, present: list[float]) -> bool:
+        trained = torch.from_numpy(self._out.flat[: steps_of(self.connect()).layout.trained_elements])
+        if trained.sum().isfinite():  # This is the fastest test, but it includes the old values of unused parameters.
+            return True
+        return all(self.values[name].isfinite().all() for name in itertools.compress(self._names, present))
+
     def _deliver(self) -> None:
         *present, overflow = self._out[FLAGS].tolist()
-        self.skipped, upload = bool(overflow), Upload()
+        self._non_finite, upload = bool(overflow) or not self._is_finite(present), Upload()
+        if self._non_finite and (failed := [self._owner.step, self.passes]) not in self.failed_passes:
+            self.failed_passes = [*self.failed_passes, failed][-FAILED_PASSES_MAX:]
+        self.passes += 1
         for name, given in zip(self._names, present, strict=True):
             parameter = self._weights.parameters[name]
             if not (given or (parameter.requires_grad and (self._zeros or overflow))):
@@ -387,7 +421,6 @@ class AllReduce:
             if parameter.grad is None:
                 parameter.grad = torch.empty_like(parameter)
             if overflow:
-                # Use NaN, as DDP would, so that the GradScaler of every rank detects the overflow.
                 parameter.grad.fill_(torch.nan)
             elif given:
                 upload.add(parameter.grad, self.values[name])

@@ -8,17 +8,20 @@ the early ones, the collector withdraws (cancels) the early gradients and pushes
 sent early only if the previous step had exactly one backward pass, and its gradients and hyperparameters did not change
 after that pass.
 
+Sending early never raises an error. Whatever is wrong with an early gradient or its hyperparameters, the script may
+still correct or discard it, so only `send` judges the step.
+
 The collector detects changes by taking a fingerprint (a checksum) of each gradient. Gradients on an accelerator are
 grouped into buckets, and each bucket is fingerprinted and copied to the host at once (`weights/staging.py`). The
-backward pass does not wait for these copies. If such a gradient is invalid, the error is therefore raised later, by
-`send`.
+backward pass does not wait for these copies.
 """
 
 from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Collection, Iterable, Mapping
+import weakref
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -28,6 +31,8 @@ from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.wire.frames import PushKind
 from paramserver.worker.adapters.pytorch.common import internals, staging
 from paramserver.worker.adapters.pytorch.common.fingerprint import Fingerprint, differing, fingerprint, fingerprints
+from paramserver.worker.adapters.pytorch.optimizer.gradients.conflicts import is_conflict
+from paramserver.worker.adapters.pytorch.optimizer.gradients.uses import GradientUses
 from paramserver.worker.adapters.pytorch.optimizer.settings import OptimizerSettings
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
@@ -35,13 +40,17 @@ from paramserver.worker.adapters.pytorch.optimizer.tables import ModuleTables
 from paramserver.worker.api.model.handover import Handover
 from paramserver.worker.api.model.steps import ModelSteps, SelectedWeights
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NonFinite
 from paramserver.worker.types.tensors import Tensors
 
 CHANGED = (
-    "to clip as DistributedDataParallel does, remove the call and pass max_grad_norm=; overlap=False allows any "
-    "change, which then applies to this rank's gradient before the mean is taken"
+    "to clip as DistributedDataParallel does, remove the call and pass max_grad_norm=; for any other change to the "
+    "mean, pass update_on='workers', which needs one process per rank and no embedding tables; overlap=False allows "
+    "any change, but applies it to this rank's gradient before the mean is taken"
 )
+
+_collectors: weakref.WeakSet[GradientCollector] = weakref.WeakSet()
+_collectors_lock = threading.Lock()
 
 
 class Scaling(NamedTuple):
@@ -88,6 +97,7 @@ class GradientCollector:
         out: SelectedWeights,
         *,
         watch: bool,
+        averaged: bool,
     ) -> None:
         """Register the gradient hooks.
 
@@ -95,6 +105,7 @@ class GradientCollector:
             tables: The embedding tables. They report their gradients through `note`, but are never sent early.
             out: Receives the weights after each step.
             watch: Whether to send gradients early, and to reject changes to them after the backward pass.
+            averaged: Whether the servers average these gradients with those of other ranks.
         """
         self._steps = steps
         self._weights = parameters
@@ -115,7 +126,12 @@ class GradientCollector:
         self._buffer: Tensors | None = None
         self._views: dict[str, torch.Tensor] = {}
         self._streams = False
-        self._shares_loop = False
+        self.uses = GradientUses(enabled=averaged, unscaled=self._note_unscaled)
+        self._unscaled: set[str] = set()
+        """The gradients whose fingerprints were taken after a GradScaler had unscaled them."""
+        self._backward = -1
+        """The last backward pass that reached the parameters."""
+        self._push_again: Callable[[float | None], Future[Tensors]] | None = None
         self.may_stream = watch and steps.layout.trained_blocks > 1
         """Whether steps may be sent early. A model with only one block gains nothing from that, because the block
         cannot be sent until every gradient is ready.
@@ -136,6 +152,8 @@ class GradientCollector:
         self._sent_with: Any = None
         """The hyperparameters at the time when the early send began."""
         self._register()
+        with _collectors_lock:
+            _collectors.add(self)
 
     def _register(self) -> None:
         for name, parameter in self._parameters.items():
@@ -147,6 +165,7 @@ class GradientCollector:
         for hook in self._hooks.values():
             hook.remove()
         self._hooks.clear()
+        self.uses.release()
         self._receiver.close()
 
     # --- during the backward pass
@@ -155,34 +174,46 @@ class GradientCollector:
     def note(self, name: str, parameter: torch.Tensor) -> None:
         """Handle a newly accumulated gradient. Autograd calls this hook, possibly on another thread."""
         with self._lock:
-            self.scale_lost = False
+            self.scale_lost, self._backward = False, internals.current_backward()
             if self.tracker is not None:
                 self.tracker.computing()
-            if not self._watch:
-                return
-            self.irregular |= self._seen.pop(name, None) is not None and name in self._weights
-            if self.local or parameter.grad is None:
-                return
-            gradient = _dense(name, parameter.grad)
-            if self.waiting:
-                raise FailedPrecondition(
-                    f"tensor {name!r}: received a gradient while the previous step is in flight",
-                    "call step() again to finish that step before you compute the next gradients",
-                )
-            early = not self.irregular and name in self._weights
-            if self._streams and self.open is None and early:
-                self.open = self._begin_early()
-                self._streams = self.open is not None
-            if gradient.is_cpu:
-                if self.open is not None and early:
-                    self._put(self.open, [name])
-                self._seen[name], self._known[name] = (
-                    _Seen(gradient, internals.version(gradient)),
-                    fingerprint(gradient),
-                )
-            else:
-                self._seen[name] = _Seen(gradient, internals.version(gradient))
-                self._collect(name, gradient, sends=self.open is not None and early)
+            if self._watch:
+                self._note(name, parameter.grad)
+            if not self.local and name in self._weights:
+                self.uses.watch(name, parameter.grad)
+
+    def _note(self, name: str, gradient: torch.Tensor | None) -> None:
+        self.irregular |= self._seen.pop(name, None) is not None and name in self._weights
+        self._unscaled.discard(name)
+        if self.local or gradient is None:
+            return
+        _dense(name, gradient)
+        if self.waiting:
+            raise FailedPrecondition(
+                f"tensor {name!r}: received a gradient while the previous step is in flight",
+                "call step() again to finish that step before you compute the next gradients",
+            )
+        early = not self.irregular and name in self._weights
+        if self._streams and self.open is None and early:
+            self.open = self._begin_early()
+            self._streams = self.open is not None
+        if gradient.is_cpu:
+            if self.open is not None and early:
+                self._put(self.open, [name])
+            self._seen[name], self._known[name] = _Seen(gradient, internals.version(gradient)), fingerprint(gradient)
+        else:
+            self._seen[name] = _Seen(gradient, internals.version(gradient))
+            self._collect(name, gradient, sends=self.open is not None and early)
+
+    def _shares_backward(self) -> bool:
+        """Return whether the last backward pass also reached the parameters of another optimizer."""
+        with _collectors_lock:
+            return any(one is not self and one._backward == self._backward for one in _collectors)
+
+    def _note_unscaled(self, unscaled: Mapping[int, torch.Tensor]) -> None:
+        gradients = {name: seen.gradient for name, seen in self._seen.items() if id(seen.gradient) in unscaled}
+        self._known |= fingerprints(gradients)
+        self._unscaled.update(gradients)
 
     def _remember(self, gradients: Mapping[str, torch.Tensor]) -> None:
         self._seen |= {name: _Seen(gradient, internals.version(gradient)) for name, gradient in gradients.items()}
@@ -193,7 +224,10 @@ class GradientCollector:
 
         Gradients on an accelerator are added once they reach the host, and `_receiver.wait` raises their errors.
         """
-        self._fill(opened.buffer, names, opened)
+        try:
+            self._fill(opened.buffer, names, opened)
+        except NonFinite:
+            self.irregular = True
 
     def _collect(self, name: str, gradient: torch.Tensor, *, sends: bool) -> None:
         stream = staging.current_stream(gradient.device)
@@ -225,8 +259,15 @@ class GradientCollector:
         steps = self._steps
         if not steps.can_hold:
             return None
-        self._sent_with = self._settings.current()
-        return steps.result(steps.begin(None, self._out, *self._hyperparameters(), hold=True))
+        try:
+            self._sent_with = self._settings.current()
+            return steps.result(steps.begin(None, self._out, *self._hyperparameters(), hold=True))
+        except (InvalidArgument, FailedPrecondition):
+            return None
+
+    def plan(self) -> Any:
+        """Return the settings of the step on which all ranks must agree."""
+        return self._settings.current(), self._tables.rates(self._settings.param_groups)
 
     def _hyperparameters(self) -> tuple[list[OptimizerSpec] | None, dict[str, float] | None]:
         """Return the hyperparameters of the parameter groups, and the learning rates of the tables."""
@@ -239,16 +280,33 @@ class GradientCollector:
         self.irregular |= scaling is not None or (self.open is not None and self._sent_with != self._settings.current())
         if self.irregular:
             self.withdraw(timeout)
-        names, overflow = self._updated(), scaling is not None and scaling.overflow
+        names, skip = self._updated(), self.replaying or (scaling is not None and scaling.overflow)
         if scaling is not None:
             scaling.unscale(self._parameters.values())
         rows = self._tables.rows(self._settings.unused)
+        self._push_again = lambda timeout: self._push(self._updated(), rows, buffers, timeout, skip=skip)
         if (opened := self.open) is not None:
             self._receiver.wait()
             self._fill(opened.buffer, self._late(opened, names), opened)
             self._receiver.wait()
             return opened.finish(partial=True, timeout=timeout, buffers=buffers, rows=rows or None)
-        return self._push(names, rows, buffers, timeout, skip=overflow or self.replaying)
+        return self._push(names, rows, buffers, timeout, skip=skip)
+
+    def send_again(self, timeout: float | None) -> Future[Tensors]:
+        """Submit the step again after a conflict (`conflicts.py`)."""
+        assert self._push_again is not None
+        self.reconnect(timeout)
+        return self._push_again(timeout)
+
+    def reconnect(self, timeout: float | None) -> None:
+        """Reopen the model, whose streams a conflict has ended, and stop sending early."""
+        self._receiver.wait(quiet=True)
+        if self.tracker is not None:
+            self.tracker.wait()  # The record is being stored under the old lease.
+        steps, step = self._steps, self._steps.step
+        steps.reopen(steps.description, timeout)
+        steps.seek(step)  # The conflict may have been in the next step, while this rank waited for its weights.
+        self.open, self.may_stream, self.irregular = None, False, True
 
     def _late(self, opened: Handover, names: set[str]) -> list[str]:
         """Return the gradients that were not sent early, because they were computed in `no_sync()` or set manually."""
@@ -296,30 +354,29 @@ class GradientCollector:
         """
         self._receiver.wait(quiet=True)
         if self.open is not None:
-            self._steps.withdraw(timeout)
+            try:
+                self._steps.withdraw(timeout)
+            except FailedPrecondition as error:
+                if not is_conflict(error):
+                    raise
+                self.reconnect(timeout)
             self.open, self.may_stream, self.irregular = None, False, True
 
     def stop_watching(self) -> None:
         """Stop checking gradients, and send them only in `step()`. Call this before anything has been sent early."""
-        self._watch = self.may_stream = False
+        self._watch = self.may_stream = self.uses.enabled = self.uses.warns = False
         self._forget()
-
-    def share_loop(self) -> None:
-        """Send nothing early until a complete iteration has shown that no other optimizer's pass reaches the weights.
-
-        In a GAN, the generator's pass gives the critic gradients before its scheduler has stepped. If a rank sent them,
-        their learning rate could conflict with a faster rank's final push. Call this before the first `done`.
-        """
-        self._shares_loop = self.irregular = True
 
     def discard(self) -> None:
         """Forget the current gradients, because the script has zeroed them or the step has rejected them."""
-        self.irregular |= (self.open is not None or self._shares_loop) and bool(self._seen)
+        self.irregular |= bool(self._seen)
         self._forget()
 
     def _forget(self) -> None:
         self._seen.clear()
         self._known.clear()
+        self._unscaled.clear()
+        self.uses.release()
         self._buckets.clear()
         self._receiver.wait(quiet=True)
 
@@ -327,7 +384,7 @@ class GradientCollector:
         """Prepare for the next step, after the servers have applied the current one."""
         self._streams = self.may_stream and not self.irregular
         self.waiting = self.irregular = self.replaying = False
-        self.open = None
+        self.open = self._push_again = None
         self._forget()
         self._register()
 
@@ -338,9 +395,10 @@ class GradientCollector:
         own gradient, and give a different result.
 
         Args:
-            unscaled: Whether a GradScaler has unscaled the gradients. The fingerprints are then useless, so only
-                changes that increase PyTorch's version counter are detected.
+            unscaled: Whether a GradScaler has unscaled the gradients. If `uses` has not seen that, the fingerprints are
+                useless, and only changes that increase PyTorch's version counter are detected.
         """
+        self.uses.release()
         self._flush(self._buckets)  # Buckets are left over if the backward pass raised an exception.
         counted, kept = set(), {}
         for name, seen in self._seen.items():
@@ -351,7 +409,7 @@ class GradientCollector:
                 gradient is not seen.gradient or internals.version(gradient) != seen.version or name not in self._known
             ):
                 counted.add(name)
-            elif not unscaled:
+            elif not unscaled or name in self._unscaled:
                 kept[name] = gradient
         if found := counted.union(differing(self._known, kept)):
             changed = [name for name in self._seen if name in found]

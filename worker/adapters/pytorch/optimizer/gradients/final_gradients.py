@@ -15,6 +15,7 @@ from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.fingerprint import Fingerprint, differing, fingerprints
 from paramserver.worker.adapters.pytorch.common.process_group import is_offloaded, local_part, sharded_modules
 from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import CHANGED
+from paramserver.worker.adapters.pytorch.optimizer.gradients.uses import GradientUses
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.errors import FailedPrecondition
@@ -23,9 +24,14 @@ from paramserver.worker.errors import FailedPrecondition
 class FinalGradients:
     """Remembers the gradients at the end of each backward pass, so that `step()` can detect changes."""
 
-    def __init__(self, module: torch.nn.Module, parameters: Mapping[str, torch.nn.Parameter], *, watch: bool) -> None:
-        """Register the gradient hooks. If `watch` is False, changes to the gradients are allowed."""
+    def __init__(
+        self, module: torch.nn.Module, parameters: Mapping[str, torch.nn.Parameter], *, watch: bool, averaged: bool
+    ) -> None:
+        """Register the gradient hooks. `GradientCollector` documents `watch` and `averaged`."""
         self._parameters, self._watch = parameters, watch
+        self.uses = GradientUses(enabled=averaged, unscaled=self._note_unscaled)
+        self._unscaled: set[str] = set()
+        """The gradients whose fingerprints were taken after a GradScaler had unscaled them."""
         self.tracker: Tracker | SecondaryOptimizer | None = None
         self.waiting = self.replaying = False
         """These flags have the same meaning as in `GradientCollector`."""
@@ -47,13 +53,23 @@ class FinalGradients:
     def _hook(self, _: torch.Tensor) -> None:
         if self.tracker is not None:
             self.tracker.computing()
-        if self._watch:
+        if self._watch or self.uses.enabled:
             self._end.watch()
 
     def _remember(self) -> None:
         gradients = self._gradients(self._parameters)
+        self._seen, self._unscaled = self._fingerprints(gradients if self._watch else {}), set()
+        for name, gradient in gradients.items():
+            self.uses.watch(name, gradient)
+
+    def _note_unscaled(self, unscaled: Mapping[int, torch.Tensor]) -> None:
+        gradients = {name: one for name, one in self._gradients(self._seen).items() if id(one) in unscaled}
+        self._seen |= {name: (self._seen[name][0], new[1]) for name, new in self._fingerprints(gradients).items()}
+        self._unscaled.update(gradients)
+
+    def _fingerprints(self, gradients: Mapping[str, torch.Tensor]) -> dict[str, tuple[int, Fingerprint]]:
         known = fingerprints({name: local_part(one).to_dense() for name, one in gradients.items()})
-        self._seen = {name: (internals.version(one), known[name]) for name, one in gradients.items()}
+        return {name: (internals.version(one), known[name]) for name, one in gradients.items()}
 
     def _gradients(self, names: Iterable[str]) -> dict[str, torch.Tensor]:
         return {name: gradient for name in names if (gradient := self._parameters[name].grad) is not None}
@@ -61,13 +77,16 @@ class FinalGradients:
     def check_unchanged(self, *, unscaled: bool) -> None:
         """Raise FailedPrecondition if a gradient was changed after the backward pass.
 
-        If `unscaled` is True, a GradScaler has changed the values, so only PyTorch's version counters are compared.
+        `unscaled` is True if a GradScaler has changed the values. For a gradient that was not watched meanwhile, such
+        as a sharded one, only PyTorch's version counter is then compared.
         """
+        self.uses.release()
         gradients = self._gradients(self._seen)
         changed = [name for name, one in gradients.items() if internals.version(one) != self._seen[name][0]]
-        if not (changed or unscaled):
+        if not changed:
             known = {name: seen[1] for name, seen in self._seen.items()}
-            changed = differing(known, {name: local_part(one).to_dense() for name, one in gradients.items()})
+            compared = (name for name in gradients if not unscaled or name in self._unscaled)
+            changed = differing(known, {name: local_part(gradients[name]).to_dense() for name in compared})
         if changed:
             raise FailedPrecondition(
                 f"tensor {changed[0]!r}: its gradient was changed between backward() and step(), for example by "
@@ -77,10 +96,12 @@ class FinalGradients:
 
     def discard(self) -> None:
         self._seen = {}
+        self.uses.release()
         for name, parameter in self._parameters.items():
             if parameter.requires_grad and name not in self._hooks and not is_offloaded(parameter):
                 self._hooks[name] = parameter.register_post_accumulate_grad_hook(self._hook)
 
     def close(self) -> None:
+        self.uses.release()
         for hook in self._hooks.values():
             hook.remove()

@@ -6,6 +6,9 @@ for the servers to return the sums, and writes the mean into `.grad`.
 The rank's own gradients stay in the step's send buffer. They are copied back into `.grad` if another backward pass is
 about to add to them, or if the step must be sent again. In both cases, the step's result is therefore bit-identical to
 the result with `overlap=False`.
+
+Waiting is safe only if the other ranks send this step before they need anything else from this rank. A pass does not
+wait if another optimizer may step first, or if it may not belong to a step at all.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.fingerprint import differing
 from paramserver.worker.adapters.pytorch.common.staging import Upload
 from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import GradientCollector, Scaling
+from paramserver.worker.adapters.pytorch.optimizer.gradients.conflicts import is_conflict
 from paramserver.worker.api.model.handover import Handover
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, NonFinite
@@ -49,6 +53,12 @@ class MeanGradients(GradientCollector):
         self._prepare, self._timeout = prepare, timeout
         self._streams = self.may_stream = self._watch
         self._sealed = self._warned = False
+        self.uses.warns = False  # `send` warns whenever `.grad` lacks the mean.
+        self._probation = 2 if self._steps.step else 0
+        """The steps that a restarted rank must still make until it has seen a complete iteration.
+
+        The other ranks may have stopped sending early because of a backward pass after `step()`.
+        """
         self._averaged: list[str] = []
         """The parameters whose `.grad` holds the mean."""
         self._cause = ""
@@ -76,6 +86,8 @@ class MeanGradients(GradientCollector):
             self._cause = "it is repeated after a restart, and the servers have already applied it"
         elif self.tracker is not None and any(scaler.is_enabled() for scaler in self.tracker.scalers()):
             self._cause = "a GradScaler changes the gradients after backward()"
+        elif self._probation and self.uses.enabled and self.tracker is not None and self.tracker.between_iterations:
+            self._cause = "its backward pass came before the beginning of an iteration, just after a restart"
         elif not self._steps.can_hold:
             self._cause = "clip_norm, reject_norm and non_finite=SKIP need the complete gradient first"
         else:
@@ -84,10 +96,7 @@ class MeanGradients(GradientCollector):
         return None
 
     def _put(self, opened: Handover, names: Collection[str]) -> None:
-        try:
-            super()._put(opened, names)
-        except NonFinite:
-            self.irregular = True  # step() will raise the error, or skip the step if a GradScaler is in use.
+        super()._put(opened, names)
         self._outermost_end.watch()
 
     def _collect(self, name: str, gradient: torch.Tensor, *, sends: bool) -> None:
@@ -104,11 +113,15 @@ class MeanGradients(GradientCollector):
         opened = self.open
         if opened is None or self.irregular or self._sealed:
             return
+        if self.uses.enabled and self._shares_backward():
+            self._cause = "its backward pass also reaches the parameters of another optimizer"
+            return
         zeros = self._settings.unused == "zeros"
         try:
             self._receiver.wait()
             # Send the gradients that were accumulated under no_sync(), and any zeros for unused parameters.
-            super()._put(opened, [name for name in opened.missing if zeros or self._weights[name].grad is not None])
+            late = [name for name in opened.missing if zeros or self._weights[name].grad is not None]
+            self._fill(opened.buffer, late, opened)
             self._receiver.wait()
         except NonFinite:
             self.irregular = True
@@ -121,6 +134,11 @@ class MeanGradients(GradientCollector):
             explained = DeadlineExceeded(error.cause, GATHER)
             explained.why = error.why
             raise explained from None
+        except FailedPrecondition as error:
+            if not is_conflict(error):
+                raise
+            self._sealed, self.irregular = False, True
+            return
         self._cause = "it was skipped, or the servers had applied a part of it before a restart"
         upload, uploaded = Upload(), {}
         for name, mean in means:
@@ -184,6 +202,12 @@ class MeanGradients(GradientCollector):
             self._restore()
         super().withdraw(timeout)
 
+    def reconnect(self, timeout: float | None) -> None:
+        if self._sealed:
+            self._restore()
+        super().reconnect(timeout)
+
     def done(self) -> None:
         super().done()
+        self._probation = max(0, self._probation - 1)
         self._sealed, self._averaged, self._cause = False, [], ""

@@ -121,7 +121,7 @@ class GroupTracker(Tracker):
     def _store(self) -> None:
         if self._current.record_sent or self._current.record is None:
             return
-        states = self._group.collect(lambda: self._current.record)
+        states = self._group.collect(lambda: self._to_store(STATE_BYTES_MAX // (self._group.size + 1)))
 
         def put() -> None:
             value = plain_data.dumps({"processes": states}, "the tracked state of all processes", STATE_BYTES_MAX)

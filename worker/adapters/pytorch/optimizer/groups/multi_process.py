@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
@@ -52,8 +51,6 @@ from paramserver.worker.environment import RANK, RANKS, rank_from_environment
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.push.initial_values import SentByCaller
-
-log = logging.getLogger("paramserver")
 
 _COMMON_OPTIONS = ("name", "rank", "ranks", "overlap", "unused", "timeout", "store_frozen")
 
@@ -153,8 +150,9 @@ class MultiProcess(Participant):
             group.decide(lambda: self._identify(initial, current))
             # Changes to the gradients after backward() are allowed in two cases. With only one group, `.grad` already
             # holds the global mean. In asynchronous training, the gradients of different groups are not averaged.
-            watch = options.overlap and self._shared.ranks > 1 and not self.options.asynchronous
-            self.gradients = FinalGradients(module, self._weights.parameters, watch=watch)
+            averaged = self._shared.ranks > 1 and not self.options.asynchronous
+            watch = options.overlap and averaged
+            self.gradients = FinalGradients(module, self._weights.parameters, watch=watch, averaged=averaged)
             undo.callback(self.gradients.close)
             self._closing = undo.pop_all()
 
@@ -214,6 +212,8 @@ class MultiProcess(Participant):
         return self._shared.ranks * self._group.size
 
     def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
+        if self._shared.step < self._applied:
+            return self._pass_over()
         if not self.gradients.waiting:
             self._submit(scaling)
             self.gradients.waiting = True
@@ -237,6 +237,7 @@ class MultiProcess(Participant):
 
         overflows, groups, present = zip(*self._group.collect(own), strict=True)
         _check_equal(groups, present)
+        self.gradients.uses.stepping(unscaled=scaling is not None and scaling.scale is None)
         buffers = self._before_step()
         skip = any(overflows) or self.gradients.replaying
         names = self._updated(set(present[0]))
@@ -291,19 +292,20 @@ class MultiProcess(Participant):
         self._weights.resting = []
         self.broadcast_parameters()
 
-    def rewind(self) -> None:
-        step = self._steps.step - 1
+    def _load_previous(self) -> bool:
+        kept = True
         try:
             # In asynchronous training the blocks have no common earlier version, so keep the newest weights.
             if not self.options.asynchronous:
-                self._steps.pull(self._timeout, step)
+                self._steps.pull(self._timeout, self._steps.step - 1)
         except Gone:
-            if self._group.leads:
-                log.warning("step %d is repeated to restore the tracked state, but with newer weights", step)
+            kept = False
             self._steps.pull(self._timeout)
         self._weights.copy_in()
-        self._steps.repeat_last_step()
-        self.gradients.replaying = True
+        return kept
+
+    def _seek(self, step: int) -> None:
+        self._steps.seek(step)
         self._shared.run(lambda: None)
 
     # --- weights that were changed outside a step

@@ -3,6 +3,8 @@
 The stored state of one rank at one step is called a record. The modules are, in reading order:
 
 - `tracking`: Decides when to store a record, and which record to restore.
+- `iterations`, `carried`: Define which iterations a restart can repeat exactly, and warn about other loops.
+- `continuation`, `gathers`: Keep a restarted rank in phase if an iteration has several steps.
 - `optimizer_state`: Captures and loads one optimizer's part of a record.
 - `tracked_loader`: Reports the fetches of a loader, and lets a script look at a batch before its loop.
 - `followers`: Resumes a loop that has several optimizers.

@@ -19,11 +19,12 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
+from paramserver.worker.adapters.pytorch.resume.frames import instructions, reaches
+
 _SIGNALS = [one for one in signal.Signals if one.name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2")]
 _RETURNS = ("RETURN", "YIELD", "RESUME")
 _ENDS_LOOP = (*_RETURNS, "POP_TOP", "POP_ITER", "FOR_ITER", "END_FOR", "STORE", "DELETE")
 """The instructions that drop an iterator without an exception, as `break` does."""
-_NO_SUCCESSOR = ("RETURN", "RAISE", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 
 
 class _Handler:
@@ -118,18 +119,7 @@ def _instruction(frame: FrameType) -> str:
 
 def _exited_after_loop(frame: FrameType, step: int) -> bool:
     """Return whether the function called `sys.exit()` itself, outside both its loop and its exception handlers."""
-    code = {one.offset: one for one in dis.get_instructions(frame.f_code)}
-
-    def reaches(start: int, goal: int) -> bool:
-        seen, pending = set(), [start]
-        while pending:
-            if (offset := pending.pop()) not in seen:
-                seen.add(offset)
-                one = code.get(offset)  # An offset without an instruction belongs to an inline cache.
-                pending += [one.argval] if one and one.opcode in dis.hasjrel else []
-                pending += [] if one and one.opname.startswith(_NO_SUCCESSOR) else [offset + 2]
-        return goal in seen
-
-    line = (one for one in code.values() if one.positions and one.positions.lineno == frame.f_lineno)
+    code = frame.f_code
+    line = (one for one in instructions(code) if one.positions and one.positions.lineno == frame.f_lineno)
     exits = any(one.argval in ("exit", "quit") for one in line)
-    return exits and reaches(step, frame.f_lasti) and not reaches(frame.f_lasti, step)
+    return exits and reaches(code, step, frame.f_lasti) and not reaches(code, frame.f_lasti, step)

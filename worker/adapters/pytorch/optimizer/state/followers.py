@@ -14,13 +14,10 @@ is killed. After the restart, the critic repeats step 7 without effect, and the 
 from __future__ import annotations
 
 import logging
-import weakref
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol
 
-import torch
-
-from paramserver.worker.adapters.pytorch.common import internals
+from paramserver.worker.adapters.pytorch.optimizer.state.iterations import Iterations
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import FailedPrecondition
@@ -36,7 +33,10 @@ class RecordKeeper(Protocol):
     followers: list[SecondaryOptimizer]
     begun: bool
     beginning: Any
+    iterations: Iterations
 
+    @property
+    def between_iterations(self) -> bool: ...
     @property
     def epoch(self) -> int: ...
     def begin(self) -> None: ...
@@ -50,40 +50,28 @@ class RecordKeeper(Protocol):
 class SecondaryOptimizer:
     """Replaces the `Tracker` of a follower, whose state is stored in the records of the lead optimizer."""
 
-    def __init__(
-        self, tracker: RecordKeeper, own: RecordKeeper, rewind: Callable[[int], None], groups: list[Any]
-    ) -> None:
+    def __init__(self, tracker: RecordKeeper, own: RecordKeeper, rewind: Callable[[int], None]) -> None:
         """Attach a follower to the lead's `tracker`.
 
         Args:
             own: A tracker for the follower, which provides its model and state but never stores a record.
             rewind: Takes the follower's model back to a given step.
-            groups: The follower's parameter groups.
         """
-        self._tracker, self._rewind, self._groups = tracker, rewind, groups
+        self._tracker, self._rewind = tracker, rewind
         self.model: Model = own.model
         self.state: OptimizerState = own.state
         self.beginning = own.beginning
         self._tracks = False
-        self._spent: tuple[int, int] | None = None
-        """The `id` and the version counter of one gradient, as of the last `step()` or `zero_grad()`.
-
-        To detect gradient accumulation, this class watches only the first gradient among the follower's parameters
-        (`_gradient`). That gradient is called the sample gradient.
-        """
-        self._carried: weakref.ref[torch.Tensor] | None = None
-        """The sample gradient, if the follower is accumulating it across steps of the lead. Otherwise None.
-
-        `capture` sets this when it finds that the gradient has changed since the follower's last `step()` or
-        `zero_grad()`.
-        """
-        self._warned = False
         self.begin, self.epochs, self.enumerate = tracker.begin, tracker.epochs, tracker.enumerate
         self.scalers = tracker.scalers
 
     @property
     def epoch(self) -> int:
         return self._tracker.epoch
+
+    @property
+    def between_iterations(self) -> bool:
+        return self._tracker.between_iterations
 
     def track(self, objects: Mapping[str, Any]) -> bool:
         """Add the objects from the follower's own `track()` call. Return False if that call is repeated or late."""
@@ -123,13 +111,7 @@ class SecondaryOptimizer:
             self._rewind(part["step"])
 
     def capture(self) -> dict[str, Any]:
-        gradient = self._gradient()
-        unchanged = gradient is None or self._spent == (id(gradient), internals.version(gradient))
-        self._carried = None if unchanged else weakref.ref(gradient)
         return {"model": self.model.name, "step": self.model.step, **self.state.capture(buffers=True)}
-
-    def _gradient(self) -> Any:
-        return next((one.grad for group in self._groups for one in group["params"] if one.grad is not None), None)
 
     # --- the same step callbacks as in `Tracker`
 
@@ -139,24 +121,14 @@ class SecondaryOptimizer:
         The gradient may come from a backward pass that is meant for another optimizer.
         """
 
-    def zeroed(self) -> None:
-        gradient = self._gradient()
-        self._carried, self._spent = None, None if gradient is None else (id(gradient), internals.version(gradient))
+    def stepping(self) -> None:
+        self._tracker.iterations.check_step(self.model.name, carries=self.state.carried.are_used())
 
     def before_step(self) -> None:
-        gradient = self._gradient()
-        if self._carried is not None and self._carried() is gradient and gradient is not None and not self._warned:
-            self._warned = True
-            log.warning(
-                "model %r accumulates gradients over several steps of model %r, and a restart would lose them; "
-                "call track() first on the optimizer that steps less often",
-                self.model.name,
-                self._tracker.model.name,
-            )
         self._tracker.before_step_of(self)
 
     def after_step(self) -> None:
-        self.zeroed()
+        self._tracker.iterations.follower_stepped(self.model.name)
 
     def wait(self) -> None:
         """Do nothing, because a follower stores no records."""

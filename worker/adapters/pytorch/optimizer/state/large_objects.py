@@ -7,26 +7,35 @@ small part and a large part. The large part must be equal on all ranks. It is st
 Each rank uploads some blocks of the shared state, but only after its own record is durable. If the shared state of a
 step is complete, all ranks therefore have a record for that step. If the shared state is incomplete, a restart resumes
 from the previous record.
+
+Nothing is shared for step 0, when the objects need not be equal yet. A restarted script creates them again. It does so
+after the optimizer has loaded the newest weights, so their copies must go back with the module if step 0 is repeated.
 """
 
 from __future__ import annotations
 
 import copy
+import logging
 import sys
 from collections.abc import Mapping
 from typing import Any
 
+import torch
+
 from paramserver.model.spec import Mode
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
+from paramserver.worker.adapters.pytorch.optimizer.state.continuation import FIRST_STEP
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import is_loader
 from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import SharedState
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.resume.nested import leaves
 from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State
-from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, array_bytes, placed
+from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, array_bytes, digests_of, placed
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import InvalidArgument
+
+log = logging.getLogger("paramserver")
 
 MARK = "paramserver.shared"
 OBJECTS = "tracked"
@@ -52,6 +61,11 @@ class SharingTracker(Tracker):
         """The large part of each large object, by name. It is filled only while a record is being captured."""
         self._stored_objects: Mapping[str, Any] = {}
         """The large part of each large object in the record that is being restored."""
+        self._within: tuple[int, Mapping[str, Any]] | None = None
+        """The large parts that were stored in the middle of the resumed iteration, and their step."""
+        self._weights = weights
+        self._copies: list[tuple[torch.Tensor, torch.Tensor]] = []
+        """If step 0 is repeated, each tensor of a large object that is a copy of one of the module, and that one."""
         self.leaving = False
         """Whether the script is exiting with an error. The other ranks may then never upload their blocks."""
         self._handled = sys.exception()
@@ -116,7 +130,25 @@ class SharingTracker(Tracker):
                 record = own = self._get(record.step - 1, record.rank)
         if record is not None and _needs_store(record) and record.step >= self.model.step - 1:
             self._stored_objects = self._read_objects(record.step)
+            if FIRST_STEP in plain_data.loads(record.value):
+                self._within = record.step, self._stored_objects
+        elif record is not None and (record.step, self.model.step) == (0, 1):
+            self._copies = self._find_copies()
         return record, own
+
+    def _find_copies(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        if not (found := [one for one in leaves(self.large_objects()).values() if torch.is_tensor(one)]):
+            return []
+        own = [self._weights.tensor(one.name).detach() for one in self.model.spec.tensors]
+        originals = {(digest, one.shape): one for digest, one in zip(digests_of(own), own, strict=True)}
+        keys = ((digest, one.shape) for digest, one in zip(digests_of(found), found, strict=True))
+        return [(one, originals[key]) for one, key in zip(found, keys, strict=True) if key in originals]
+
+    def start(self, state: dict[str, Any] | None) -> None:
+        while self._copies:
+            duplicate, original = self._copies.pop()
+            duplicate.detach().copy_(original)
+        super().start(state)
 
     def _read_objects(self, step: int) -> Mapping[str, Any]:
         objects: Mapping[str, Any] = self._shared.read(step)[OBJECTS]
@@ -133,11 +165,27 @@ class SharingTracker(Tracker):
         return large
 
     def _capture(self, **options: Any) -> bytes:
+        if self._within is not None and self._within[0] == self.model.step:
+            # The repeated steps have changed the objects again, but the objects must equal those of the other ranks.
+            self.set_objects(self._within[1])
+            self._within = None
+        if not self.model.step and (large := self.large_objects()):
+            options["initial objects"] = self._check_initial(Snapshot({OBJECTS: large}).digest)
         self._room, self._large = ROOM_BYTES, {}
         record = super()._capture(**options)
         large, self._large = self._large, {}
         self._capture_shared(large)
         return record
+
+    def _check_initial(self, digest: str) -> str:
+        resumed = self._resumed or {}
+        if FIRST_STEP not in resumed and resumed.get("initial objects", digest) != digest:
+            log.warning(
+                "model %r repeats step 0, but the script has created other large tracked objects than before the "
+                "restart, so the result is not bit-identical; seed them, or copy the module with copy.deepcopy()",
+                self.model.name,
+            )
+        return digest
 
     def _capture_shared(self, large: Mapping[str, Any]) -> None:
         # Upload nothing for step 0, because a restarted script creates the initial state itself.

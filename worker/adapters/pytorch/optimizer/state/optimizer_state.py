@@ -12,6 +12,7 @@ import torch
 
 from paramserver.wire.records import STATE_BYTES_MAX
 from paramserver.worker import plain_data
+from paramserver.worker.adapters.pytorch.optimizer.state.carried import CarriedGradients
 from paramserver.worker.adapters.pytorch.optimizer.state.tracked_loader import TrackedLoader
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
@@ -33,6 +34,7 @@ class OptimizerState:
         self._groups = groups
         self.objects: dict[str, Stateful] = {}
         self.loaders: list[TrackedLoader] = []
+        self.carried = CarriedGradients(groups)
 
     def track(self, objects: Mapping[str, Any], fetch: Callable[[TrackedLoader, Pass], Any]) -> None:
         """Start tracking these objects. `fetch` is called to get each batch from a data loader (see `TrackedLoader`).
@@ -48,6 +50,7 @@ class OptimizerState:
         self.objects = dict(sorted({**tracked, **{one.name: one for one in self.loaders}}.items()))
 
     def close(self) -> None:
+        self.carried.close()
         for loader in self.loaders:
             loader.close()
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from paramserver.worker.adapters.pytorch.resume.stacks import Stack
+
 
 class LoopStyle(Enum):
     """How the script begins its steps. Its first mark decides this."""
@@ -35,6 +37,12 @@ class StepState:
     record_sent: bool = False
     batch_fetched: bool = False
     batches_counted: bool = False
+    place: Stack = ()
+    """Where the script has called `step()`, if this step has no mark."""
+    continues: bool = False
+    """Whether this step belongs to the iteration of the previous step."""
+    within_marks: bool = False
+    """Whether this step continues an iteration that the script has marked."""
 
     @property
     def marked(self) -> bool:

@@ -14,6 +14,9 @@ not apply the step again, but the code after `step()`, such as `scheduler.step()
 
 If a loop has neither marks nor a tracked loader, its record is captured inside `step()`. The sources and the random
 state are then taken from the end of the previous step.
+
+A step may also continue the iteration of the previous step (`iterations.py`), and then stores another record
+(`continuation.py`).
 """
 
 from __future__ import annotations
@@ -30,11 +33,14 @@ from paramserver.model.spec import Mode
 from paramserver.wire.records import STATE_BYTES_MAX, TRACKED_KEY, Record
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer import collectives
+from paramserver.worker.adapters.pytorch.optimizer.state.continuation import FIRST_STEP, Continuation
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
+from paramserver.worker.adapters.pytorch.optimizer.state.iterations import Iterations
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState
 from paramserver.worker.adapters.pytorch.optimizer.state.step_state import LoopStyle, Phase, StepState
 from paramserver.worker.adapters.pytorch.optimizer.state.tracked_loader import TrackedLoader
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
+from paramserver.worker.adapters.pytorch.resume import stacks
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
 from paramserver.worker.adapters.pytorch.resume.random_state import (
     exists,
@@ -101,6 +107,8 @@ class Tracker:
         """Whether `epochs` has yielded since the last step."""
         self._variables = LostVariables("track()")
         self._current = StepState()
+        self.iterations = Iterations()
+        self._continuation = Continuation()
         self._storing: Future[None] | None = None
         self._previous: bytes | None = None
         """The sources and the random state at the end of the previous step.
@@ -115,7 +123,7 @@ class Tracker:
         """Maps each device that the module used before the restart to the device that it uses now."""
         self._style = LoopStyle.UNMARKED
         self._was_marked = False
-        """Whether the script marked the beginning of the previous step."""
+        """Whether the script marked the beginning of the previous step's iteration."""
         self._restored: bytes | None = None
         """The digest of the sources just after `track()` restored them.
 
@@ -143,9 +151,23 @@ class Tracker:
         """Whether a record was restored, and its step has not been computed yet."""
         return self._resumed is not None
 
+    @property
+    def between_iterations(self) -> bool:
+        """Whether the script has made a step, and has not begun another iteration."""
+        return self._continuation.first_step is not None and self._current.record is None
+
+    @property
+    def continues(self) -> bool:
+        return self._current.continues
+
+    @property
+    def within_marks(self) -> bool:
+        return self._current.within_marks
+
     def announce(self) -> None:
         """Send the names of the tracked objects with every step, so that the servers reject ranks that disagree."""
         self._steps.announce(self.state.names)
+        self._continuation.gathers.attach(getattr(self.model, "real", self.model))
 
     def scalers(self) -> list[Any]:
         targets = (one.target for state in self._states for one in state.objects.values())
@@ -154,6 +176,7 @@ class Tracker:
 
     def close(self) -> None:
         self.state.close()
+        self._continuation.gathers.close()
 
     # --- resuming
 
@@ -210,7 +233,7 @@ class Tracker:
             sources = {name: value for name, value in mine.get("objects", {}).items() if name not in kept}
             state |= {"objects": kept | sources, "previous": None, "buffers": {}, "explicit": True}
             state |= {"random": mine.get("random"), "epoch": mine.get("epoch", 0)}
-        return record.step, state
+        return state.get(FIRST_STEP, record.step), state
 
     def _decode(self, value: bytes) -> dict[str, Any]:
         """Decode a record.
@@ -230,6 +253,9 @@ class Tracker:
     def start(self, state: dict[str, Any] | None) -> None:
         """Restore the record that `find` returned, if there is one."""
         self._resumed = state
+        if state is not None:
+            self.iterations.resume(state.get("limit"))
+            self._continuation.resume(state)
         self._restore()
 
     def add(self, follower: SecondaryOptimizer) -> None:
@@ -321,6 +347,7 @@ class Tracker:
         """Mark the beginning of a step. Nothing is recorded if the step's backward pass has already started."""
         if not self.begun:
             self._warn_about_draws()
+        self.iterations.marked()
         if self._style is LoopStyle.UNMARKED:
             fetched_first = self._current.batch_fetched and self._early is None
             self._style = LoopStyle.FETCH_THEN_MARK if fetched_first else LoopStyle.MARK_THEN_FETCH
@@ -352,6 +379,10 @@ class Tracker:
             follower.beginning()
         if resumed is not None:
             self._load(resumed, sources=False)  # Undo the changes that the script made between track() and the loop.
+        if self._current.marked or not self._was_marked:  # In a marked iteration, a later fetch begins nothing.
+            self.iterations.begun()
+            for state in self._states:
+                state.carried.begin()
         self._current.record_sent = False
         return self._capture(explicit=True, **more)
 
@@ -404,7 +435,7 @@ class Tracker:
     def computing(self) -> None:
         """Note that a gradient was computed, and start storing the record while the backward pass continues."""
         # In a loop that marks its steps, a backward pass before the next mark still belongs to the last iteration.
-        if self._current.computing or (self._was_marked and not self._current.marked and not self.followers):
+        if self._current.computing or (self._was_marked and not self._current.marked):
             return
         for loader in self._loaders:
             loader.check_iterator()
@@ -420,17 +451,33 @@ class Tracker:
         if not self._current.batch_fetched and any(loader.passes for loader in self._loaders):
             raise FailedPrecondition(
                 f"step {self.model.step} fetched no batch from the tracked loader, so a restart cannot repeat it",
-                "fetch each step's batches after the previous step(), or do not track the loader",
+                "fetch each step's batches after the previous step(), or do not track the loader; for a second step "
+                "or a backward pass after step(), call optimizer.begin_step() first in each iteration",
             )
         if not self._current.batches_counted:
             self._current.batches_counted = True
             for loader in self._loaders:
                 loader.count_batches()
 
-    def zeroed(self) -> None:
-        """Do nothing. Only a follower needs to know about `zero_grad()`."""
-
     # --- the end of a step
+
+    def stepping(self) -> None:
+        """Find out whether the step that the script has called continues an iteration, and apply the rule to it."""
+        current, iterations = self._current, self.iterations
+        if not iterations.checked:
+            return
+        in_marked_loop = current.marked
+        if not current.marked:
+            current.place = stacks.current()
+            in_marked_loop = iterations.is_in_marked_loop(current.place)
+            may_continue = self._continuation.first_step is not None and not current.continues
+            if may_continue and (in_marked_loop or iterations.follows_last_step(current.place)):
+                self.wait()
+                current.continues, current.within_marks, current.record_sent = True, in_marked_loop, False
+        # With followers, `before_step` rejects a loop without a beginning.
+        known = in_marked_loop or current.batch_fetched or self._counts_epochs or bool(self.followers)
+        carries = self.state.carried.are_used()
+        iterations.check_step(self.model.name, has_beginning=known, continues=current.continues, carries=carries)
 
     def before_step(self) -> None:
         """Wait until the record of this step is durable."""
@@ -440,7 +487,7 @@ class Tracker:
                 "separately, so they could resume one step apart",
                 "create all optimizers before the loop",
             )
-        if self.followers:
+        if self.followers and not self._current.within_marks:
             self._check_order()
             self._check_batches()
         self.begun = True
@@ -492,7 +539,10 @@ class Tracker:
     def after_step(self) -> None:
         self._previous = None if self._current.marked or self._current.batch_fetched else self._sources()
         self._early = self._early or set()
-        self._was_marked, self._epoch_begins = self._current.marked, False
+        self._was_marked, self._epoch_begins = self._current.marked or self._current.within_marks, False
+        self.iterations.stepped(self._current.place)
+        if not self._current.continues and self._current.record is not None:
+            self._continuation.began(self.model.step - 1, self._current.record)
         self._reset()
 
     def _reset(self) -> None:
@@ -523,6 +573,7 @@ class Tracker:
             "explicit": explicit,
             "previous": None if explicit else self._previous,
             "sources": None if explicit else self._digest(),
+            "limit": self.iterations.stored_limit,
         }
         return _encode(state | more)
 
@@ -530,7 +581,20 @@ class Tracker:
         if self._current.record_sent or self._current.record is None:
             return
         self.wait()
-        self._put(self._current.record)
+        self._put(self._to_store(STATE_BYTES_MAX))
+
+    def _to_store(self, bytes_max: int) -> bytes:
+        """Return this step's record, or that of the iteration's first step if this step continues the iteration."""
+        current = self._current
+        assert current.record is not None
+        # An unmarked step may store its record before `step()` reveals its place, so earlier iterations must tell.
+        if current.continues or (not current.marked and self.iterations.expects_another_step):
+            return self._continuation.record(self.model.step, self._since_first_step(), bytes_max)
+        return current.record
+
+    def _since_first_step(self) -> dict[str, Any]:
+        """Return what a restart needs to know about this iteration, besides the state at its beginning."""
+        return {"limit": self.iterations.stored_limit}
 
     def _put(self, value: bytes) -> None:
         self._storing, self._current.record_sent = self._steps.put_record(KEY, value, self._timeout), True

@@ -40,7 +40,7 @@ def changed_error(names: list[str], step: int) -> FailedPrecondition:
         f"parameter {names[0]!r}{several} was changed outside step(), and the servers' weights of step {step} would "
         "overwrite the change; nothing was applied",
         "load weights before you create the optimizer, or use a new model name to start from them; "
-        "optimizer.broadcast_parameters() undoes the change; DiLoCo allows changes such as clamping",
+        "optimizer.broadcast_parameters() undoes the change; update_on='workers' allows changes such as clamping",
     )
 
 
