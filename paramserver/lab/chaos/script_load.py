@@ -111,13 +111,15 @@ class ScriptLoad(Load):
 
     def await_steps(self, count: int, since_s: float, timeout_s: float, *, large: int = 1) -> bool:
         """Apply the time limit to each step, and extend it by the time that the script needs to start again."""
-        waits_for, patience = None, Patience(0.0)
+        last_progress, patience = None, Patience(0.0)
         while True:
             self.check()
             if all(one.seen.count(since_s) >= count for one in self.ranks):
                 return True
             ending = any(one.code == 0 for one in self.recording.exits)
-            if waits_for != (waits_for := (min(self._active_s), ending)):
+            progress = min(self._active_s), ending
+            if progress != last_progress:
+                last_progress = progress
                 patience = Patience(ENDING_S if ending else timeout_s + 2 * self._start_s)
             if patience.over:
                 if ending:
