@@ -69,6 +69,8 @@ class Recording:
         """All observations, including repeated steps. Those of one rank are in the order of their completion."""
         self.exits: list[Exit] = []
         self.rejections: list[str] = []
+        self.untracked: set[str] = set()
+        """The variables that a restart would reset. Only the PyTorch adapters can tell."""
         self._files: dict[Path, WholeLines] = {}
 
     def read(self) -> list[Observation]:
@@ -76,6 +78,7 @@ class Recording:
         # A worker records its last step and its rejections before it exits, so read the exits first.
         self.exits += [Exit(*one) for one in self._new_lines(self.directory / rehearsal.EXITS)]
         self.rejections += self._new_lines(self.directory / rehearsal.REJECTED)
+        self.untracked.update(*self._new_lines(self.directory / rehearsal.UNTRACKED_NAMES))
         found = [Observation(*one) for file in self.directory.glob("*.steps") for one in self._new_lines(file)]
         found.sort(key=lambda one: one.time_s)
         for one in found:
@@ -117,12 +120,6 @@ class Recording:
         """Return the message of a worker's last Python exception, or else its last line."""
         output = self.output_of(rank)
         return (re.findall(r"Traceback .*\n(?: .*\n)+(.+)", output) or output.strip().splitlines() or ["no output"])[-1]
-
-    def untracked_state(self) -> list[str]:
-        """Return what the workers have warned that a restart would reset. Only the PyTorch adapters can tell."""
-        output = "".join(log.read_text(errors="replace") for log in self.directory.glob("rank*.log"))
-        warned = re.findall(r"a restart would reset (.+?), which the loop", output)
-        return sorted({name for names in warned for name in names.split(", ")})
 
     def too_short(self, needed: str) -> str:
         """Describe a script that has exited before it could be checked."""

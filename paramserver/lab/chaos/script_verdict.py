@@ -134,7 +134,7 @@ def _blame_setbacks(runs: Sequence[StageRun], setbacks: Sequence[resuming.Setbac
 def _blame_difference(run: StageRun, one: Observation, *, extra: bool) -> None:
     """A mistake in resuming may show much later, so blame the last restart, and not the fault that was active."""
     finding, hint = f"two runs without faults agree, but this run differs {one.where}", RESUME_HINT
-    if untracked := run.recording.untracked_state():
+    if untracked := sorted(run.recording.untracked):
         hint = f"a restart resets {listed(untracked, ', ')}; pass such objects to track(), and keep numbers in a dict"
     if extra:
         finding, hint = f"it still trains {one.where}, when runs without faults have ended", "loop over steps()"

@@ -58,6 +58,8 @@ def judged(monkeypatch, tmp_path):
 
         def stage(_plan, planned, _faults, **_how):
             run = StageRun(planned, 0.0, tmp_path, interrupted=interrupted)
+            run.recording = Recording(tmp_path)
+            run.recording.read()
             history = run.recording.history = list(found.values()) if isinstance(found, dict) else found
             run.recording.trace = {one[:3]: one for one in reversed(history)}
             run.seen = Observed(compared_until_s=float("-inf"), pauses=list(pauses))
@@ -116,9 +118,7 @@ def test_only_the_first_difference_is_blamed(judged, step, cause, identical):
 
 
 def test_a_wrong_resume_names_what_the_workers_warned_about(judged, tmp_path):
-    warning = "a restart would reset {}, which the loop in line 17 carries over; pass such objects to track()\n"
-    (tmp_path / "rank0.log").write_text(warning.format("iters, rng"))
-    (tmp_path / "rank1.log").write_text(warning.format("rng"))
+    (tmp_path / rehearsal.UNTRACKED_NAMES).write_text('["iters", "rng"]\n["rng"]\n')
     found = judged(trace(41), trace(), trace())
     assert "a restart resets iters, rng; pass such objects to track()" in found.problems[0]
     assert "later effects of a restart" not in found.unchecked

@@ -23,6 +23,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from paramserver.common import rehearsal
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
 from paramserver.worker.adapters.pytorch.resume.frames import Loop, instructions, loop_frame, loops_around, position
@@ -118,6 +119,7 @@ class LostVariables:
                 lost.add(name)
         if lost := lost - self._reported:
             self._reported |= lost
+            rehearsal.append(rehearsal.UNTRACKED_NAMES, sorted(lost))
             message = "a restart would reset %s, which the loop in line %d carries over; pass such objects to %s, and "
             log.warning(message + "keep numbers in a dict", ", ".join(sorted(lost)), frame.f_lineno, self._owner)
 
