@@ -4,6 +4,7 @@
 - `records` reads the events that workers write, and `final` reads a model from every replica after a run.
 - `faults`, `bitflips`, `links` and `hosts` inject disk, clock and network faults.
 - `demos` and `chaos` train under faults and check the result.
+- `scripts` runs a user's script, and compares its runs.
 - `simulation` runs a cluster deterministically, without real processes.
 
 Terminal output belongs to `paramserver.cli`.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import signal
 import sys
 import time
@@ -13,10 +14,10 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.text import escape
 from paramserver.common import rehearsal
 from paramserver.common.listing import listed
-from paramserver.common.rehearsal import Observation
-from paramserver.lab import resuming
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.script import HANG_S, RUN_DIRECTORY, START_S, Recording, Script, Trace, hang, launcher_of
+from paramserver.lab.scripts import comparison, resuming
+from paramserver.lab.scripts.comparison import Items
+from paramserver.lab.scripts.script import HANG_S, RUN_DIRECTORY, START_S, Recording, Script, Trace, hang, launcher_of
 from paramserver.processes.child import Child
 from paramserver.processes.errors import ProcessError
 from paramserver.processes.patience import Patience
@@ -45,20 +46,6 @@ FLAGS = (
     HANG_TIMEOUT,
 )
 
-Items = set[tuple[str, str]]
-
-_HINTS = (rehearsal.RANDOM, rehearsal.VALUE)
-"""These kinds may explain a difference, but may also differ harmlessly, as the number of the first step does."""
-_CAUSES = {
-    rehearsal.UNTRACKED: "{} started from the beginning; pass it to track() or Run",
-    rehearsal.HYPERPARAMETERS: "the learning rate or another setting depends on state that is not tracked",
-    rehearsal.RANDOM: "the random state of {} is not restored; call track(), and draw each batch within its step",
-    rehearsal.TENSOR: (
-        "the batch or the loss depends on state that is not tracked, such as an iterator or a counter, "
-        "or on weights that were not pulled after the restart"
-    ),
-    rehearsal.TRACKED: "the state of {} is restored incompletely, or is computed from an untracked value",
-}
 _LOG_LINES = 30
 _POLL_S = 0.05
 
@@ -77,9 +64,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
             f"use a fixed name, and pass {RUN_DIRECTORY} as the directory of the script's checkpoints",
         )
     unsteady: Items = set()
-    for key, items in _differences(first, second):
+    for at, items in comparison.differences(first, second):
         if tensors := {one for one in items if one[0] == rehearsal.TENSOR}:
-            where = f"{first[key].where}, in {_named(tensors)}"
+            where = f"{at.where}, in {_named(tensors)}"
             print(f"The script is not deterministic: two runs without faults differ {where}")
             print("Likely cause: a generator has no seed, or PyTorch needs use_deterministic_algorithms(True)")
             print(f"If the script reads files that an earlier run wrote, pass {RUN_DIRECTORY} as its output directory")
@@ -88,7 +75,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     steps, ranks = (", ".join(str(one[at]) for one in kills) for at in (0, 1))
     title = f"run 3 of 3, with kills at steps {steps}" + f" (ranks {ranks})" * (values["workers"] > 1)
     code = _report(first, _launch(values, title, kills), unsteady)
-    if ignored := {one for one in unsteady if one[0] not in _HINTS}:
+    if ignored := {one for one in unsteady if one[0] not in comparison.HINTS}:
         print(f"Not compared, because they differ even without faults: {_named(ignored)}")
     return code
 
@@ -157,34 +144,28 @@ def _kills(trace: Trace) -> list[tuple[int, int, bool]]:
     return [(step, *kills[step]) for step in sorted(kills)]
 
 
-def _differences(one: Trace, other: Trace) -> list[tuple[tuple[int, int, str], Items]]:
-    def items(left: Observation, right: Observation) -> Items:
-        found = ((kind, name, value) for kind, named in left.digests.items() for name, value in named.items())
-        return {(kind, name) for kind, name, value in found if right.digests[kind].get(name, value) != value}
-
-    return [(key, items(one[key], other[key])) for key in sorted(one.keys() & other.keys())]
-
-
 def _report(expected: Trace, killed: Recording, unsteady: Items) -> int:
     found, names = killed.trace, {model for _, _, model in expected}
     if setback := resuming.earlier_step(killed.history) or resuming.other_model(killed.history, names):
         print(f"The script resumes wrongly: {setback.finding}; {setback.hint}")
         return codes.CHECK_FAILED
-    variables: Items = set()
-    for key, items in _differences(expected, found):
-        items -= unsteady
-        variables |= {one for one in items if one[0] == rehearsal.VALUE}
-        if wrong := {one for one in items if one[0] not in _HINTS}:
-            kind = next(kind for kind in _CAUSES if kind in dict(items))
-            print(f"The script resumes wrongly: the run with kills differs {found[key].where}, in {_named(wrong)}")
-            print("Likely cause:", _CAUSES[kind].format(", ".join(sorted(one[1] for one in items if one[0] == kind))))
-            if variables:
-                print(f"These differ too, so put them into a dict for track() or Run: {_named(variables)}")
-            return codes.CHECK_FAILED
+    # Steps that only one run has made are judged below, because each run stops after a number of steps.
+    both = {key: one for key, one in found.items() if key in expected}
+    finding = comparison.compare(expected, both, unsteady)
+    until_s = finding.at.time_s if finding else math.inf
+    earlier = (one.items for one in comparison.differences(expected, both, unsteady) if one.at.time_s <= until_s)
+    variables = {one for items in earlier for one in items if one[0] == rehearsal.VALUE}
+    if finding:
+        print(f"The script resumes wrongly: the run with kills differs {finding.at.where}, in {_named(finding.wrong)}")
+        for cause in comparison.causes(finding, killed):
+            print("Likely cause:", escape(cause, None))
+        if variables:
+            print(f"These differ too, so put them into a dict for track() or Run: {_named(variables)}")
+        return codes.CHECK_FAILED
     # A rank can be killed after the servers have applied a step that it has not recorded, so compare only the ends.
     if (last := max(found, default=(0,))[0]) != max(expected)[0]:
         print(f"The script resumes wrongly: the run with kills ends at step {last}, not {max(expected)[0]}")
-        print("Likely cause: the loop does not start at the restored step; use steps() or epochs()")
+        print("Likely cause:", comparison.LOOP_CAUSE)
         return codes.CHECK_FAILED
     print(f"The runs agree up to step {last}.")
     if variables:

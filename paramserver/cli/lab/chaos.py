@@ -28,7 +28,7 @@ from paramserver.common.listing import counted
 from paramserver.lab.chaos import overview
 from paramserver.lab.chaos.table import network_lines
 from paramserver.lab.chaos.targets import TARGETS, by_target
-from paramserver.lab.script import HANG_S, RUN_DIRECTORY
+from paramserver.lab.scripts.script import HANG_S, RUN_DIRECTORY
 from paramserver.logs import now
 
 if TYPE_CHECKING:

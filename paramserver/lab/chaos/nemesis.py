@@ -29,7 +29,7 @@ from paramserver.lab.chaos.script_load import FailedAfterRestart, ScriptEnded, S
 from paramserver.lab.chaos.verdict import DURING_STEPS_MIN, Struck
 from paramserver.lab.cluster import READY_TIMEOUT_S, Cluster, ServerOptions
 from paramserver.lab.hosts import Hosts
-from paramserver.lab.script import Recording, Script, hang
+from paramserver.lab.scripts.script import Recording, Script, hang
 from paramserver.processes.errors import ProcessError
 
 SERVER_FLAGS = ("--snapshot-log-bytes-min", str(1 << 20), "--segment-bytes", str(8 << 20))

@@ -38,7 +38,7 @@ from paramserver.lab.chaos.script_load import ScriptLoad
 from paramserver.lab.chaos.verdict import Conditions, Struck
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.hosts import Hosts
-from paramserver.lab.script import Recording, Script, Trace
+from paramserver.lab.scripts.script import Recording, Script, Trace
 
 DURABILITY = "fsync"
 GENTLE_ROUNDS = 3

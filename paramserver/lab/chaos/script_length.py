@@ -12,7 +12,7 @@ from paramserver.common.rehearsal import Stretch
 from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.schedule import StagePlan
 from paramserver.lab.chaos.verdict import DURING_STEPS_MIN
-from paramserver.lab.script import Recording
+from paramserver.lab.scripts.script import Recording
 
 FAULT_S = 6.0
 """The usual time to inject a fault and to recover from it, without the time for which it is held."""

@@ -11,7 +11,7 @@ from paramserver.lab.chaos.load import POLL_S, Load
 from paramserver.lab.chaos.observed import SCRIPT, Observed
 from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.cluster import Cluster
-from paramserver.lab.script import START_S, Recording, Script, hang, launcher_of
+from paramserver.lab.scripts.script import START_S, Recording, Script, hang, launcher_of
 from paramserver.processes import tree
 from paramserver.processes.child import Child
 from paramserver.processes.patience import Patience

@@ -8,18 +8,13 @@ from dataclasses import dataclass, field
 
 from paramserver.common import rehearsal
 from paramserver.common.listing import counted, listed
-from paramserver.common.rehearsal import Observation
-from paramserver.lab import resuming
 from paramserver.lab.chaos.nemesis import StageRun
 from paramserver.lab.chaos.observed import Counted
 from paramserver.lab.chaos.script_load import ScriptEnded, ScriptError, ScriptLoad
-from paramserver.lab.script import RUN_DIRECTORY, Trace, hang
+from paramserver.lab.scripts import comparison, resuming
+from paramserver.lab.scripts.script import RUN_DIRECTORY, Trace, hang
 from paramserver.processes.errors import ProcessError
 
-RESUME_HINT = (
-    "look for a counter, iterator or random generator that starts again, or for weights that are used before a pull, "
-    "and try paramserver rehearse"
-)
 FILES_HINT = f"if it reads files that an earlier run wrote, pass {RUN_DIRECTORY} as its output directory"
 COUNTS = "lost updates, duplicated updates and stale reads"
 
@@ -106,18 +101,18 @@ def _compare(runs: Sequence[StageRun], repeat: Repeat, judgment: Judgment) -> st
         return rehearsal.WHY_INEXACT
     if any(run.recording.history[0].model not in names for run in runs):
         return "each run uses another model name"
-    different = [(run, one) for run in runs if (one := _first_difference(run.recording.trace, expected))]
+    different = [(run, one) for run in runs if (one := comparison.compare(expected, run.recording.trace))]
     if different:
         wanted = {key: one for key, one in expected.items() if key in wanted}
-        if unsteady := _first_difference(wanted, repeat(2, wanted)):
-            return f"the script is not deterministic: two runs without faults differ {unsteady.where}; {FILES_HINT}"
+        if unsteady := comparison.compare(repeat(2, wanted), wanted):
+            return f"the script is not deterministic: two runs without faults differ {unsteady.at.where}; {FILES_HINT}"
     for run, one in different:
-        if one.time_s < run.struck[0].start_s:
-            return f"the script differs from two later runs {one.where}, before the first fault; {FILES_HINT}"
+        if one.at.time_s < run.struck[0].start_s:
+            return f"the script differs from two later runs {one.at.where}, before the first fault; {FILES_HINT}"
     for run in runs:
         run.seen.compared_until_s = float("inf")
     for run, one in different:
-        _blame_difference(run, one, extra=one[:3] not in expected)
+        _blame_difference(run, one)
     compared = ({(step, model) for step, _, model in run.recording.trace.keys() & expected.keys()} for run in runs)
     judgment.compared_steps = sum(map(len, compared))
     return ""
@@ -131,13 +126,12 @@ def _blame_setbacks(runs: Sequence[StageRun], setbacks: Sequence[resuming.Setbac
     return any(setbacks)
 
 
-def _blame_difference(run: StageRun, one: Observation, *, extra: bool) -> None:
+def _blame_difference(run: StageRun, found: comparison.Finding) -> None:
     """A mistake in resuming may show much later, so blame the last restart, and not the fault that was active."""
-    finding, hint = f"two runs without faults agree, but this run differs {one.where}", RESUME_HINT
-    if untracked := sorted(run.recording.untracked):
-        hint = f"a restart resets {listed(untracked, ', ')}; pass such objects to track(), and keep numbers in a dict"
-    if extra:
-        finding, hint = f"it still trains {one.where}, when runs without faults have ended", "loop over steps()"
+    one, hint = found.at, "; ".join(comparison.causes(found, run.recording))
+    finding = f"two runs without faults agree, but this run differs {one.where}"
+    if not found.items:
+        finding = f"it still trains {one.where}, when runs without faults have ended"
     killed_s = _last_kill_s(run, one.time_s)
     cause = f"the script resumes wrongly: {finding}; {hint}" if killed_s else f"a fault changed the training: {finding}"
     run.failed.insert(0, cause)
@@ -147,8 +141,3 @@ def _blame_difference(run: StageRun, one: Observation, *, extra: bool) -> None:
 
 def _last_kill_s(run: StageRun, time_s: float) -> float | None:
     return max((one.start_s for one in run.struck if one.kind == "kill_worker" and one.start_s < time_s), default=None)
-
-
-def _first_difference(found: Trace, expected: Trace) -> Observation | None:
-    different = (one for key, one in found.items() if key not in expected or expected[key].digests != one.digests)
-    return min(different, key=lambda one: one.time_s, default=None)

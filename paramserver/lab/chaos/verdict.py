@@ -21,7 +21,7 @@ from paramserver.lab.chaos.kinds import During
 from paramserver.lab.chaos.observed import LARGE, SCRIPT, Digests, Observed
 from paramserver.lab.chaos.overview import total
 from paramserver.lab.chaos.result import NO_ERROR, Around, Distribution, FaultResult, Growth, Stage, Summary
-from paramserver.lab.script import hang
+from paramserver.lab.scripts.script import hang
 
 DURING_STEPS_MIN = 3
 """The number of steps that every worker must complete during a fault that should not stop training."""

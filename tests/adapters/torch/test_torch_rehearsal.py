@@ -14,7 +14,7 @@ import paramserver.torch
 from paramserver.cli import main
 from paramserver.cli.jobs import rehearse
 from paramserver.common.rehearsal import VARIABLE, Plan
-from paramserver.lab.script import Recording
+from paramserver.lab.scripts.script import Recording
 from paramserver.worker import probe
 from paramserver.worker.adapters import run_identity
 from tests.adapters.forked.python import python
@@ -91,8 +91,9 @@ def test_rehearsal_detects_untracked_state(one_server, monkeypatch, capsys, tmp_
             run_identity._openings.first.clear()
             with pytest.raises(Killed) if attempt else contextlib.nullcontext():
                 exec(source, {"__name__": "__main__", "contextlib": contextlib})
-        observations = Recording(directory).read()
-        return SimpleNamespace(trace={(one.step, one.rank, "gpt"): one for one in observations[::-1]}, history=[])
+        observations = (recording := Recording(directory)).read()
+        recording.trace, recording.history = {(one.step, one.rank, "gpt"): one for one in observations[::-1]}, []
+        return recording
 
     with paramserver.connect(one_server) as client:
         cluster = client.cluster

@@ -10,7 +10,6 @@ from paramserver.cli import codes, entry
 from paramserver.cli.lab import chaos
 from paramserver.common import rehearsal
 from paramserver.common.rehearsal import Exit, Observation
-from paramserver.lab import resuming
 from paramserver.lab.chaos import run as chaos_run
 from paramserver.lab.chaos import script_length, script_load, script_verdict
 from paramserver.lab.chaos.fault_clock import FaultClock
@@ -27,7 +26,8 @@ from paramserver.lab.chaos.script_load import ScriptEnded, ScriptError, ScriptLo
 from paramserver.lab.chaos.suites import SUITES
 from paramserver.lab.chaos.table import markdown
 from paramserver.lab.chaos.verdict import Struck
-from paramserver.lab.script import Recording, Script
+from paramserver.lab.scripts import resuming
+from paramserver.lab.scripts.script import Recording, Script
 from tests.unit.lab.chaos_results import result
 
 TRAIN = Script(("python", "train.py"), 1)
