@@ -112,6 +112,19 @@ CASES = {
     ),
     "torch omits its generator": bug("torch", {", data=data": ""}, workers=1),
     "torch omits its scheduler": bug("torch", {"scheduler=scheduler, ": ""}, workers=1),
+    "torch carries a hidden state": bug(
+        "torch",
+        {
+            "    for _ in": "    hidden = 0\n    for _ in",
+            "(net(torch.randn(4, 8, generator=data)) - 1)": "(hidden := net(torch.rand(8) + hidden))",
+            "scheduler.step()": "scheduler.step(); hidden = hidden.detach()",
+        },
+        "a restart resets hidden",
+        workers=1,
+    ),
+    "torch never zeroes its gradients": bug(
+        "torch", {"optimizer.zero_grad()": "pass"}, "with gradients of an earlier iteration", workers=1
+    ),
     "a run omits its counter": bug("run", {"seen=seen, ": ""}, workers=1),
     # --- correct scripts
     "validates on rank 0": Case("numpy", after_step("time.sleep(1.5 * (rank == 0 and step % 50 == 5))")),

@@ -165,9 +165,12 @@ def _report(expected: Trace, killed: Recording, unsteady: Items) -> int:
     # A rank can be killed after the servers have applied a step that it has not recorded, so compare only the ends.
     if (last := max(found, default=(0,))[0]) != max(expected)[0]:
         print(f"The script resumes wrongly: the run with kills ends at step {last}, not {max(expected)[0]}")
-        print("Likely cause:", comparison.LOOP_CAUSE)
+        for cause in killed.limits or [comparison.LOOP_CAUSE]:
+            print("Likely cause:", escape(cause, None))
         return codes.CHECK_FAILED
     print(f"The runs agree up to step {last}.")
+    for limit in killed.limits:
+        print(f"A restart at another point may change the result: {escape(limit, None)}")
     if variables:
         print(f"Later steps cannot be judged, because these differ after a restart: {_named(variables)}")
         print("Track them, or raise --steps until they could affect the training.")

@@ -73,6 +73,8 @@ def _unchecked_restarts(runs: Sequence[StageRun], workers: int) -> dict[str, str
     found = {}
     if not any(run.failed for run in runs):
         found["later effects of a restart"] = f"the test ended {counted(max(resumed), 'step')} after a restart"
+        if limits := sorted({one for run in runs for one in run.recording.limits}):
+            found["restarts at other points of an iteration"] = "; ".join(limits)
     restarted = {rank for run in runs for rank in resuming.restarted_ranks(run.recording.history)}
     if spared := [f"rank {rank}" for rank in range(workers) if rank not in restarted]:
         found[f"resuming of {listed(spared, ', ')}"] = "each kill_worker fault restarts one rank; raise --repetitions"

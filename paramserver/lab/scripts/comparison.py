@@ -59,7 +59,7 @@ def compare(expected: Trace, found: Trace, ignored: Set[tuple[str, str]] = froze
 
 def causes(finding: Finding, recording: Recording) -> list[str]:
     """Return why a restart may have led to the finding. What the workers have reported comes before any guess."""
-    found = []
+    found = list(recording.limits)
     if recording.untracked:
         names = listed(sorted(recording.untracked), ", ")
         found.append(f"a restart resets {names}; pass such objects to track() or Run, and keep numbers in a dict")

@@ -71,6 +71,8 @@ class Recording:
         self.rejections: list[str] = []
         self.untracked: set[str] = set()
         """The variables that a restart would reset. Only the PyTorch adapters can tell."""
+        self.limits: list[str] = []
+        """Why a restart cannot repeat the loop's iterations exactly, according to `DistributedOptimizer`."""
         self._files: dict[Path, WholeLines] = {}
 
     def read(self) -> list[Observation]:
@@ -79,6 +81,7 @@ class Recording:
         self.exits += [Exit(*one) for one in self._new_lines(self.directory / rehearsal.EXITS)]
         self.rejections += self._new_lines(self.directory / rehearsal.REJECTED)
         self.untracked.update(*self._new_lines(self.directory / rehearsal.UNTRACKED_NAMES))
+        self.limits = sorted({*self.limits, *self._new_lines(self.directory / rehearsal.LIMITS)})
         found = [Observation(*one) for file in self.directory.glob("*.steps") for one in self._new_lines(file)]
         found.sort(key=lambda one: one.time_s)
         for one in found:

@@ -124,6 +124,13 @@ def test_a_wrong_resume_names_what_the_workers_warned_about(judged, tmp_path):
     assert "later effects of a restart" not in found.unchecked
 
 
+def test_a_loop_that_cannot_be_repeated_exactly_is_named_whether_or_not_it_differs(judged, tmp_path):
+    limit = "line 9 of train.py steps model 'm' more than once per iteration"
+    (tmp_path / rehearsal.LIMITS).write_text(f"{json.dumps(limit)}\n" * 2)
+    assert judged(trace(41), trace(), trace()).problems[0].endswith(f"on rank 0; {limit}")
+    assert judged(trace(), trace()).unchecked["restarts at other points of an iteration"] == limit
+
+
 @pytest.mark.parametrize("exact", [True, False])
 def test_lost_progress_fails_whatever_the_weights_are(judged, tmp_path, exact):
     if not exact:
