@@ -434,3 +434,26 @@ def test_initializing_a_table_like_a_dense_layer_raises_or_warns(client, bag):
 
 def test_class_pickled_by_an_earlier_release_still_loads():
     assert pickle.loads(b"cparamserver.worker.pytorch.embeddings\nEmbeddingBag\n.") is EmbeddingBag
+
+
+WRITES = {
+    "method": lambda one: one.add_(0.05 * one.grad),
+    "data": lambda one: one.data.clamp_(-1, 1),
+    "detached": lambda one: one.detach().mul_(0.5),
+    "assignment": lambda one: setattr(one, "data", one.data + one.grad),
+    "initializer": nn.init.zeros_,
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_a_write_to_the_placeholder_names_the_table(client, write):
+    net = nn.ModuleDict({"words": Embedding(ROWS, DIM)}).to(DEVICE)
+    (placeholder,) = net.parameters()
+    with DistributedOptimizer(
+        torch.optim.SGD(net.parameters(), 0.1), net, name=next(NAMES), servers=client
+    ) as optimizer:
+        net.words(ALL).sum().backward()
+        with torch.no_grad(), pytest.raises(InvalidArgument, match="writes to the parameter of table 'words'"):
+            WRITES[write](placeholder)
+        optimizer.step()
+    assert type(placeholder) is nn.Parameter

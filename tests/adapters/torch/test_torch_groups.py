@@ -511,3 +511,26 @@ def test_a_group_publishes_its_sharded_state_dict(processes, run):
     assert_close(published.torch(), Net().state_dict(), atol=0)
     for error in processes.errors(publish, with_group=False, **run)[:3]:
         assert "create the Publisher in all of them with process_group=" in error
+
+
+def two_steps_per_iteration(servers, name, stop):
+    """Each pair of processes is one rank. Return the weights, or nothing if the script stops after `stop` steps."""
+    rank, group = own_group(PAIRS)
+    net = wrapped(raw := Net(), "ddp", group)
+    sgd = torch.optim.SGD(net.parameters(), 0.1)
+    with DistributedOptimizer(sgd, net, name=name, servers=servers, rank=rank, ranks=2, timeout=60) as optimizer:
+        optimizer.track()
+        for step in optimizer.model.steps(6):
+            for task in (0, 100):
+                optimizer.zero_grad()
+                loss_of(net, rank, step + task, group).backward()
+                optimizer.step()
+                if optimizer.model.step == stop:
+                    return None
+    return full_state_dict(raw)
+
+
+def test_a_group_resumes_in_phase_in_an_iteration_with_two_steps(processes, run):
+    processes.run(two_steps_per_iteration, **run, stop=4)
+    expected = processes.run(two_steps_per_iteration, **run | {"name": "two steps"}, stop=None)
+    torch.testing.assert_close(processes.run(two_steps_per_iteration, **run, stop=None), expected, rtol=0, atol=0)

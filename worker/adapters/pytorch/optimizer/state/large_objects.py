@@ -22,6 +22,7 @@ from typing import Any
 
 import torch
 
+from paramserver.common.checksum import digest
 from paramserver.model.spec import Mode
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
@@ -29,7 +30,7 @@ from paramserver.worker.adapters.pytorch.optimizer.state.continuation import FIR
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import is_loader
 from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import SharedState
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
-from paramserver.worker.adapters.pytorch.resume.nested import leaves
+from paramserver.worker.adapters.pytorch.resume.nested import leaves, tensors_in
 from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State
 from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, array_bytes, digests_of, placed
 from paramserver.worker.api.model.model import Model
@@ -136,12 +137,16 @@ class SharingTracker(Tracker):
             self._copies = self._find_copies()
         return record, own
 
+    def _complete_objects(self) -> dict[str, Any]:
+        """Return both parts of each large object, by name."""
+        return {name: self._plain[name].get().values for name in self.large_objects()}
+
     def _find_copies(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        if not (found := [one for one in leaves(self.large_objects()).values() if torch.is_tensor(one)]):
+        if not (found := list(tensors_in(self._complete_objects()).values())):
             return []
         own = [self._weights.tensor(one.name).detach() for one in self.model.spec.tensors]
-        originals = {(digest, one.shape): one for digest, one in zip(digests_of(own), own, strict=True)}
-        keys = ((digest, one.shape) for digest, one in zip(digests_of(found), found, strict=True))
+        originals = {(known, one.shape): one for known, one in zip(digests_of(own), own, strict=True)}
+        keys = ((known, one.shape) for known, one in zip(digests_of(found), found, strict=True))
         return [(one, originals[key]) for one, key in zip(found, keys, strict=True) if key in originals]
 
     def start(self, state: dict[str, Any] | None) -> None:
@@ -169,23 +174,23 @@ class SharingTracker(Tracker):
             # The repeated steps have changed the objects again, but the objects must equal those of the other ranks.
             self.set_objects(self._within[1])
             self._within = None
-        if not self.model.step and (large := self.large_objects()):
-            options["initial objects"] = self._check_initial(Snapshot({OBJECTS: large}).digest)
+        if not self.model.step and (large := self._complete_objects()):
+            options["initial objects"] = self._check_initial(digests_of(list(tensors_in(large).values())))
         self._room, self._large = ROOM_BYTES, {}
         record = super()._capture(**options)
         large, self._large = self._large, {}
         self._capture_shared(large)
         return record
 
-    def _check_initial(self, digest: str) -> str:
-        resumed = self._resumed or {}
-        if FIRST_STEP not in resumed and resumed.get("initial objects", digest) != digest:
+    def _check_initial(self, digests: list[str]) -> str:
+        own, resumed = digest(["".join(digests).encode()]).hex(), self._resumed or {}
+        if FIRST_STEP not in resumed and resumed.get("initial objects", own) != own:
             log.warning(
                 "model %r repeats step 0, but the script has created other large tracked objects than before the "
                 "restart, so the result is not bit-identical; seed them, or copy the module with copy.deepcopy()",
                 self.model.name,
             )
-        return digest
+        return own
 
     def _capture_shared(self, large: Mapping[str, Any]) -> None:
         # Upload nothing for step 0, because a restarted script creates the initial state itself.
