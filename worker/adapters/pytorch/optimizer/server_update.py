@@ -170,7 +170,7 @@ class ServerUpdate(SingleProcess):
             if not conflicts.is_conflict(error):
                 raise
             self.gradients.reconnect(self._timeout)
-            rows = self._read_rows(keys)
+            return self._read_rows(keys)
         return rows
 
     # --- resuming

@@ -40,7 +40,7 @@ class GradientUses:
         def report(_kind: type, function: Any, _types: Any, given: Any = (), named: Any = None) -> Any:
             return self._run(function, given, named or {})
 
-        members = {"__torch_function__": classmethod(internals.uncompiled(report))}
+        members: dict[str, Any] = {"__torch_function__": classmethod(internals.uncompiled(report))}
         self._kind = type("Tensor", (torch.Tensor,), members)
 
     def watch(self, name: str, gradient: torch.Tensor | None) -> None:
