@@ -10,7 +10,6 @@ from paramserver.cli import codes, entry
 from paramserver.cli.lab import chaos
 from paramserver.common import rehearsal
 from paramserver.common.rehearsal import Exit, Observation
-from paramserver.lab import resuming
 from paramserver.lab.chaos import run as chaos_run
 from paramserver.lab.chaos import script_length, script_load, script_verdict
 from paramserver.lab.chaos.fault_clock import FaultClock
@@ -27,7 +26,8 @@ from paramserver.lab.chaos.script_load import ScriptEnded, ScriptError, ScriptLo
 from paramserver.lab.chaos.suites import SUITES
 from paramserver.lab.chaos.table import markdown
 from paramserver.lab.chaos.verdict import Struck
-from paramserver.lab.script import Recording, Script
+from paramserver.lab.scripts import resuming
+from paramserver.lab.scripts.script import Recording, Script
 from tests.unit.lab.chaos_results import result
 
 TRAIN = Script(("python", "train.py"), 1)
@@ -58,6 +58,8 @@ def judged(monkeypatch, tmp_path):
 
         def stage(_plan, planned, _faults, **_how):
             run = StageRun(planned, 0.0, tmp_path, interrupted=interrupted)
+            run.recording = Recording(tmp_path)
+            run.recording.read()
             history = run.recording.history = list(found.values()) if isinstance(found, dict) else found
             run.recording.trace = {one[:3]: one for one in reversed(history)}
             run.seen = Observed(compared_until_s=float("-inf"), pauses=list(pauses))
@@ -116,12 +118,17 @@ def test_only_the_first_difference_is_blamed(judged, step, cause, identical):
 
 
 def test_a_wrong_resume_names_what_the_workers_warned_about(judged, tmp_path):
-    warning = "a restart would reset {}, which the loop in line 17 carries over; pass such objects to track()\n"
-    (tmp_path / "rank0.log").write_text(warning.format("iters, rng"))
-    (tmp_path / "rank1.log").write_text(warning.format("rng"))
+    (tmp_path / rehearsal.UNTRACKED_NAMES).write_text('["iters", "rng"]\n["rng"]\n')
     found = judged(trace(41), trace(), trace())
     assert "a restart resets iters, rng; pass such objects to track()" in found.problems[0]
     assert "later effects of a restart" not in found.unchecked
+
+
+def test_a_loop_that_cannot_be_repeated_exactly_is_named_whether_or_not_it_differs(judged, tmp_path):
+    limit = "line 9 of train.py steps model 'm' more than once per iteration"
+    (tmp_path / rehearsal.LIMITS).write_text(f"{json.dumps(limit)}\n" * 2)
+    assert judged(trace(41), trace(), trace()).problems[0].endswith(f"on rank 0; {limit}")
+    assert judged(trace(), trace()).unchecked["restarts at other points of an iteration"] == limit
 
 
 @pytest.mark.parametrize("exact", [True, False])
