@@ -47,6 +47,6 @@ def own_address(listen: str, peers: Iterable[str]) -> str:
             with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
                 probe.connect((peer_host, int(peer_port)))  # For UDP, this only chooses a route and sends nothing.
                 return _joined(probe.getsockname()[0], port)
-        except (OSError, UnicodeError):
+        except (OSError, TypeError):  # `connect` raises TypeError for a name that it cannot encode.
             continue
     return ""

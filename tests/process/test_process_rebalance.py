@@ -29,9 +29,8 @@ def members(cluster):
 def test_a_cluster_is_spread_over_its_zones_and_shrinks_during_training(tmp_path):
     """`rebalance` gives every group a replica in each zone, then drains two of five nodes. The result is unchanged."""
     zones = dict(enumerate("aabcc", 1))
-    with Cluster(
-        5, folder=tmp_path, options=replace(STABLE_OPTIONS, zones=zones, flags=(*STABLE_OPTIONS.flags, "--groups=3"))
-    ) as cluster:
+    flags = (*STABLE_OPTIONS.flags, "--groups=3", "--heal-after=0")  # Healing would separate the voters first.
+    with Cluster(5, folder=tmp_path, options=replace(STABLE_OPTIONS, zones=zones, flags=flags)) as cluster:
         training = Training(cluster, 60, gated=True)
         training.until(3)
         cluster.wait_for(lambda: "loss of zone a would stop group 1" in cluster.command("health").stdout, "a warning")

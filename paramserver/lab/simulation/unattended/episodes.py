@@ -256,14 +256,14 @@ def a_leader_cannot_reach_a_spare(fleet: Fleet) -> bool:
     world, group = fleet.world, fleet.world.groups[-1]
     leader, metadata_leader = fleet.leader(group), fleet.leader(CATALOGUE_GROUP)
     spares = [machine for machine in fleet.oracle.sound() if not machine.handles and not machine.memory]
-    victim = next(one for one in fleet.oracle.healthy_voters(group) if one not in (leader, metadata_leader))
-    if len(spares) < 2 or leader is metadata_leader or not fleet.oracle.survives_loss_of([victim]):
+    others = [one for one in fleet.oracle.healthy_voters(group) if one not in (leader, metadata_leader)]
+    if len(spares) < 2 or leader is metadata_leader or not others or not fleet.oracle.survives_loss_of(others[:1]):
         return False
     links = [(leader.node, spares[-1].node), (spares[-1].node, leader.node)]
     fleet.note("a broken link", leader, spares[-1])
     world.network.cut(links)
     with fleet.marked(fleet.conditions.doubtful, spares[-1:]):
-        fleet.stop(victim)
+        fleet.stop(others[0])
         fleet.settle()
     world.network.heal(links)
     return True

@@ -32,6 +32,7 @@ from paramserver.lab.simulation.unattended.oracle import Safety, safety_of
 from paramserver.lab.simulation.unattended.programs import SECOND_US, sleep, wait_until
 from paramserver.lab.simulation.unattended.rescues import Rescues
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S, Scenario
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
 
 THINK_S = (0.0, 0.1, 1.2, 2.4, 3.0, 3.6)
@@ -171,6 +172,8 @@ class FaultyRun(ProgramLoad):
     def _use_first_day_features(self, client: paramserver.Client) -> None:
         """No earlier call needs a lock, and a model in rounds has no table. So these test the nodes' features."""
         client.lock("first").acquire()
+        if any(machine.memory and machine.handles.keys() - {CATALOGUE_GROUP} for machine in self.world.servers()):
+            return  # A small server may hold an empty data group. A table is then rightly rejected for its size.
         initial = {"w": np.zeros(4, np.float32)}
         client.model("later", initial, optimizer=paramserver.sgd(0.1), rank=0, initial=initial, tables={"t": TABLE})
 
