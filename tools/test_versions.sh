@@ -12,7 +12,7 @@ TOOLS="pytest pytest-timeout safetensors torchdata"
 FRAMEWORKS="transformers accelerate lightning trl peft"
 TORCH=tests/adapters/torch/test_torch
 ALL="tests/adapters/versions ${TORCH}_internals.py ${TORCH}_optimizer.py ${TORCH}_run_ranks.py ${TORCH}_tutorial.py"
-ALL="$ALL ${TORCH}_boundaries.py ${TORCH}_run.py ${TORCH}_run_resuming.py" # These features inspect bytecode, which differs between Pythons.
+ALL="$ALL ${TORCH}_boundaries.py ${TORCH}_iterations.py ${TORCH}_run.py ${TORCH}_run_resuming.py" # These features inspect bytecode, which differs between Pythons.
 for one in transformers lightning_trainer run_transformers run_lightning; do
     ALL="$ALL tests/adapters/frameworks/test_$one.py"
 done
