@@ -232,6 +232,8 @@ class Member:
         if config.heal_after and (config.join_cluster or not config.join):
             delay_s = min(REBUILD_AFTER_S, config.heal_after)
             remedy = f"healing rebuilds this node after {delay_s:g} s, or paramserver status reports why it waits"
+            if config.join_cluster:
+                remedy = f"a new address is admitted at once; at a former server's address, {remedy}"
         while not admitted.is_set():
             log.warning("waiting to be admitted to the cluster; %s", remedy)
             try:
