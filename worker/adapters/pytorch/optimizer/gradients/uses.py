@@ -45,7 +45,7 @@ class GradientUses:
 
     def watch(self, name: str, gradient: torch.Tensor | None) -> None:
         """Watch a gradient that a backward pass has completed."""
-        if not self.enabled or type(gradient) is not torch.Tensor:
+        if gradient is None or not self.enabled or type(gradient) is not torch.Tensor:
             return
         key: Any = name
         if self._steps and not (self.warns and self._steps.bit_count() == 1):
