@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from statistics import median
 
 from benchmarks.common.markdown import grid
@@ -13,8 +14,8 @@ from benchmarks.faults.peers.system import KILL_SERVER
 from benchmarks.push_pull import report as push_pull
 from benchmarks.tables import dlrm
 
-Row = tuple[str, str, str | None]
-"""The benchmark, paramserver's figure, and the figures to compare it with."""
+Row = tuple[str, str, str]
+"""What was measured, paramserver's figure, and the figures to compare it with."""
 RESULTS = ("push_pull-figures", "faults_ours", "real_size", "deployed", "dlrm-prefetch")
 FAILING = {"etcd": "etcd", "redis": "Redis with Sentinel"}
 """The other systems whose failover the README shows, and their labels. The manual has more."""
@@ -23,63 +24,68 @@ FAILING = {"etcd": "etcd", "redis": "Redis with Sentinel"}
 def _throughput() -> Row:
     rows = stored("push_pull-figures")["rows"]
     ours = rows[0]
-    rates = {push_pull.label(row): f"{row['mb_per_s']:,.0f}" for row in rows if row["workers"] == ours["workers"]}
-    in_memory = f"torch RPC {rates['torch-rpc']} and gloo {rates['gloo']}"
+    same_workers = (row for row in rows if row["workers"] == ours["workers"])
+    rates = {push_pull.label(row): f"{row['mb_per_s']:,.0f} MB/s" for row in same_workers}
     return (
-        f"[Push and pull](docs/benchmarks/push-pull.md) {ours['model_mb']} MiB with {ours['workers']} workers",
-        f"{ours['mb_per_s']:,.0f} MB/s on {ours['replicas']} durable replicas ({ours['steps']} steps)",
-        f"{rates['floor']} for the same writes without a protocol; in memory, {in_memory}",
+        f"[Throughput](docs/benchmarks/push-pull.md) of {ours['workers']} workers that push gradients and pull "
+        f"weights of {ours['model_mb']} MiB",
+        f"{ours['mb_per_s']:,.0f} MB/s, written to disk on {ours['replicas']} replicas ({ours['steps']} steps)",
+        f"The same transfers and disk writes without consensus: {rates['floor']}. "
+        f"Without replicas or a disk: torch RPC {rates['torch-rpc']}, gloo all-reduce {rates['gloo']}.",
     )
 
 
-def _killed_leader() -> Row:
+def _stall(stalls_ms: Sequence[float], faults_name: str) -> str:
+    return f"{median(stalls_ms):,.0f} ms (worst of {len(stalls_ms)} {faults_name}: {max(stalls_ms):,.0f} ms)"
+
+
+def _failover() -> Row:
     runs = dict(peers.grouped(KILL_SERVER, peers.episodes(stored("faults_peers"), stored("faults_ours"))))
-    ours = runs["paramserver"]
-    others = (f"{label} {peers.stall(runs[name])} in {len(runs[name])}" for name, label in FAILING.items())
+    killed = {name: _stall([run["stall_ms"] for run in runs[name]], "kills") for name in ("paramserver", *FAILING)}
+    others = ", ".join(f"{label} {killed[name]}" for name, label in FAILING.items())
     return (
-        "Median (worst) [stall](docs/benchmarks/faults.md) of a small model after its leader is killed",
-        f"{peers.stall(ours)} ms in {len(ours)} kills; {peers.lost(ours)} lost updates",
-        "; ".join(others),
+        "Median time for which a small model's training [stalls](docs/benchmarks/faults.md) when the leader fails",
+        f"Leader killed: {killed['paramserver']}, with {peers.lost(runs['paramserver'])} lost updates. "
+        f"Leader frozen: {_stall(faults.stalls_ms('pause_leader'), 'pauses')}.",
+        f"Leader killed: {others}.",
     )
-
-
-def _silent_leader() -> Row:
-    stalls = faults.stalls_ms("pause_leader")
-    figure = f"{median(stalls):,.0f} ({max(stalls):,.0f}) ms in {len(stalls)} pauses"
-    return "The same if the leader falls silent", figure, None
 
 
 def _real_size() -> Row:
     cases = stored("real_size")["cases"]
     steady, slower = cases["steady"], cases["slow-leader"]
     return (
-        f"[A step with {steady['mib']} MiB](docs/benchmarks/real-size.md) on emulated disks of 125 MB/s",
-        f"{steady['mean_s']} s (mean of {steady['steps']}, worst {steady['longest_s']})",
-        f"{slower['mean_s']} s instead of {steady['first_30_mean_s']} if one has 60 MB/s (first 30 steps)",
+        f"Mean [time per step](docs/benchmarks/real-size.md) with {steady['mib']} MiB of weights, "
+        "on three emulated disks of 125 MB/s",
+        f"{steady['mean_s']} s (worst of {steady['steps']} steps: {steady['longest_s']} s)",
+        f"If one of the three disks writes only 60 MB/s, the first 30 steps take {slower['mean_s']} s each "
+        f"instead of {steady['first_30_mean_s']} s.",
     )
 
 
 def _deployed() -> Row:
     ratios = deployed.ratios(stored("deployed"))["both-dense"]
     return (
-        "A step with [the Helm chart's](docs/benchmarks/deployed.md) twelve groups and TLS",
-        f"{median(ratios):.2f} times as long (median of {len(ratios)})",
-        "Three groups without TLS",
+        "Time per step of a dense model with [the Helm chart's settings](docs/benchmarks/deployed.md): "
+        "twelve data groups and TLS",
+        f"{median(ratios):.2f} times as long (median of {len(ratios)} runs)",
+        "paramserver with three data groups and without TLS",
     )
 
 
 def _recommender() -> Row:
     steps = stored("dlrm-prefetch")["26"]
+    speed = dlrm.speed(steps, "prefetch", "torchrec")
     return (
-        "[A recommender](docs/benchmarks/tables.md) with 26 tables",
-        f"{dlrm.speed(steps, 'prefetch', 'torchrec'):.2f} times the speed (median of {len(steps['torchrec'])})",
-        "TorchRec, in memory",
+        "Steps per second of [a recommender](docs/benchmarks/tables.md) with 26 embedding tables",
+        f"{speed:.2f} times as many (median of {len(steps['torchrec'])} runs)",
+        "TorchRec, which keeps the tables in the workers' memory and writes nothing to disk",
     )
 
 
 def headline() -> str:
     """Return the table, followed by the releases that were measured."""
-    rows = [row() for row in (_throughput, _killed_leader, _silent_leader, _real_size, _deployed, _recommender)]
+    rows = [row() for row in (_throughput, _failover, _real_size, _deployed, _recommender)]
     releases = sorted({stored(name)["versions"]["paramserver"] for name in RESULTS})
-    table = grid(("Benchmark", "paramserver", "Compared with"), rows)
+    table = grid(("What was measured", "paramserver", "Compared with"), rows)
     return "\n".join([*table, "", f"Measured on paramserver {' and '.join(releases)}."])
