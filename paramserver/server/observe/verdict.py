@@ -95,11 +95,15 @@ def _why_silent(silent: UnreachableNode, peers: Iterable[NodeReport]) -> str:
 
 
 def _may_hold_replicas(node: int, nodes: Mapping[int, NodeReport], serving: Mapping[int, int]) -> bool:
-    """Return False only if the leaders of all groups report that they have no member on the node."""
-    if not node or not all(serving.values()):
+    """Return False only if the leaders of all groups report that they have no member on the node.
+
+    `node` is 0 for an address of no known node, such as that of a removed one. It could be any silent member's.
+    """
+    states = [state for group, leader in serving.items() if leader and (state := nodes[leader].group(group))]
+    if not all(serving.values()) or not all(state.members for state in states):
         return True
-    states = [state for group, leader in serving.items() if (state := nodes[leader].group(group)) is not None]
-    return any(not state.members or any(one.node == node for one in state.members) for state in states)
+    holders = {member.node for state in states for member in state.members}
+    return node in holders if node else not holders <= nodes.keys()
 
 
 def _lag_seconds(leaders: Sequence[NodeReport], node: int) -> float | None:

@@ -179,3 +179,10 @@ def test_a_silent_node_without_replicas_is_no_problem():
     (problem,) = (one for one in judge([first, second, *silent]).problems if one.startswith("no response"))
     assert "h:3" in problem
     assert not judge([*healthy_nodes(4, 3)[:3], silent[1]]).problems
+
+
+def test_a_silent_address_of_no_known_node_is_a_problem_only_while_a_member_is_missing():
+    """A list of servers or a DNS name may still have the address of a removed node."""
+    former = UnreachableNode(address="h:9", cause="refused")
+    assert not judge([*healthy_nodes(), former]).problems
+    assert judge([*healthy_nodes()[:2], former]).problems == ["no response from h:9: refused"]
