@@ -351,6 +351,8 @@ def test_only_idle_connections_above_a_hosts_share_are_closed() -> None:
         with contextlib.ExitStack() as opened:
             listening = opened.enter_context(socket.create_server(("127.0.0.1", 0)))
             where = listening.getsockname()
+            # A client that got this port on its own address would count as a connection of the server.
+            opened.enter_context(socket.create_server(("127.0.0.2", where[1])))
             many = [opened.enter_context(socket.create_connection(where, 5, ("127.0.0.2", 0))) for _ in range(6)]
             few = [opened.enter_context(socket.create_connection(where, 5)) for _ in range(3)]
             for _ in (*many, *few):
