@@ -27,11 +27,15 @@ def _throughput() -> Row:
     same_workers = (row for row in rows if row["workers"] == ours["workers"])
     rates = {push_pull.label(row): f"{row['mb_per_s']:,.0f} MB/s" for row in same_workers}
     return (
-        f"[Throughput](docs/benchmarks/push-pull.md) of {ours['workers']} workers that push gradients and pull "
-        f"weights of {ours['model_mb']} MiB",
+        (
+            f"[Throughput](docs/benchmarks/push-pull.md) of {ours['workers']} workers that push gradients and pull "
+            f"weights of {ours['model_mb']} MiB"
+        ),
         f"{ours['mb_per_s']:,.0f} MB/s, written to disk on {ours['replicas']} replicas ({ours['steps']} steps)",
-        f"The same transfers and disk writes without consensus: {rates['floor']}. "
-        f"Without replicas or a disk: torch RPC {rates['torch-rpc']}, gloo all-reduce {rates['gloo']}.",
+        (
+            f"The same transfers and disk writes without consensus: {rates['floor']}. "
+            f"Without replicas or a disk: torch RPC {rates['torch-rpc']}, gloo all-reduce {rates['gloo']}."
+        ),
     )
 
 
@@ -45,8 +49,10 @@ def _failover() -> Row:
     others = ", ".join(f"{label} {killed[name]}" for name, label in FAILING.items())
     return (
         "Median time for which a small model's training [stalls](docs/benchmarks/faults.md) when the leader fails",
-        f"Leader killed: {killed['paramserver']}, with {peers.lost(runs['paramserver'])} lost updates. "
-        f"Leader frozen: {_stall(faults.stalls_ms('pause_leader'), 'pauses')}.",
+        (
+            f"Leader killed: {killed['paramserver']}, with {peers.lost(runs['paramserver'])} lost updates. "
+            f"Leader frozen: {_stall(faults.stalls_ms('pause_leader'), 'pauses')}."
+        ),
         f"Leader killed: {others}.",
     )
 
@@ -55,19 +61,25 @@ def _real_size() -> Row:
     cases = stored("real_size")["cases"]
     steady, slower = cases["steady"], cases["slow-leader"]
     return (
-        f"Mean [time per step](docs/benchmarks/real-size.md) with {steady['mib']} MiB of weights, "
-        "on three emulated disks of 125 MB/s",
+        (
+            f"Mean [time per step](docs/benchmarks/real-size.md) with {steady['mib']} MiB of weights, "
+            "on three emulated disks of 125 MB/s"
+        ),
         f"{steady['mean_s']} s (worst of {steady['steps']} steps: {steady['longest_s']} s)",
-        f"If one of the three disks writes only 60 MB/s, the first 30 steps take {slower['mean_s']} s each "
-        f"instead of {steady['first_30_mean_s']} s.",
+        (
+            f"If one of the three disks writes only 60 MB/s, the first 30 steps take {slower['mean_s']} s each "
+            f"instead of {steady['first_30_mean_s']} s."
+        ),
     )
 
 
 def _deployed() -> Row:
     ratios = deployed.ratios(stored("deployed"))["both-dense"]
     return (
-        "Time per step of a dense model with [the Helm chart's settings](docs/benchmarks/deployed.md): "
-        "twelve data groups and TLS",
+        (
+            "Time per step of a dense model with [the Helm chart's settings](docs/benchmarks/deployed.md): "
+            "twelve data groups and TLS"
+        ),
         f"{median(ratios):.2f} times as long (median of {len(ratios)} runs)",
         "paramserver with three data groups and without TLS",
     )

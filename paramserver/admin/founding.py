@@ -35,7 +35,7 @@ def found(admin: Admin) -> Founded:
             if not refusal.retryable and refusal.code not in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED"):
                 raise RequestRejected(refusal.message, refusal.hint, code=refusal.code) from None
             if admin.clock.monotonic() >= deadline:
-                hint = "start every listed server with --join-cluster, and repeat the command"
+                hint = "unless the cluster runs at other addresses, start every listed server with --join-cluster"
                 raise Unreachable(
                     f"no cluster was founded within {admin.timeout_s:g} s: {refusal.message}", hint
                 ) from None

@@ -69,8 +69,8 @@ class Standing:
             recorded = next((node.node_uuid for node in directory.nodes if node.node == identity.node), b"")
             if recorded not in (b"", identity.uuid):
                 raise Excluded(
-                    f"node {identity.node} was rebuilt with data directory {recorded.hex()}, as the server at "
-                    f"{address} reports, so the cluster no longer accepts directory {identity.uuid.hex()}",
+                    f"node {identity.node} now has data directory {recorded.hex()}, as the server at {address} "
+                    f"reports, so this server gives up directory {identity.uuid.hex()} and rejoins as an empty one",
                     read(Founding, response.founding),
                 )
             with contextlib.suppress(Refusal):  # The first lists of a new cluster lack some of its nodes.

@@ -88,5 +88,5 @@ def _too_few_nodes(
         f"{standing(observed, survey.up)}{last}; draining node {leaving} leaves "
         f"{usable} node{'s' if usable != 1 else ''} for {replicas}{absent}: add a node first",
         group=observed.group,
-        hint="run paramserver node add N=host:port",
+        hint="start a server with --join-cluster, or run paramserver node add N=host:port",
     )

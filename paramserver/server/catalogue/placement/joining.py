@@ -1,4 +1,4 @@
-"""Chooses the number of a server that joins automatically (`--join-cluster`). The function is pure."""
+"""Chooses the number of a server that joins automatically (I9 joining). The function is pure."""
 
 from __future__ import annotations
 

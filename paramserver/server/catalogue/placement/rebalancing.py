@@ -148,7 +148,7 @@ def _check_result(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: L
                 f"group {group} has {len(voters)} replicas, but the drain leaves only {len(targets)} running "
                 f"node{'s' * (len(targets) != 1)}: add a node first",
                 group=group,
-                hint="run paramserver node add N=host:port, or drain fewer nodes",
+                hint="add a node with --join-cluster or paramserver node add, or drain fewer nodes",
             )
         if stuck or len(voters) < balance.size(group, drain_only=request.drain_only):
             free = [node for node in targets if node not in voters]

@@ -1,4 +1,4 @@
-"""The metadata group records the cluster's id, features and absences, and bounds its node records (I8, I9)."""
+"""The metadata group records the cluster's id, features and absences, and bounds its node records."""
 
 from dataclasses import replace
 from pathlib import Path
