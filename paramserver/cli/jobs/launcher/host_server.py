@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
 
-from paramserver.cli import codes, flags
+from paramserver.cli import codes
 from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.jobs.launcher.addresses import host_of
 from paramserver.cli.jobs.launcher.children import Servers, server_process
@@ -54,11 +54,13 @@ class HostServer:
             words.append("--allow-remote")
         else:
             from paramserver.admin.certificates import from_secret
+            from paramserver.net import tls
 
             files = self._directory / f"certs-{node}"
             from_secret(files, place.secret, address and address.rpartition(":")[0].strip("[]"))
-            for flag, name in zip(flags.TLS, ("ca.crt", "client.crt", "client.key"), strict=True):
-                os.environ[flag.environment] = str(files / name)
+            for variable, name in zip(tls.ENVIRONMENT, ("ca.crt", "client.crt", "client.key"), strict=True):
+                os.environ[variable] = str(files / name)
+            os.environ.pop(tls.SERVER_NAME, None)  # Each of these servers has a certificate for its own host.
             words += ["--require-tls", "--tls-cert", str(files / "node.crt"), "--tls-key", str(files / "node.key")]
         settings = {"GROW_TO": os.environ.get("PARAMSERVER_GROW_TO", str(GROWTH_SERVERS))}
         self._server = server_process(node, place.hosts, self._directory / str(node), words, settings)
