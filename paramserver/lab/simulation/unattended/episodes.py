@@ -285,6 +285,9 @@ def impair(fleet: Fleet, impairment: Impairment) -> bool:
     with fleet.marked(conditions.failing if is_certain else conditions.doubtful, [machine]):
         sleep(0 if is_certain else 2 * HEAL_AFTER_S)
         fleet.settle()
+    # A full server that has lost its replicas may have room again, so a repair is free to use it.
+    is_certain = is_certain and (bool(machine.handles) or impairment is Impairment.ONE_WAY_LOSS)
+    with fleet.marked(conditions.failing if is_certain else conditions.doubtful, [machine]):
         if fleet.random.random() < 0.4 and a_server_dies(fleet):
             fleet.note("a death beside an impairment")
             fleet.settle()
