@@ -188,7 +188,12 @@ class Hosting:
                 await self._keep(directory)
             nodes = await self._told(directory, nodes, members)
             self._avoid(nodes)
-            await self._reach(nodes)
+            try:
+                await self._reach(nodes)
+            except (
+                StorageFailed
+            ) as error:  # The change of that peer has taken effect, so a repeated order gets further.
+                raise Refusal(Reason.NOT_READY, f"cannot store a peer's identity: {error}") from None
             self._note_removal(me)
             if not self._folder.activated and not self.removed:
                 await self._blocking(lambda: self._folder.activate(directory.version))

@@ -16,7 +16,7 @@ import pytest
 from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import Configuration, Home
 from paramserver.consensus.runtime.interface import Refused
-from paramserver.consensus.storage.errors import StorageFull
+from paramserver.consensus.storage.errors import StorageFailed, StorageFull
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.bootstrap import layout
 from paramserver.server.catalogue.state import NodeRecord, NodeState
@@ -251,3 +251,14 @@ def test_node_persists_that_the_leader_sends_periodic_updates() -> None:
 
     asyncio.run(scenario())
     assert [record.repeats for record in saved] == [False, True]
+
+
+def test_a_full_disk_makes_the_leader_repeat_a_node_list_that_removes_a_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def no_space(self: NoPeers, node: int) -> None:
+        raise StorageFailed("writing identity: no space left")
+
+    monkeypatch.setattr(NoPeers, "dismiss", no_space)
+    told = directory_of(2, nodes((1, NodeState.REMOVED), (4, NodeState.ACTIVE)))
+    with pytest.raises(Refusal, match="no space left") as caught:
+        asyncio.run(Harness().hosting.adopt(told))
+    assert caught.value.retryable
