@@ -79,6 +79,7 @@ HEALING = {
     "large metadata group": Script(
         servers(5), ("a_server_dies", "stopped_servers_return"), founders=5, reaches=("voters added",)
     ),
+    "four founders": Script(in_zones("aabcc"), ("a_server_dies", "stopped_servers_return"), founders=4),
     "many groups": Script(servers(4), ("a_server_dies", "stopped_servers_return"), groups=5),
     "small spare": Script(servers(3) + SMALL, ("a_server_dies",), reaches=("too few servers",)),
     "failing target": Script(servers(5), ("the_target_of_a_repair_fails",)),

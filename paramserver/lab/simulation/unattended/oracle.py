@@ -134,11 +134,12 @@ class Oracle:
                         yield f"{where}, although it would be safer on {[machine.node for machine in machines]}"
 
     def _may_be_large(self, voters: list[Machine], free: list[Machine]) -> bool:
-        """The metadata group returns to five voters. It grows to five on several machines, if four are as safe."""
+        """The metadata group returns to five voters. On several machines, it also grows to five from four."""
         if len(self._world.founders) >= LARGE_GROUP:
             return True
         has_machines = len({machine.config.machine for machine in voters + free}) > 1
-        return has_machines and any(safety_of([*voters, one]).is_at_least(safety_of(voters)) for one in free)
+        is_safe_with_four = any(safety_of([*voters, one]).is_at_least(safety_of(voters)) for one in free)
+        return has_machines and (is_safe_with_four or len(self._world.founders) > REPLICAS)
 
     def _has_data(self, group: GroupId) -> bool:
         leader = self._world.leader(group)

@@ -210,14 +210,15 @@ class Balance:
     def restored_size(self, group: GroupId, initial_size: int) -> int:
         """Return the number of voters that the group should have without an operator's request.
 
-        A group gets back the size with which it was founded, if the failure domains allow that. It grows beyond that
-        size only if there are several machines or zones, because more voters on one machine protect against little.
+        A group that was founded with more than three voters gets five, if the failure domains allow that. On a single
+        machine, more voters protect against little, so a group there only gets back the five of its founding.
         """
+        has_domains = self._has_machines or len({host.zone for host in self._hosts.values()} - {""}) > 1
+        was_large = initial_size > DATA_REPLICAS if has_domains else initial_size == CATALOGUE_VOTERS_MAX
         fits_five = self.can_spread(CATALOGUE_VOTERS_MAX) or not self.can_spread(DATA_REPLICAS)
-        if initial_size == CATALOGUE_VOTERS_MAX <= len(self.targets) and fits_five:
+        if was_large and fits_five and len(self.targets) >= CATALOGUE_VOTERS_MAX:
             return CATALOGUE_VOTERS_MAX
         size = self.size(group, drain_only=False)
-        has_domains = self._has_machines or len({host.zone for host in self._hosts.values()} - {""}) > 1
         return size if has_domains and size >= DATA_REPLICAS else min(size, len(self._layout[group]))
 
     def _change(self, group: GroupId, *, drain_only: bool) -> Voters:
