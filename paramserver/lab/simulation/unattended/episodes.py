@@ -591,6 +591,7 @@ def a_worker_restarts(fleet: Fleet) -> bool:
 
 
 LONG = ("every_server_is_replaced_twice", "a_machine_expires_and_returns", "a_server_is_down_for_long")
+WITHOUT_FOUNDERS = ("the_founders_return_empty", "the_founders_found_a_second_cluster")
 COMMON = ("a_server_is_impaired", "a_server_is_impaired", "several_servers_die_at_once", "stopped_servers_return")
 
 
@@ -607,6 +608,8 @@ def play(fleet: Fleet, name: str) -> bool:
 def play_at_random(fleet: Fleet) -> None:
     """Run two or three episodes, or one long one."""
     names, left = [*EPISODES, *COMMON], fleet.random.choice((2, 2, 3))
+    if len(fleet.places) >= 2 * len(fleet.world.founders):  # Few clusters can outlive all their founders.
+        left -= play(fleet, fleet.random.choice(WITHOUT_FOUNDERS))
     while left > 0:
         if play(fleet, name := fleet.random.choice(names)):
             left -= 3 if name in LONG else 1
