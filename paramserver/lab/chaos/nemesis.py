@@ -16,6 +16,7 @@ from pathlib import Path
 from paramserver.admin import status
 from paramserver.common.rehearsal import Stretch
 from paramserver.lab.chaos.growth import Sampler
+from paramserver.lab.chaos.impact import DURING_STEPS_MIN, Struck
 from paramserver.lab.chaos.kinds import During, Need
 from paramserver.lab.chaos.load import COUNTING, DIGITS, Load
 from paramserver.lab.chaos.observed import LARGE, SCRIPT, Observed, Worker
@@ -26,7 +27,6 @@ from paramserver.lab.chaos.result import Growth
 from paramserver.lab.chaos.scene import Scene
 from paramserver.lab.chaos.schedule import Planned, StagePlan
 from paramserver.lab.chaos.script_load import FailedAfterRestart, ScriptEnded, ScriptError, ScriptLoad
-from paramserver.lab.chaos.verdict import DURING_STEPS_MIN, Struck
 from paramserver.lab.cluster import READY_TIMEOUT_S, Cluster, ServerOptions
 from paramserver.lab.hosts import Hosts
 from paramserver.lab.scripts.script import Recording, Script, hang

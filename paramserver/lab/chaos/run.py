@@ -18,8 +18,9 @@ from pathlib import Path
 
 from paramserver.common.listing import counted
 from paramserver.lab import machine
-from paramserver.lab.chaos import counting, reference, script_length, script_verdict, verdict
+from paramserver.lab.chaos import counting, impact, reference, script_length, script_verdict
 from paramserver.lab.chaos.growth import unwatched
+from paramserver.lab.chaos.impact import Conditions, Struck
 from paramserver.lab.chaos.load import COUNTING, DIGITS, READS
 from paramserver.lab.chaos.nemesis import StageRun, flags_of, run_stage
 from paramserver.lab.chaos.observed import LARGE, SCRIPT, Observed
@@ -35,7 +36,6 @@ from paramserver.lab.chaos.result import (
 )
 from paramserver.lab.chaos.schedule import Planned, StagePlan, drawn, skipped
 from paramserver.lab.chaos.script_load import ScriptLoad
-from paramserver.lab.chaos.verdict import Conditions, Struck
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.hosts import Hosts
 from paramserver.lab.scripts.script import Recording, Script, Trace
@@ -166,7 +166,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
     judged_stages = tuple(stage for _, stage in judged)
     stopped = runs[-1].script_ended  # The script's own failure then explains the missing faults.
     growth = tuple(one for run in runs for one in run.growth) if options.minutes is not None else ()
-    problems = verdict.problems(
+    problems = impact.problems(
         faults_found,
         judged_stages,
         planned=len(faults_found) if options.minutes is not None or incomplete or stopped else total,
@@ -197,7 +197,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
         stages=judged_stages,
         faults=faults_found,
         timeline=_timeline(runs, faults_found, origin_s),
-        summary=verdict.summary(faults_found, judged_stages),
+        summary=impact.summary(faults_found, judged_stages),
         problems=problems,
         skipped=skipped(plan) | (options.skipped or {}),
         unchecked=judgment.unchecked,
@@ -227,19 +227,19 @@ def _endless(plan: FaultPlan, seed: int, end_s: float) -> Iterator[Planned]:
 
 
 def _judge(run: StageRun, plan: FaultPlan, seed: int, origin_s: float) -> tuple[tuple[FaultResult, ...], Stage]:
-    bits = reference.digests(seed, plan.digits_ranks, verdict.versions_wanted(run.seen))
+    bits = reference.digests(seed, plan.digits_ranks, impact.versions_wanted(run.seen))
     conditions = Conditions(stage=run.plan.name, origin_s=origin_s, margin=plan.margin, proxied=run.proxied)
-    faults = verdict.judge(run.struck, run.seen, bits, conditions)
-    lost, duplicated = verdict.beyond(run.struck, run.seen)
-    stale = verdict.stale_beyond(run.struck, run.seen)
+    faults = impact.judge(run.struck, run.seen, bits, conditions)
+    lost, duplicated = impact.beyond(run.struck, run.seen)
+    stale = impact.stale_beyond(run.struck, run.seen)
     last_s = run.struck[-1].until_s if run.struck else run.begun_s
-    different = verdict.differing([look for look in run.seen.digests if look.time_s >= last_s], bits)
+    different = impact.differing([look for look in run.seen.digests if look.time_s >= last_s], bits)
     different += [what for time_s, what in run.seen.differences if time_s >= last_s]
     final = list(run.final)
     final += [f"{lost} acknowledged updates are lost"] if lost else []
     final += [f"{duplicated} updates were applied twice"] if duplicated else []
     final += [f"{stale} linearizable reads were stale"] if stale else []
-    final += different[: verdict.PROBLEMS_SHOWN_MAX]
+    final += different[: impact.PROBLEMS_SHOWN_MAX]
     stage = Stage(
         name=run.plan.name,
         nodes=run.nodes,
@@ -248,9 +248,9 @@ def _judge(run: StageRun, plan: FaultPlan, seed: int, origin_s: float) -> tuple[
         seams=run.seams,
         start_ms=round((run.begun_s - origin_s) * 1000, 1),
         end_ms=round((run.ended_s - origin_s) * 1000, 1),
-        undisturbed=verdict.undisturbed(run.struck, run.seen),
+        undisturbed=impact.undisturbed(run.struck, run.seen),
         final=tuple(final),
-        **verdict.checks(run.seen, last_s, (lost, duplicated, stale), identical=not different),
+        **impact.checks(run.seen, last_s, (lost, duplicated, stale), identical=not different),
         checked=run.checked,
         elections=run.elections,
         lag_ms=run.lag_ms,
@@ -314,11 +314,11 @@ def _timeline(runs: Sequence[StageRun], faults: Sequence[FaultResult], origin_s:
 
 def line_of(one: Struck, run: StageRun, number: int, total: int) -> str:
     """Return the progress line for a finished fault. The correctness checks follow at the end of the run."""
-    stall = verdict.stall_ms(one, run.seen)
+    stall = impact.stall_ms(one, run.seen)
     if one.problem:
         came = f"FAILED: {one.problem.splitlines()[0]}"
     elif one.hang:
         came = "HANG"
     else:
         came = f"training stalled for {stall:.0f} ms" if stall is not None else "no step completed since"
-    return f"{number}{f'/{total}' if total else ''} {verdict.named(one.kind, one.target)}: {came}"
+    return f"{number}{f'/{total}' if total else ''} {impact.named(one.kind, one.target)}: {came}"

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paramserver.common.rehearsal import Stretch
+from paramserver.lab.chaos.impact import DURING_STEPS_MIN
 from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.schedule import StagePlan
-from paramserver.lab.chaos.verdict import DURING_STEPS_MIN
 from paramserver.lab.scripts.script import Recording
 
 FAULT_S = 6.0

@@ -13,6 +13,7 @@ from paramserver.common.rehearsal import Exit, Observation
 from paramserver.lab.chaos import run as chaos_run
 from paramserver.lab.chaos import script_length, script_load, script_verdict
 from paramserver.lab.chaos.fault_clock import FaultClock
+from paramserver.lab.chaos.impact import Struck
 from paramserver.lab.chaos.kinds import During
 from paramserver.lab.chaos.nemesis import StageRun
 from paramserver.lab.chaos.observed import SCRIPT, Observed
@@ -25,7 +26,6 @@ from paramserver.lab.chaos.schedule import drawn
 from paramserver.lab.chaos.script_load import ScriptEnded, ScriptError, ScriptLoad
 from paramserver.lab.chaos.suites import SUITES
 from paramserver.lab.chaos.table import markdown
-from paramserver.lab.chaos.verdict import Struck
 from paramserver.lab.scripts import resuming
 from paramserver.lab.scripts.script import Recording, Script
 from tests.unit.lab.chaos_results import result

@@ -69,7 +69,7 @@ class Struck:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Conditions:
-    """The settings of a stage that its verdict depends on. `origin_s` is the start time of the run."""
+    """The settings of a stage that its results depend on. `origin_s` is the start time of the run."""
 
     stage: str
     origin_s: float

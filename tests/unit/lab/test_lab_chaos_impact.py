@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from paramserver.lab.chaos import verdict
+from paramserver.lab.chaos import impact
 from paramserver.lab.chaos.figures import distribution, stall_ms, without_answer_ms
 from paramserver.lab.chaos.growth import unwatched
+from paramserver.lab.chaos.impact import Conditions, Struck
 from paramserver.lab.chaos.kinds import During
 from paramserver.lab.chaos.observed import Counted, Digests, ErrorSeen, Observed, Read
 from paramserver.lab.chaos.result import FaultResult, Growth, Stage
-from paramserver.lab.chaos.verdict import Conditions, Struck
 from tests.unit.lab.chaos_results import GROWTH
 
 CONDITIONS = Conditions(stage="processes", origin_s=100.0, margin=10, proxied=False)
@@ -73,11 +73,11 @@ def injected_faults(**changes: Any) -> list[Struck]:
 
 
 def judged(seen: Observed, some: list[Struck] | None = None) -> tuple[FaultResult, ...]:
-    return verdict.judge(some or injected_faults(), seen, REFERENCE_DIGESTS, CONDITIONS)
+    return impact.judge(some or injected_faults(), seen, REFERENCE_DIGESTS, CONDITIONS)
 
 
 def failures(seen: Observed, some: list[Struck] | None = None) -> list[str]:
-    return list(verdict.problems(judged(seen, some), (), planned=2))
+    return list(impact.problems(judged(seen, some), (), planned=2))
 
 
 def test_valid_history_passes_with_the_expected_measurements() -> None:
@@ -94,7 +94,7 @@ def test_valid_history_passes_with_the_expected_measurements() -> None:
     assert first.reads_unavailable_ms == first.writes_unavailable_ms == 0.0
     assert first.step_p99_ratio is not None
     assert first.step_p99_ratio > 1.0
-    counted = verdict.summary(faults, ())
+    counted = impact.summary(faults, ())
     assert (counted.faults, counted.invalid, counted.lost, counted.hangs) == (2, 0, 0, 0)
     assert counted.stall_ms["kill_leader"].n == 2
 
@@ -157,14 +157,14 @@ def test_violation_after_the_last_fault_is_attributed_to_the_stage() -> None:
     """
     seen = history()
     seen.replicas.append(Counted(200.0, 2, 1, node=1))
-    assert verdict.beyond(injected_faults(), seen) == (2, 1)
+    assert impact.beyond(injected_faults(), seen) == (2, 1)
     stage = Stage(
         name="processes", nodes=3, proxied=False, seams=False, start_ms=0, end_ms=1, undisturbed={},
         final=("2 acknowledged updates are lost",), lost=2, duplicated=1, bit_identical=False,
     )  # fmt: skip
-    counted = verdict.summary(judged(seen), (stage,))
+    counted = impact.summary(judged(seen), (stage,))
     assert (counted.lost, counted.duplicated, counted.not_identical) == (2, 1, 1)
-    assert verdict.problems((), (stage,), planned=0) == ("end of stage processes: 2 acknowledged updates are lost",)
+    assert impact.problems((), (stage,), planned=0) == ("end of stage processes: 2 acknowledged updates are lost",)
 
 
 def test_hang_and_worker_exception_are_reported() -> None:
@@ -211,7 +211,7 @@ def test_fault_without_enough_workload_is_invalid(tamper: Callable[[Observed], N
     first = judged(seen)[0]
     assert message in first.invalid
     assert any(f"invalid: {first.invalid}" in failure for failure in failures(seen))
-    assert verdict.summary(judged(seen), ()).invalid >= 1
+    assert impact.summary(judged(seen), ()).invalid >= 1
 
 
 def test_blocking_fault_is_valid_without_steps_during_it() -> None:
@@ -226,16 +226,16 @@ def test_blocking_fault_is_valid_without_steps_during_it() -> None:
 
 
 def test_missing_injection_and_resource_growth_are_failures() -> None:
-    assert verdict.problems(judged(history()), (), planned=3) == ("1 of 3 faults were not completed",)
+    assert impact.problems(judged(history()), (), planned=3) == ("1 of 3 faults were not completed",)
     growing: Growth = replace(GROWTH, rss_mb_per_minute=11.0, descriptors_per_minute=3.0)
-    assert len(verdict.grows(growing)) == 2
-    assert verdict.grows(GROWTH) == []
+    assert len(impact.grows(growing)) == 2
+    assert impact.grows(GROWTH) == []
 
 
 def test_each_action_of_a_fault_has_its_own_stall() -> None:
     first = judged(history(), injected_faults(acts=[102.9, 103.2]))[0]
     assert first.parameters["stalls_ms"] == pytest.approx([60.0, 0.0], abs=1.0)
-    assert verdict.summary([first], ()).stall_ms["transfer"].n == 2
+    assert impact.summary([first], ()).stall_ms["transfer"].n == 2
 
 
 def test_stall_and_unavailability_are_computed_from_gaps() -> None:
@@ -256,10 +256,10 @@ def test_only_the_last_linearizable_read_determines_lost_updates() -> None:
     """
     seen = history()
     seen.reads.append(Read(109.0, 109.1, 0, 0, 3, 0))
-    assert verdict.beyond(injected_faults(), seen) == (3, 0)
+    assert impact.beyond(injected_faults(), seen) == (3, 0)
     seen.reads.append(Read(109.1, 109.2, 2, 0, 5, 0))  # A read from a single node, which may lag.
     seen.reads.append(Read(109.2, 109.3, 0, 0, 0, 0))
-    assert verdict.beyond(injected_faults(), seen) == (0, 0)
+    assert impact.beyond(injected_faults(), seen) == (0, 0)
 
 
 def test_violation_between_faults_is_attributed_to_the_next_fault() -> None:
@@ -282,12 +282,12 @@ def test_stale_reads_before_and_after_all_faults_are_counted() -> None:
     seen.reads.append(Read(101.5, 101.6, 1, 1, 0, 0))
     seen.reads.append(Read(108.9, 109.0, 1, 1, 0, 0))
     assert [judged_fault.stale_reads for judged_fault in judged(seen)] == [1, 0]
-    assert verdict.stale_beyond(injected_faults(), seen) == 1
+    assert impact.stale_beyond(injected_faults(), seen) == 1
     stage = Stage(
         name="processes", nodes=3, proxied=False, seams=False, start_ms=0, end_ms=1, undisturbed={}, final=(),
         stale_reads=1,
     )  # fmt: skip
-    assert verdict.summary(judged(seen), (stage,)).stale_reads == 2
+    assert impact.summary(judged(seen), (stage,)).stale_reads == 2
 
 
 @pytest.mark.parametrize(
@@ -300,7 +300,7 @@ def test_stale_reads_before_and_after_all_faults_are_counted() -> None:
 def test_failed_or_unchecked_injection_is_invalid(changes: dict[str, Any], message: str) -> None:
     judged_faults = judged(history(), injected_faults(**changes))
     assert message in judged_faults[0].invalid
-    counted = verdict.summary(judged_faults, ())
+    counted = impact.summary(judged_faults, ())
     assert (counted.faults, counted.invalid) == (1, 1)
 
 
@@ -345,7 +345,7 @@ def test_stall_includes_the_workers_that_a_fault_started() -> None:
 def test_later_steps_do_not_change_a_stall() -> None:
     """The progress line is printed before the later, faster steps exist."""
     seen = history()
-    printed = verdict.stall_ms(injected_faults()[0], seen)
+    printed = impact.stall_ms(injected_faults()[0], seen)
     for worker in seen.workers:
         worker.times += [110 + step / 1000 for step in range(1000)]
     assert judged(seen)[0].stall_ms == printed
