@@ -18,9 +18,9 @@ from paramserver.cli import main
 from paramserver.cli.lab.demo import ROUNDS, STEPS, DemoScreen, tell
 from paramserver.cli.show import PlainScreen
 from paramserver.lab.demos import steps as demo
+from paramserver.lab.demos.checks import RunResult
 from paramserver.lab.demos.rounds import RoundsOptions, run_rounds_demo
 from paramserver.lab.demos.steps import DemoOptions, DemoOutcome
-from paramserver.lab.demos.verdict import RunResult
 from paramserver.processes.child import tied
 
 pytestmark = pytest.mark.timeout(300)  # Each demo trains twice, possibly on a busy machine.

@@ -14,6 +14,7 @@ from pathlib import Path
 from paramserver.admin import status
 from paramserver.lab import records
 from paramserver.lab.cluster import CATALOGUE_GROUP, Cluster, WorkerOptions, WorkerProcess
+from paramserver.lab.demos.checks import KILL_LEADER, KILL_WORKER, Fault, Requirements, RunResult, Verdict, judge
 from paramserver.lab.demos.driver import (
     SERVERS,
     WORKERS,
@@ -26,7 +27,6 @@ from paramserver.lab.demos.driver import (
     new_cluster,
     recent_rate,
 )
-from paramserver.lab.demos.verdict import KILL_LEADER, KILL_WORKER, Fault, Requirements, RunResult, Verdict, judge
 from paramserver.lab.final import find_model, read_final
 from paramserver.lab.records import Step, Tail, Wait
 from paramserver.processes.errors import ProcessError

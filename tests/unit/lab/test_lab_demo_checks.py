@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.lab.demos.verdict import KILL_LEADER, KILL_WORKER, Fault, Requirements, RunResult, judge
+from paramserver.lab.demos.checks import KILL_LEADER, KILL_WORKER, Fault, Requirements, RunResult, judge
 from paramserver.lab.final import BlockKey, FinalState, Replica
 from paramserver.lab.records import End, Record, Step
 
