@@ -1,6 +1,6 @@
 """Implements `paramserver health`, whose exit code tells scripts whether every Raft group is serving requests.
 
-The verdict is the one that `paramserver status` prints. Slow modules are imported inside the functions, so that the
+`paramserver status` prints the same assessment. Slow modules are imported inside the functions, so that the
 command starts quickly.
 """
 
@@ -20,7 +20,7 @@ from paramserver.cli.text import SENTENCE_MAX, escape
 if TYPE_CHECKING:
     from paramserver.admin.requests import ClusterView
     from paramserver.admin.status import Answer
-    from paramserver.server.observe.verdict import Verdict
+    from paramserver.server.observe.health import ClusterHealth
 
 DESCRIPTION = """\
 Check the cluster's health. Exit with 0 only if every group has a working leader and can commit writes. Warnings, such
@@ -57,40 +57,40 @@ def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "health")
     from paramserver.admin import status
     from paramserver.server.observe import redundancy, zones
-    from paramserver.server.observe.verdict import OK, UNAVAILABLE
+    from paramserver.server.observe.health import OK, UNAVAILABLE
 
     until = time.monotonic() + values["wait"]
     committed: dict[int, int] | None = None
     while True:
         answers, view = poll_nodes(values["servers"], values["timeout"], values["strict"])
         _check_member(values["without"], answers, view)
-        verdict = verdict_of(answers, view)
+        health = health_of(answers, view)
         silent = [answer for answer in answers if isinstance(answer, status.UnreachableNode)]
         # Under load, followers always trail the leader slightly. So a follower counts as caught up if it has all
         # entries that were committed at the previous poll.
         before, committed = committed, redundancy.commit_indexes(answers)
         bound = redundancy.groups_needing(answers, values["without"], before if before is not None else committed)
-        healthy = (verdict.level == OK if values["strict"] else verdict.level != UNAVAILABLE) and not bound
+        healthy = (health.level == OK if values["strict"] else health.level != UNAVAILABLE) and not bound
         if healthy or (time.monotonic() >= until and (before is not None or not bound)):
             break
         time.sleep(PAUSE_S)
     if values["json"]:
-        found = {"healthy": healthy, "groups": verdict.serving, "silent": [answer.address for answer in silent]}
-        found |= {"level": verdict.level, "problems": verdict.problems}
+        found = {"healthy": healthy, "groups": health.serving, "silent": [answer.address for answer in silent]}
+        found |= {"level": health.level, "problems": health.problems}
         print(json.dumps({**found, "need_node": bound, "critical_zones": zones.critical_zones(answers)}))
     elif not values["quiet"]:
         # The list of groups is unknown if no node responded.
-        for group, node in verdict.serving.items() if status.reached(answers) else ():
+        for group, node in health.serving.items() if status.reached(answers) else ():
             print(f"group {group}: {f'served by node {node}' if node else 'NOT SERVED'}")
         for answer in silent:
             print(f"no response from {escape(answer.address)}: {escape(answer.cause)}")
         for group in bound:
             print(f"group {group} would stop without node {values['without']}")
-        for problem in verdict.problems:
+        for problem in health.problems:
             if not problem.startswith("no response"):
                 print(f"warning: {escape(problem, SENTENCE_MAX)}")
         if status.reached(answers):
-            print(f"health {verdict.level}: {verdict.summary}")
+            print(f"health {health.level}: {health.summary}")
     if healthy:
         return codes.OK
     return codes.CHECK_FAILED if status.reached(answers) else codes.UNREACHABLE
@@ -122,10 +122,10 @@ def poll_nodes(
     return answers, None
 
 
-def verdict_of(answers: Sequence[Answer], view: ClusterView | None) -> Verdict:
+def health_of(answers: Sequence[Answer], view: ClusterView | None) -> ClusterHealth:
     """Judge the result of `poll_nodes`. A removed node is not expected to respond."""
     from paramserver.admin.status import NodeReport
-    from paramserver.server.observe.verdict import judge
+    from paramserver.server.observe.health import judge
 
     if view is None:
         return judge(answers)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
         RankReport,
         UnreachableNode,
     )
-    from paramserver.server.observe.verdict import Verdict
+    from paramserver.server.observe.health import ClusterHealth
 
 DESCRIPTION = "Show the cluster's health, models, runs and tables, followed by its nodes, groups and load."
 EPILOG = "example:\n  paramserver status --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103\n"
@@ -63,7 +63,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         shown = lines(answers, blocks=values["blocks"], view=view, width=width, stored=stored, brief=brief)
         if sys.stdout.isatty():  # in a pipe or file, keep each message on one line for grep
             shown = [part for line in shown for part in wrapped(line, width)]
-            if len(shown) >= shutil.get_terminal_size().lines:  # Repeat the verdict, which has scrolled away.
+            if len(shown) >= shutil.get_terminal_size().lines:  # Repeat the health, which has scrolled away.
                 shown += ["", *shown[: shown.index("")]]
         print("\n".join(shown))
     if not status.reached(answers):
@@ -74,7 +74,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
 def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[str, Any]:
     """Return the object that --json prints. It has these keys:
 
-    - `health`: the verdict with its problems, the lag of each node, and what limits training.
+    - `health`: the level with its problems, the lag of each node, and what limits training.
     - `placement`: the nodes, group members and replica moves that the metadata group's leader reports, or null if that
       group has no leader.
     - `nodes`: the status of each node that responded.
@@ -88,7 +88,7 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
     from paramserver.admin.stopped_groups import stopped
 
     return {
-        "health": asdict(health.verdict_of(answers, view)),
+        "health": asdict(health.health_of(answers, view)),
         "placement": asdict(view) if view is not None else None,
         "nodes": [asdict(node) for node in status.reached(answers)],
         "unreachable": [asdict(answer) for answer in answers if isinstance(answer, status.UnreachableNode)],
@@ -116,10 +116,10 @@ def lines(
     internal = [row for row in models if "@" in row[0] or row[0] in run_names]
     own = [row for row in models if "@" not in row[0] and row[0] not in run_names]
     node_head = ("node", "address", "state", "incarnation", "version", "kernels")
-    verdict = health.verdict_of(answers, view)
-    out = [f"health {verdict.level}: {verdict.summary}", *stops(answers)]
-    out += [f"! {escape(one, SENTENCE_MAX)}" for one in verdict.problems]
-    out += [verdict.bottleneck] if verdict.bottleneck else []
+    cluster_health = health.health_of(answers, view)
+    out = [f"health {cluster_health.level}: {cluster_health.summary}", *stops(answers)]
+    out += [f"! {escape(one, SENTENCE_MAX)}" for one in cluster_health.problems]
+    out += [cluster_health.bottleneck] if cluster_health.bottleneck else []
     if own or not stored:
         out += ["", *(table(("model", *MODEL_HEAD), own, width) if own else ["no models yet"])]
     out += runs.overview(stored, width)
@@ -127,7 +127,7 @@ def lines(
     out += ["", f"cluster {escape(nodes[0].cluster)}" if nodes else "cluster unknown"]
     out += [f"protocol {escape(one)}" for one in sorted({node.protocol for node in nodes})] + [""]
     out += table(node_head, [*(_node(answer, view) for answer in answers), *_removed(answers, view)], width)
-    out += _paces(nodes, verdict, width)
+    out += _paces(nodes, cluster_health, width)
     if brief:
         return [*out, "", *(underway(view) if view else ()), "paramserver status --all shows groups, replicas and load"]
     out += _loads(nodes, width)
@@ -146,9 +146,9 @@ def lines(
     return out + _blocks(nodes, width) if blocks else out
 
 
-def _paces(nodes: Sequence[NodeReport], verdict: Verdict, width: int | None) -> list[str]:
+def _paces(nodes: Sequence[NodeReport], cluster_health: ClusterHealth, width: int | None) -> list[str]:
     """Format each node's verdict, how far it is behind its leaders, and how busy its disk and CPU are."""
-    lags = {node: "unknown" if lag is None else f"{lag:.1f} s" for node, lag in verdict.lag_seconds.items()}
+    lags = {node: "unknown" if lag is None else f"{lag:.1f} s" for node, lag in cluster_health.lag_seconds.items()}
     rows = [
         (str(node.node), lags[node.node], f"{pace.disk_busy:.0%}", f"{pace.cpu_cores:.1f}", escape(pace.summary))
         for node in nodes
@@ -247,7 +247,7 @@ def _group(node: NodeReport, group: GroupReport) -> tuple[str, ...]:
 
 
 def _models(nodes: Sequence[NodeReport]) -> list[tuple[str, ...]]:
-    from paramserver.server.observe.verdict import compare_digests
+    from paramserver.server.observe.health import compare_digests
 
     # Every replica of the metadata group lists the models. Use the replica with the highest applied index.
     telling = [node for node in nodes if node.models]

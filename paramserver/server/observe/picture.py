@@ -13,10 +13,10 @@ from typing import Any
 
 from paramserver.common.errors import Refusal
 from paramserver.server.catalogue.state import NodeState
+from paramserver.server.observe.health import judge
 from paramserver.server.observe.history import INTERVAL_S, INTERVALS, add_commits
 from paramserver.server.observe.model_summary import summaries
 from paramserver.server.observe.node_status import PaceReport, UnreachableNode, read_node
-from paramserver.server.observe.verdict import judge
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.node_client import STATUS
 from paramserver.server.rpc.unary_client import UnaryClient

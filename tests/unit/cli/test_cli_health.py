@@ -30,12 +30,12 @@ def cluster(match: dict[int, int], *, commit: int = 100, joint: bool = False) ->
 def test_group_is_healthy_only_if_its_leader_is_serving() -> None:
     """Group 1 counts as served by node 1 until that leader reports that it is not serving."""
     responses = cluster({1: 100, 2: 100})
-    assert health.verdict_of(responses, None).serving == {0: 0, 1: 1}, "no node hosts group 0 here"
+    assert health.health_of(responses, None).serving == {0: 0, 1: 1}, "no node hosts group 0 here"
     not_serving = [
         replace(response, groups=(replace(response.groups[0], serving=False),))  # type: ignore[union-attr]
         for response in responses[:2]
     ]
-    assert health.verdict_of(not_serving, None).serving[1] == 0
+    assert health.health_of(not_serving, None).serving[1] == 0
 
 
 def test_node_can_stop_only_if_an_up_to_date_majority_remains() -> None:

@@ -22,8 +22,8 @@ from paramserver.lab.chaos.scene import ASK_S, Draw, Scene
 from paramserver.lab.progress import SEVERE, progress_problem
 from paramserver.processes.errors import ProcessError
 from paramserver.server.defaults import SLOWDOWN_MAX
+from paramserver.server.observe.health import fault_known_to_peers
 from paramserver.server.observe.node_status import reached
-from paramserver.server.observe.verdict import fault_known_to_peers
 
 SEAMS = (Need.SEAMS,)
 SETTLE_S = (60.0, 60.0)

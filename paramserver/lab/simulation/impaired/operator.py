@@ -8,9 +8,9 @@ from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.lab.simulation.calls import address_of
 from paramserver.lab.simulation.server import SimulatedServer
+from paramserver.server.observe.health import OK, UNAVAILABLE, judge
 from paramserver.server.observe.node_status import Answer, UnreachableNode, read_node
 from paramserver.server.observe.redundancy import commit_indexes, groups_needing
-from paramserver.server.observe.verdict import OK, UNAVAILABLE, judge
 
 
 class Operator:

@@ -24,7 +24,7 @@ from paramserver.lab.simulation.unattended.programs import Program, sleep, wait_
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S, Place
 from paramserver.lab.simulation.unattended.world import World
 from paramserver.server.catalogue.placement.records import Placement
-from paramserver.server.observe import verdict
+from paramserver.server.observe.health import ClusterHealth, judge
 from paramserver.server.observe.node_status import Answer, UnreachableNode, read_node
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -202,13 +202,13 @@ class Fleet:
         others = [problem for problem in problems if not problem.startswith("the loss of")]
         return not others or bool(self.conditions.failing or self.conditions.doubtful or self.conditions.in_maintenance)
 
-    def health(self) -> verdict.Verdict:
+    def health(self) -> ClusterHealth:
         """Return what `paramserver health` would report."""
         request, placement = pb.StatusRequest(brief=True), self.world.placement()
         servers = self.world.servers().values()
         answers: list[Answer] = [read_node(server.parts.admin.status_now(request)) for server in servers]
         silent = (placement.nodes.keys() if placement else set()) - {server.config.node for server in servers}
-        return verdict.judge([*answers, *(UnreachableNode(f"node {node}", "down", node) for node in sorted(silent))])
+        return judge([*answers, *(UnreachableNode(f"node {node}", "down", node) for node in sorted(silent))])
 
     def calm_down(self) -> None:
         """Wait until healing holds no recent fault against a running node."""

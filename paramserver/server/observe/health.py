@@ -1,6 +1,6 @@
-"""Judges the cluster's health from its nodes' statuses. `status`, `health` and the monitoring page share this verdict.
+"""Judges the cluster's health from its nodes' statuses. `status`, `health` and the monitoring page share the result.
 
-The verdict is UNAVAILABLE if a group cannot commit a write. It is OK only if there is no problem at all, which implies
+The level is UNAVAILABLE if a group cannot commit a write. It is OK only if there is no problem at all, which implies
 that a cluster of three or more nodes would survive the loss of any one. A silent node without replicas is no problem.
 Messages contain unescaped text from the nodes.
 """
@@ -11,8 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.consensus.transport.fitness import Cause, State
-from paramserver.consensus.transport.fitness import Verdict as NodeVerdict
+from paramserver.consensus.transport.fitness import Cause, State, Verdict
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, DATA_REPLICAS
 from paramserver.server.observe.node_status import (
     Answer,
@@ -36,7 +35,7 @@ UNKNOWN_CAUSE = "; the cause is unknown"
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ClusterHealth:
     level: str
     summary: str
     problems: list[str]
@@ -48,8 +47,8 @@ class Verdict:
     """A sentence that names what limits training. It is empty if no worker is connected."""
 
 
-def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> Verdict:
-    """Return the verdict. `groups` may list further groups, of which no responding node has a replica."""
+def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> ClusterHealth:
+    """Return the health. `groups` may list further groups, of which no responding node has a replica."""
     nodes = {node.node: node for node in reached(answers)}
     silent = [one for one in answers if isinstance(one, UnreachableNode)]
     members = {number for number, node in nodes.items() if node.state == "serving"} | {one.node for one in silent}
@@ -78,10 +77,10 @@ def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> Verdict:
     leaders = [nodes[number] for number in set(serving.values()) - {0}]
     lags = {number: _lag_seconds(leaders, number) for number in nodes}
     summary = f"{len(nodes)} of {len(nodes) + len(silent)} nodes respond; {summary}"
-    return Verdict(level, summary, problems, serving, lags, _bottleneck(nodes, peers))
+    return ClusterHealth(level, summary, problems, serving, lags, _bottleneck(nodes, peers))
 
 
-def fault_known_to_peers(node: int, peers: Iterable[NodeReport]) -> NodeVerdict | None:
+def fault_known_to_peers(node: int, peers: Iterable[NodeReport]) -> Verdict | None:
     """Return the verdict of an unfit node from its peers. Such a node may be too slow to report its own status."""
     reports = (peer.peer(node).verdict for peer in peers)
     verdicts = (report.parsed() for report in reports if report is not None)
@@ -176,7 +175,7 @@ def _bottleneck(nodes: Mapping[int, NodeReport], peers: Sequence[PeerReport]) ->
     return resource and f"no server is saturated; the busiest resource is {resource}"
 
 
-def _sets_pace(verdict: NodeVerdict) -> bool:
+def _sets_pace(verdict: Verdict) -> bool:
     return verdict.state is State.SLOWER or (verdict.state is State.CATCHING_UP and verdict.slowdown > 0)
 
 

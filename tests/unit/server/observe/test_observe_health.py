@@ -1,9 +1,10 @@
-"""The verdict that `status`, `health` and the monitoring page share."""
+"""The cluster's health, which `status`, `health` and the monitoring page share."""
 
 from dataclasses import replace
 
 import pytest
 
+from paramserver.server.observe.health import judge
 from paramserver.server.observe.node_status import (
     MemberReport,
     PaceReport,
@@ -12,7 +13,6 @@ from paramserver.server.observe.node_status import (
     VerdictReport,
 )
 from paramserver.server.observe.redundancy import groups_needing
-from paramserver.server.observe.verdict import judge
 from tests.unit.cli.status_helpers import healthy_nodes
 
 FRAGILE = "groups 0 1 may stop if one more server fails: "
@@ -42,9 +42,9 @@ def test_a_wiped_node_is_reported_once():
 
 @pytest.mark.parametrize("voters", [1, 2])
 def test_a_cluster_that_grew_to_three_nodes_needs_a_rebalance(voters):
-    verdict = judge(healthy_nodes(3, voters))
-    assert verdict.level == "WARNING"
-    assert verdict.problems == [f"{FRAGILE}only {voters} of 3 replicas; run paramserver rebalance"]
+    health = judge(healthy_nodes(3, voters))
+    assert health.level == "WARNING"
+    assert health.problems == [f"{FRAGILE}only {voters} of 3 replicas; run paramserver rebalance"]
 
 
 @pytest.mark.parametrize(
@@ -59,9 +59,9 @@ def test_a_cluster_that_grew_to_three_nodes_needs_a_rebalance(voters):
 def test_only_harmful_lag_is_a_warning(peer, cause):
     """The leader reports on node 3. A group of five voters could lose a server in each case."""
     leader, second, third = healthy_nodes()
-    verdict = judge([seeing(leader, peer), seeing(second, PeerReport(3)), third])
-    assert verdict.problems == ([f"{FRAGILE}node 3 {cause}"] if cause else [])
-    assert verdict.lag_seconds == {1: 0, 2: 0, 3: peer.lag_seconds if peer.connected else None}
+    health = judge([seeing(leader, peer), seeing(second, PeerReport(3)), third])
+    assert health.problems == ([f"{FRAGILE}node 3 {cause}"] if cause else [])
+    assert health.lag_seconds == {1: 0, 2: 0, 3: peer.lag_seconds if peer.connected else None}
     leader, *others = healthy_nodes(5, 5)
     assert judge([seeing(leader, peer), *others]).level == "OK"
 
