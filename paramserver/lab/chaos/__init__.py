@@ -5,5 +5,5 @@
 - `kinds` registers the kinds of faults, `faults` implements them, and `scene` gives them access to the cluster.
 - `load` runs the workloads: training on digits, a counting model (`counting`, `counter`) and a `reader`.
 - `script_load` runs a user's script instead, `script_length` fits it to the faults, and `script_verdict` judges it.
-- `verdict` turns the observations (`observed`) into a `result`, which `table` and `report` display.
+- `impact` turns the observations (`observed`) into a `result`, which `table` and `report` display.
 """

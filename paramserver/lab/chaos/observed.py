@@ -1,4 +1,4 @@
-"""Holds the observations of a chaos stage as plain values, from which `verdict` computes the results.
+"""Holds the observations of a chaos stage as plain values, from which `impact` computes the results.
 
 Times are seconds of CLOCK_MONOTONIC.
 """
