@@ -35,7 +35,7 @@ Reference = Mapping[int, Sequence[str]]
 
 
 @dataclass(slots=True, kw_only=True)
-class Struck:
+class InjectedFault:
     """The record of one injected fault.
 
     Times are seconds of CLOCK_MONOTONIC. `before_s` is the start of the undisturbed period before the fault, and
@@ -78,17 +78,17 @@ class Conditions:
 
 
 def versions_wanted(observed: Observed) -> set[int]:
-    return {version for look in observed.digests for version in look.versions}
+    return {version for sample in observed.digests for version in sample.versions}
 
 
-def differing(looks: Iterable[Digests], reference: Reference) -> list[str]:
+def differing(samples: Iterable[Digests], reference: Reference) -> list[str]:
     """Describe each block that differs from the run without faults. The list is empty if all are bit-identical."""
     found = []
-    for look in looks:
-        for block, version, digest in look.each():
+    for sample in samples:
+        for block, version, digest in sample.each():
             right = reference.get(version)
             if right is None or block >= len(right) or right[block] != digest:
-                where = f" on node {look.node}" if look.node else ""
+                where = f" on node {sample.node}" if sample.node else ""
                 found.append(
                     f"block {block} of the digits at version {version}{where}: "
                     "weights differ from the run without faults"
@@ -101,20 +101,22 @@ def named(kind: str, target: str) -> str:
     return f"{kind} ({target})" if target else kind
 
 
-def _without_pauses(struck: Sequence[Struck], observed: Observed, one: Struck) -> tuple[list[Struck], Observed]:
+def _without_pauses(
+    injected: Sequence[InjectedFault], observed: Observed, one: InjectedFault
+) -> tuple[list[InjectedFault], Observed]:
     """Return the faults and the steps on a clock that stops during the script's own pauses, for measuring `one`."""
     if not observed.pauses:
-        return list(struck), observed
+        return list(injected), observed
     clock = FaultClock(observed.pauses, (one.start_s, one.end_s) if one.kind == "pause_worker" else (0.0, 0.0))
     faults = []
-    for fault in struck:
+    for fault in injected:
         times: dict[str, Any] = {name: clock(getattr(fault, name)) for name in _TIMES}
         faults.append(replace(fault, **times, acts=[clock(at_s) for at_s in fault.acts]))
     workers = [replace(worker, times=[clock(at_s) for at_s in worker.times]) for worker in observed.workers]
     return faults, Observed(workers)
 
 
-def stall_ms(one: Struck, observed: Observed) -> float | None:
+def stall_ms(one: InjectedFault, observed: Observed) -> float | None:
     """Return a fault's stall. Later steps do not change it, so its progress line and the report agree."""
     (one,), observed = _without_pauses([one], observed, one)
     workers = [*(worker.times for worker in observed.workers), *one.workers]
@@ -131,19 +133,19 @@ def checks(observed: Observed, since_s: float, counts: tuple[int, int, int], *, 
 
 
 def judge(
-    struck: Sequence[Struck], observed: Observed, reference: Reference, conditions: Conditions
+    injected: Sequence[InjectedFault], observed: Observed, reference: Reference, conditions: Conditions
 ) -> tuple[FaultResult, ...]:
     """Return the result of each fault, in order.
 
     A problem observed between two faults is attributed to the second, so that no observation is ignored.
     """
-    usual = undisturbed(struck, observed)
+    usual = undisturbed(injected, observed)
     found = []
     known = _Known()
     since_s = float("-inf")
-    for at, one in enumerate(struck):
+    for at, one in enumerate(injected):
         lost, duplicated = known.more(observed, one.until_s)
-        faults, steps = _without_pauses(struck, observed, one)
+        faults, steps = _without_pauses(injected, observed, one)
         timing = _timing(faults[at], steps, undisturbed(faults, steps) if observed.pauses else usual)
         timing["stalled_until_ms"] = _ms(_stalled_until_s(one, observed, steps), conditions)
         found.append(_judge(one, observed, reference, conditions, timing, lost, duplicated, since_s))
@@ -151,33 +153,33 @@ def judge(
     return tuple(found)
 
 
-def beyond(struck: Sequence[Struck], observed: Observed) -> tuple[int, int]:
+def beyond(injected: Sequence[InjectedFault], observed: Observed) -> tuple[int, int]:
     """Return the numbers of lost and duplicated updates that were first observed after the last fault.
 
     Updates that are missing from the last linearizable read also count as lost. This covers a stage that ended early,
     whose replicas get no final check.
     """
     known = _Known()
-    for one in struck:
+    for one in injected:
         known.more(observed, one.until_s)
     last = max((read for read in observed.reads if read.node == 0), key=lambda read: read.ended_s, default=None)
     return known.more(observed, float("inf"), lacking=last.missing if last is not None else 0)
 
 
-def stale_beyond(struck: Sequence[Struck], observed: Observed) -> int:
+def stale_beyond(injected: Sequence[InjectedFault], observed: Observed) -> int:
     """Return the number of stale reads after the last fault."""
-    since_s = struck[-1].until_s if struck else float("-inf")
+    since_s = injected[-1].until_s if injected else float("-inf")
     return sum(read.stale for read in observed.reads if read.ended_s >= since_s)
 
 
-def undisturbed(struck: Sequence[Struck], observed: Observed) -> dict[str, Distribution]:
+def undisturbed(injected: Sequence[InjectedFault], observed: Observed) -> dict[str, Distribution]:
     """Return each workload's step times before the first fault, and between each recovery and the next fault."""
     calm: list[tuple[float, float]] = []
     since = float("-inf")
-    for one in struck:
+    for one in injected:
         calm.append((since, one.start_s))
         since = one.healed_s
-    calm.append((since, struck[-1].until_s if struck else float("inf")))
+    calm.append((since, injected[-1].until_s if injected else float("inf")))
     found = {}
     for load in observed.loads():
         lengths = []
@@ -200,9 +202,9 @@ class _Known:
         self._lost = self._duplicated = 0
 
     def more(self, observed: Observed, until_s: float, *, lacking: int = 0) -> tuple[int, int]:
-        looks = [*observed.replicas, *(look for worker in observed.workers for look in worker.counted)]
-        missing = [look.missing for look in looks if look.time_s < until_s]
-        extra = [look.extra for look in looks if look.time_s < until_s]
+        samples = [*observed.replicas, *(sample for worker in observed.workers for sample in worker.counted)]
+        missing = [sample.missing for sample in samples if sample.time_s < until_s]
+        extra = [sample.extra for sample in samples if sample.time_s < until_s]
         extra += [read.extra for read in observed.reads if read.ended_s < until_s]
         lost, duplicated = max([lacking, *missing]), max(extra, default=0)
         new = max(0, lost - self._lost), max(0, duplicated - self._duplicated)
@@ -211,7 +213,7 @@ class _Known:
 
 
 def _judge(
-    one: Struck,
+    one: InjectedFault,
     observed: Observed,
     reference: Reference,
     conditions: Conditions,
@@ -221,7 +223,7 @@ def _judge(
     since_s: float,
 ) -> FaultResult:
     reads = [read for read in observed.reads if one.start_s <= read.ended_s < one.until_s]
-    looks = [look for look in observed.digests if one.start_s <= look.time_s < one.until_s]
+    samples = [sample for sample in observed.digests if one.start_s <= sample.time_s < one.until_s]
     answered = [read.ended_s for read in observed.reads if read.node == 0]
     errors = [
         error.name
@@ -234,7 +236,7 @@ def _judge(
         during=_slowest(observed, one.start_s, one.end_s),
         after=_slowest(observed, one.healed_s, one.until_s),
     )
-    different = differing((look for look in observed.digests if since_s <= look.time_s < one.until_s), reference)
+    different = differing((sample for sample in observed.digests if since_s <= sample.time_s < one.until_s), reference)
     different += [what for time_s, what in observed.differences if since_s <= time_s < one.until_s]
     stale = sum(read.stale for read in observed.reads if since_s <= read.ended_s < one.until_s)
     script = SCRIPT in observed.loads()
@@ -248,7 +250,9 @@ def _judge(
         end_ms=_ms(one.end_s, conditions),
         healed_ms=_ms(one.healed_s, conditions),
         until_ms=_ms(one.until_s, conditions),
-        invalid=_invalid(one, steps, reads=script or len(reads), looks=script or len(looks), margin=conditions.margin),
+        invalid=_invalid(
+            one, steps, reads=script or len(reads), samples=script or len(samples), margin=conditions.margin
+        ),
         error=errors[0] if errors else NO_ERROR,
         hang=one.hang,
         **timing,
@@ -268,7 +272,7 @@ def _judge(
     )
 
 
-def _timing(one: Struck, observed: Observed, usual: Mapping[str, Distribution]) -> dict[str, Any]:
+def _timing(one: InjectedFault, observed: Observed, usual: Mapping[str, Distribution]) -> dict[str, Any]:
     """Return the fields of a result that measure how much the fault has delayed the steps."""
     workers = [worker.times for worker in observed.workers]
     ends = [(times, one.until_s) for times in workers] + [(times, times[-1]) for times in one.workers]
@@ -290,7 +294,7 @@ def _timing(one: Struck, observed: Observed, usual: Mapping[str, Distribution]) 
     }
 
 
-def _stalled_until_s(one: Struck, observed: Observed, without_pauses: Observed) -> float:
+def _stalled_until_s(one: InjectedFault, observed: Observed, without_pauses: Observed) -> float:
     """Return the time of the step that ended the longest gap during the fault or its recovery."""
     gaps = [
         (end_s - begin_s, real_end_s)
@@ -303,7 +307,7 @@ def _stalled_until_s(one: Struck, observed: Observed, without_pauses: Observed) 
     return one.until_s if one.hang or not gaps else min(one.until_s, max(gaps)[1])
 
 
-def _invalid(one: Struck, steps: Around, *, reads: int, looks: int, margin: int) -> str:
+def _invalid(one: InjectedFault, steps: Around, *, reads: int, samples: int, margin: int) -> str:
     """Return why the fault is inconclusive, or "" if it is valid. A fault that caused a hang is always valid."""
     if one.hang:
         return ""
@@ -318,7 +322,7 @@ def _invalid(one: Struck, steps: Around, *, reads: int, looks: int, margin: int)
         reasons.append(f"{counted(steps.after, 'step')} after it, not {margin}")
     if not reads:
         reasons.append("no linearizable read succeeded")
-    if not looks:
+    if not samples:
         reasons.append("the weights of the digits model were not checked")
     return "; ".join(reasons)
 
@@ -328,7 +332,7 @@ def _slowest(observed: Observed, start_s: float, end_s: float) -> int:
 
 
 def _slower(
-    one: Struck, observed: Observed, usual: Mapping[str, Distribution]
+    one: InjectedFault, observed: Observed, usual: Mapping[str, Distribution]
 ) -> tuple[float | None, float | None]:  # fmt: skip
     """Return the p99 step time around the fault and its ratio to the usual p99, for the most affected workload."""
     worst: tuple[float | None, float | None] = (None, None)

@@ -183,7 +183,7 @@ class Load:
         return self._await(
             lambda: (
                 any(read.ended_s >= since_s for read in reversed(self.seen.reads))
-                and any(look.time_s >= since_s for look in reversed(self.seen.digests))
+                and any(sample.time_s >= since_s for sample in reversed(self.seen.digests))
             ),
             timeout_s,
         )

@@ -16,7 +16,7 @@ from pathlib import Path
 from paramserver.admin import status
 from paramserver.common.rehearsal import Stretch
 from paramserver.lab.chaos.growth import Sampler
-from paramserver.lab.chaos.impact import DURING_STEPS_MIN, Struck
+from paramserver.lab.chaos.impact import DURING_STEPS_MIN, InjectedFault
 from paramserver.lab.chaos.kinds import During, Need
 from paramserver.lab.chaos.load import COUNTING, DIGITS, Load
 from paramserver.lab.chaos.observed import LARGE, SCRIPT, Observed, Worker
@@ -50,7 +50,7 @@ class StageRun:
     folder: Path
     ended_s: float = 0.0
     nodes: int = 0
-    struck: list[Struck] = field(default_factory=list)
+    injected: list[InjectedFault] = field(default_factory=list)
     seen: Observed = field(default_factory=Observed)
     final: list[str] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
@@ -94,7 +94,7 @@ def run_stage(
     seed: int,
     folder: Path,
     tell: Tell,
-    struck: Callable[[Struck, StageRun], None] = lambda _one, _run: None,
+    on_fault: Callable[[InjectedFault, StageRun], None] = lambda _one, _run: None,
     environment: dict[str, str] | None = None,
     server_flags: tuple[str, ...] = (),
     hosts: Hosts | None = None,
@@ -104,8 +104,8 @@ def run_stage(
     """Run one stage and return its outcome.
 
     `faults` is usually `stage.faults`, but a soak (a long chaos run) passes a generator that yields faults until the
-    soak's time is up. `struck` is called after each fault. Process failures and Ctrl-C are recorded in the outcome, so
-    only bugs raise exceptions.
+    soak's time is up. `on_fault` is called after each fault. Process failures and Ctrl-C are recorded in the outcome,
+    so only bugs raise exceptions.
     """
     run = StageRun(stage, time.monotonic(), folder)
     if script:
@@ -131,7 +131,7 @@ def run_stage(
             run.seen = load.seen
             if isinstance(load, ScriptLoad):
                 run.recording = load.recording
-            nemesis = _Nemesis(plan, cluster, load, run, struck)
+            nemesis = _Nemesis(plan, cluster, load, run, on_fault)
             sampler = Sampler(cluster, nemesis.sample)
             try:
                 load.start()
@@ -158,7 +158,12 @@ def run_stage(
 
 class _Nemesis:
     def __init__(
-        self, plan: FaultPlan, cluster: Cluster, load: Load, run: StageRun, told: Callable[[Struck, StageRun], None]
+        self,
+        plan: FaultPlan,
+        cluster: Cluster,
+        load: Load,
+        run: StageRun,
+        told: Callable[[InjectedFault, StageRun], None],
     ) -> None:
         self._plan, self._cluster, self._load, self._run, self._told = plan, cluster, load, run, told
         self._replicas = Replicas(cluster, load)
@@ -215,7 +220,7 @@ class _Nemesis:
         """Inject a fault, remove it, and wait until the cluster is healthy. Return False if the stage must end."""
         kind, scene = planned.kind, self._scene()
         before_s, positions = self._since_s, [self._position]
-        one = Struck(
+        one = InjectedFault(
             kind=kind.name, repetition=planned.repetition, during=kind.during, follower=kind.follower,
             parameters=dict(planned.draw.values), before_s=before_s, start_s=0.0, end_s=0.0, healed_s=0.0, until_s=0.0,
             notes=scene.notes, acts=scene.acts, workers=scene.workers,
@@ -251,7 +256,7 @@ class _Nemesis:
         one.healed_s = one.healed_s or one.until_s
         one.commits = tuple(at.commits for at in positions)  # type: ignore[assignment]
         one.terms = tuple(sum(at.terms.values()) for at in positions)  # type: ignore[assignment]
-        self._run.struck.append(one)
+        self._run.injected.append(one)
         self._told(one, self._run)
         return not one.hang and (not one.problem or self._recovered(scene))
 
@@ -267,7 +272,7 @@ class _Nemesis:
         self._replication.take_lag_ms()  # This lag belongs to the failed fault.
         return self._load.await_steps(self._plan.margin, self._since_s, self._plan.hang_s)
 
-    def _hold(self, one: Struck, hold_s: float) -> None:
+    def _hold(self, one: InjectedFault, hold_s: float) -> None:
         time.sleep(max(0.0, one.start_s + hold_s - time.monotonic()))
         if one.during is During.STEPS:
             # The large model's second step lies entirely within the fault. A throttled link cannot carry such a step.
@@ -279,7 +284,7 @@ class _Nemesis:
         else:
             self._load.check()
 
-    def _rest(self, one: Struck, rest_s: float) -> None:
+    def _rest(self, one: InjectedFault, rest_s: float) -> None:
         """Let the workloads run undisturbed after a fault. This period is also the baseline for the next fault."""
         time.sleep(max(0.0, one.healed_s + rest_s - time.monotonic()))
         if not self._load.await_steps(self._plan.margin, one.healed_s, self._plan.hang_s):

@@ -20,7 +20,7 @@ from paramserver.common.listing import counted
 from paramserver.lab import machine
 from paramserver.lab.chaos import counting, impact, reference, script_length, script_verdict
 from paramserver.lab.chaos.growth import unwatched
-from paramserver.lab.chaos.impact import Conditions, Struck
+from paramserver.lab.chaos.impact import Conditions, InjectedFault
 from paramserver.lab.chaos.load import COUNTING, DIGITS, READS
 from paramserver.lab.chaos.nemesis import StageRun, flags_of, run_stage
 from paramserver.lab.chaos.observed import LARGE, SCRIPT, Observed
@@ -108,8 +108,8 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
     total = 0 if options.minutes is not None else sum(len(stage.faults) for stage in stages)
     runs: list[StageRun] = []
 
-    def struck(one: Struck, run: StageRun) -> None:
-        tell(line_of(one, run, sum(len(each.struck) for each in (*runs, run)), total))
+    def on_fault(one: InjectedFault, run: StageRun) -> None:
+        tell(line_of(one, run, sum(len(each.injected) for each in (*runs, run)), total))
 
     def repeat(number: int, wanted: Trace) -> Trace:
         assert options.script is not None
@@ -129,7 +129,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
             seed=options.seed,
             folder=folder / name,
             tell=tell,
-            struck=struck,
+            on_fault=on_fault,
             environment=options.environment,
             server_flags=options.server_flags,
             hosts=options.hosts,
@@ -153,7 +153,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
     if options.script:
         judgment = script_verdict.judge(runs, options.script.workers, repeat)
     incomplete = any(run.interrupted for run in runs)
-    if incomplete and not any(run.struck for run in runs):
+    if incomplete and not any(run.injected for run in runs):
         raise KeyboardInterrupt
     try:
         if not options.script:
@@ -229,11 +229,11 @@ def _endless(plan: FaultPlan, seed: int, end_s: float) -> Iterator[Planned]:
 def _judge(run: StageRun, plan: FaultPlan, seed: int, origin_s: float) -> tuple[tuple[FaultResult, ...], Stage]:
     bits = reference.digests(seed, plan.digits_ranks, impact.versions_wanted(run.seen))
     conditions = Conditions(stage=run.plan.name, origin_s=origin_s, margin=plan.margin, proxied=run.proxied)
-    faults = impact.judge(run.struck, run.seen, bits, conditions)
-    lost, duplicated = impact.beyond(run.struck, run.seen)
-    stale = impact.stale_beyond(run.struck, run.seen)
-    last_s = run.struck[-1].until_s if run.struck else run.begun_s
-    different = impact.differing([look for look in run.seen.digests if look.time_s >= last_s], bits)
+    faults = impact.judge(run.injected, run.seen, bits, conditions)
+    lost, duplicated = impact.beyond(run.injected, run.seen)
+    stale = impact.stale_beyond(run.injected, run.seen)
+    last_s = run.injected[-1].until_s if run.injected else run.begun_s
+    different = impact.differing([sample for sample in run.seen.digests if sample.time_s >= last_s], bits)
     different += [what for time_s, what in run.seen.differences if time_s >= last_s]
     final = list(run.final)
     final += [f"{lost} acknowledged updates are lost"] if lost else []
@@ -248,7 +248,7 @@ def _judge(run: StageRun, plan: FaultPlan, seed: int, origin_s: float) -> tuple[
         seams=run.seams,
         start_ms=round((run.begun_s - origin_s) * 1000, 1),
         end_ms=round((run.ended_s - origin_s) * 1000, 1),
-        undisturbed=impact.undisturbed(run.struck, run.seen),
+        undisturbed=impact.undisturbed(run.injected, run.seen),
         final=tuple(final),
         **impact.checks(run.seen, last_s, (lost, duplicated, stale), identical=not different),
         checked=run.checked,
@@ -312,7 +312,7 @@ def _timeline(runs: Sequence[StageRun], faults: Sequence[FaultResult], origin_s:
     )
 
 
-def line_of(one: Struck, run: StageRun, number: int, total: int) -> str:
+def line_of(one: InjectedFault, run: StageRun, number: int, total: int) -> str:
     """Return the progress line for a finished fault. The correctness checks follow at the end of the run."""
     stall = impact.stall_ms(one, run.seen)
     if one.problem:

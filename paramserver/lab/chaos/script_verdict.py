@@ -52,7 +52,7 @@ def judge(runs: Sequence[StageRun], workers: int, repeat: Repeat) -> Judgment:
         if runs[-1].interrupted:
             why = "the run was interrupted"
         else:
-            why = _compare([run for run in runs if run.struck], repeat, judgment)
+            why = _compare([run for run in runs if run.injected], repeat, judgment)
     except KeyboardInterrupt:
         runs[-1].interrupted, why = True, "the run was interrupted"
     except (ScriptError, ProcessError) as error:
@@ -67,7 +67,7 @@ def judge(runs: Sequence[StageRun], workers: int, repeat: Repeat) -> Judgment:
 
 
 def _unchecked_restarts(runs: Sequence[StageRun], workers: int) -> dict[str, str]:
-    resumed = [_steps_after(run, one.start_s) for run in runs for one in run.struck if one.kind == "kill_worker"]
+    resumed = [_steps_after(run, one.start_s) for run in runs for one in run.injected if one.kind == "kill_worker"]
     if not resumed:
         return {} if runs[-1].script_ended else {"resuming": "no kill_worker fault was completed"}
     found = {}
@@ -109,7 +109,7 @@ def _compare(runs: Sequence[StageRun], repeat: Repeat, judgment: Judgment) -> st
         if unsteady := comparison.compare(repeat(2, wanted), wanted):
             return f"the script is not deterministic: two runs without faults differ {unsteady.at.where}; {FILES_HINT}"
     for run, one in different:
-        if one.at.time_s < run.struck[0].start_s:
+        if one.at.time_s < run.injected[0].start_s:
             return f"the script differs from two later runs {one.at.where}, before the first fault; {FILES_HINT}"
     for run in runs:
         run.seen.compared_until_s = float("inf")
@@ -142,4 +142,6 @@ def _blame_difference(run: StageRun, found: comparison.Finding) -> None:
 
 
 def _last_kill_s(run: StageRun, time_s: float) -> float | None:
-    return max((one.start_s for one in run.struck if one.kind == "kill_worker" and one.start_s < time_s), default=None)
+    return max(
+        (one.start_s for one in run.injected if one.kind == "kill_worker" and one.start_s < time_s), default=None
+    )

@@ -11,7 +11,7 @@ import pytest
 from paramserver.lab.chaos import impact
 from paramserver.lab.chaos.figures import distribution, stall_ms, without_answer_ms
 from paramserver.lab.chaos.growth import unwatched
-from paramserver.lab.chaos.impact import Conditions, Struck
+from paramserver.lab.chaos.impact import Conditions, InjectedFault
 from paramserver.lab.chaos.kinds import During
 from paramserver.lab.chaos.observed import Counted, Digests, ErrorSeen, Observed, Read
 from paramserver.lab.chaos.result import FaultResult, Growth, Stage
@@ -45,13 +45,13 @@ def history() -> Observed:
     return seen
 
 
-def injected_faults(**changes: Any) -> list[Struck]:
+def injected_faults(**changes: Any) -> list[InjectedFault]:
     """Return the records of two injected faults, with these changes to the first."""
     faults = []
     before_s = 101.0
     for number, (start_s, end_s) in enumerate(INJECTED):
         faults.append(
-            Struck(
+            InjectedFault(
                 kind="kill_leader",
                 repetition=number,
                 during=During.STEPS,
@@ -72,11 +72,11 @@ def injected_faults(**changes: Any) -> list[Struck]:
     return faults
 
 
-def judged(seen: Observed, some: list[Struck] | None = None) -> tuple[FaultResult, ...]:
+def judged(seen: Observed, some: list[InjectedFault] | None = None) -> tuple[FaultResult, ...]:
     return impact.judge(some or injected_faults(), seen, REFERENCE_DIGESTS, CONDITIONS)
 
 
-def failures(seen: Observed, some: list[Struck] | None = None) -> list[str]:
+def failures(seen: Observed, some: list[InjectedFault] | None = None) -> list[str]:
     return list(impact.problems(judged(seen, some), (), planned=2))
 
 

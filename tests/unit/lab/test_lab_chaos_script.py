@@ -13,7 +13,7 @@ from paramserver.common.rehearsal import Exit, Observation
 from paramserver.lab.chaos import run as chaos_run
 from paramserver.lab.chaos import script_length, script_load, script_verdict
 from paramserver.lab.chaos.fault_clock import FaultClock
-from paramserver.lab.chaos.impact import Struck
+from paramserver.lab.chaos.impact import InjectedFault
 from paramserver.lab.chaos.kinds import During
 from paramserver.lab.chaos.nemesis import StageRun
 from paramserver.lab.chaos.observed import SCRIPT, Observed
@@ -66,7 +66,9 @@ def judged(monkeypatch, tmp_path):
             run.seen.worker(SCRIPT, 0).times = [one.time_s for one in history]
             for at, kind in INJECTED.items():
                 times = {"before_s": at - 9, "start_s": at, "end_s": at + 1, "healed_s": at + 2, "until_s": at + 9}
-                run.struck.append(Struck(kind=kind, repetition=0, during=During.WAITS, follower=False, **times))
+                run.injected.append(
+                    InjectedFault(kind=kind, repetition=0, during=During.WAITS, follower=False, **times)
+                )
             return run
 
         def repeat(*_):

@@ -63,10 +63,10 @@ def membership_churn(scene: Scene, draw: Draw) -> Injection:
         moved.append(group)
         if draw["kills"] >= 0.5:
             time.sleep(choice.uniform(0.0, 0.5))
-            struck = choice.choice((spare, source))
-            scene.cluster.kill(struck)
-            scene.note(f"node {struck} killed while group {group} moved from node {source} to node {spare}")
-            scene.cluster.start_server(struck, wait=False)
+            killed = choice.choice((spare, source))
+            scene.cluster.kill(killed)
+            scene.note(f"node {killed} killed while group {group} moved from node {source} to node {spare}")
+            scene.cluster.start_server(killed, wait=False)
         scene.until_view(lambda view: not view.moves, f"group {group} to be moved")
     yield f"groups {', '.join(map(str, moved))} to node {spare} and back"
     scene.insist(drain=True, node=spare, leaders_only=False)
