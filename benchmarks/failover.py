@@ -6,9 +6,9 @@ Three servers run on loopback with fsync, and two workers train on the digits da
 repetition kills the leader of a data group that holds part of the model. Training continues, and the server restarts
 and catches up before the next kill.
 
-The stall (F1 stall) is the longest time between two consecutive completed steps of a worker around the fault, minus the
-run's median step time. `--links` routes traffic between servers through the fault injection proxy with no faults
-enabled, to measure the proxy's overhead.
+The stall (F1 stall) is the longest time between two consecutive completed steps of a worker around the fault, minus
+that worker's median step time. `--links` routes traffic between servers through the fault injection proxy with no
+faults enabled, to measure the proxy's overhead.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 - `cluster` starts, kills, pauses and restarts servers and workers.
 - `records` reads the events that workers write, and `final` reads a model from every replica after a run.
+- `stalls` computes how long a fault stalled training.
 - `faults`, `bitflips`, `links` and `hosts` inject disk, clock and network faults.
 - `demos` and `chaos` train under faults and check the result.
 - `scripts` runs a user's script, and compares its runs.

@@ -22,6 +22,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from paramserver.lab import stalls
+
 STALL_WINDOW_S = 5.0
 """A gap between steps is attributed to a fault if it begins within this time after the fault."""
 
@@ -160,15 +162,12 @@ def median_step_s(records: Sequence[Record]) -> float:
 def stall_ms(records: Sequence[Record], fault_s: float, until_s: float | None = None) -> float:
     """Return how long a fault stalled training, in milliseconds (the metric "F1 stall").
 
-    The stall is the longest gap between two completed steps of any worker, minus the median gap. Only gaps that end
-    after the fault count. A gap must also begin at most STALL_WINDOW_S after the fault, and no later than `until_s`,
-    the time of the next action on the cluster. The result is NaN if no worker completed a step after the fault.
+    The window ends STALL_WINDOW_S after the fault, or earlier at `until_s`, the time of the next action on the cluster.
+    The result is NaN if no worker completed a step after the fault.
     """
     limit_s = fault_s + STALL_WINDOW_S if until_s is None else min(until_s, fault_s + STALL_WINDOW_S)
-    lengths = [end - start for record in records for start, end in gaps(record) if end >= fault_s and start <= limit_s]
-    if not lengths:
-        return float("nan")
-    return max(0.0, max(lengths) - median_step_s(records)) * 1000.0
+    stall = stalls.stall_of_active_ms(([step.time_s for step in record.steps] for record in records), fault_s, limit_s)
+    return float("nan") if stall is None else stall
 
 
 def steps_between(record: Record, start_s: float, end_s: float) -> int:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
-from statistics import median
 from typing import Any, TypeAlias
+
+from paramserver.lab import stalls
 
 Lines: TypeAlias = Sequence[Mapping[str, Any]]
 
@@ -60,13 +60,9 @@ def errors(workers: Iterable[Watched], since_s: float) -> list[tuple[float, str]
 def stall_ms(workers: Iterable[Watched], fault_s: float) -> float | None:
     """Return the stall of the healthy workers (F1 stall), or None if they completed no step after the fault.
 
-    The stall is the longest gap between consecutive steps that ends after the fault, minus the median step time.
+    An episode has only one fault, so the window lasts until its end.
     """
-    gaps = [gap for worker in workers if not worker.struck for gap in pairwise(worker.times("step"))]
-    around = [after - before for before, after in gaps if after >= fault_s]
-    if not around:
-        return None
-    return max(0.0, (max(around) - median(after - before for before, after in gaps)) * 1000)
+    return stalls.stall_of_active_ms((worker.times("step") for worker in workers if not worker.struck), fault_s)
 
 
 def counted(workers: Iterable[Watched]) -> dict[str, int | None]:

@@ -1,4 +1,4 @@
-"""Computes stalls, unavailable time and percentiles from timestamps.
+"""Computes unavailable time and percentiles from timestamps.
 
 Timestamps are ascending seconds from one clock. A gap is the time between two consecutive timestamps. This module does
 no I/O.
@@ -10,9 +10,9 @@ import math
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
-from statistics import median
 
 from paramserver.lab.chaos.result import Distribution
+from paramserver.lab.stalls import typical_s
 
 TYPICAL_TIMES = 5
 """A gap counts as unavailable time if it is longer than this many median gaps. It must also be longer than
@@ -24,51 +24,6 @@ READS_LEAST_S = 0.25
 
 def gaps(times: Sequence[float]) -> list[tuple[float, float]]:
     return list(pairwise(times))
-
-
-def typical_s(times: Sequence[float]) -> float:
-    """Return the median gap, or 0 if there are fewer than two timestamps."""
-    lengths = [end - start for start, end in pairwise(times)]
-    return median(lengths) if lengths else 0.0
-
-
-def around(times: Sequence[float], start_s: float, limit_s: float) -> list[float]:
-    """Return the lengths of the gaps that overlap the interval from `start_s` to `limit_s`."""
-    first = max(0, bisect_left(times, start_s) - 1)
-    found = []
-    for begin, end in pairwise(times[first:]):
-        if begin > limit_s:
-            break
-        if end >= start_s:
-            found.append(end - begin)
-    return found
-
-
-def stall_ms(
-    workers: Sequence[Sequence[float]],
-    start_s: float,
-    limit_s: float,
-    *,
-    until_s: float = math.inf,
-    usual_until_s: float = math.inf,
-) -> float | None:
-    """Return how long a fault stalled training, in milliseconds (the metric "F1 stall").
-
-    A worker's stall is its longest gap between completed steps around the fault, minus its median gap. For example, a
-    gap of 250 ms with a median of 10 ms is a stall of 240 ms. The result is the longest stall of any worker, or None if
-    a worker completed no step after the fault. Time after `until_s` belongs to the next fault and is ignored. The
-    median covers the steps before `usual_until_s`.
-    """
-    worst = 0.0
-    for times in workers:
-        if not times or times[-1] < start_s:
-            return None
-        seen = times if times[-1] < until_s else [*times[: bisect_left(times, until_s)], until_s]
-        lengths = around(seen, start_s, limit_s)
-        if not lengths:
-            return None
-        worst = max(worst, max(lengths) - typical_s(times[: bisect_left(times, usual_until_s)]))
-    return worst * 1000.0 if workers else None
 
 
 def without_answer_ms(times: Sequence[float], start_s: float, end_s: float, least_s: float) -> float:

@@ -15,6 +15,7 @@ from itertools import pairwise
 from typing import Any
 
 from paramserver.common.listing import counted
+from paramserver.lab import stalls
 from paramserver.lab.chaos import figures
 from paramserver.lab.chaos.fault_clock import FaultClock
 from paramserver.lab.chaos.kinds import During
@@ -120,7 +121,7 @@ def stall_ms(one: InjectedFault, observed: Observed) -> float | None:
     """Return a fault's stall. Later steps do not change it, so its progress line and the report agree."""
     (one,), observed = _without_pauses([one], observed, one)
     workers = [*(worker.times for worker in observed.workers), *one.workers]
-    return None if one.hang else _rounded(figures.stall_ms(workers, one.start_s, one.end_s, usual_until_s=one.start_s))
+    return None if one.hang else _rounded(stalls.stall_ms(workers, one.start_s, one.end_s, usual_until_s=one.start_s))
 
 
 def checks(observed: Observed, since_s: float, counts: tuple[int, int, int], *, identical: bool) -> dict[str, Any]:
@@ -277,13 +278,13 @@ def _timing(one: InjectedFault, observed: Observed, usual: Mapping[str, Distribu
     workers = [worker.times for worker in observed.workers]
     ends = [(times, one.until_s) for times in workers] + [(times, times[-1]) for times in one.workers]
     unwritten = (figures.without_answer_ms(times, one.start_s, end_s, figures.WRITES_LEAST_S) for times, end_s in ends)
-    recovery = figures.stall_ms(workers, one.end_s, one.until_s, until_s=one.until_s, usual_until_s=one.start_s)
+    recovery = stalls.stall_ms(workers, one.end_s, one.until_s, until_s=one.until_s, usual_until_s=one.start_s)
     p99_ms, ratio = _slower(one, observed, usual)
     parameters = dict(one.parameters)
     if one.acts:
         limits = [*one.acts[1:], one.end_s]
-        stalls = [figures.stall_ms(workers, at, limit) for at, limit in zip(one.acts, limits, strict=True)]
-        parameters["stalls_ms"] = [round(stall, 2) for stall in stalls if stall is not None]
+        stalls_ms = [stalls.stall_ms(workers, at, limit) for at, limit in zip(one.acts, limits, strict=True)]
+        parameters["stalls_ms"] = [round(stall, 2) for stall in stalls_ms if stall is not None]
     return {
         "parameters": parameters,
         "stall_ms": stall_ms(one, observed),
@@ -341,7 +342,7 @@ def _slower(
             length * 1000
             for worker in observed.workers
             if worker.load == load
-            for length in figures.around(worker.times, one.start_s, one.healed_s)
+            for length in stalls.around(worker.times, one.start_s, one.healed_s)
         ]
         p99, known = figures.percentile(lengths, 0.99), usual[load].p99
         if p99 is not None and known and (worst[1] is None or p99 / known > worst[1]):
@@ -366,11 +367,11 @@ def _largest(values: Iterable[float | None]) -> float | None:
 
 def summary(faults: Sequence[FaultResult], stages: Sequence[Stage]) -> Summary:
     valid = [one for one in faults if one.valid]
-    stalls: dict[str, list[float]] = {}
+    by_kind: dict[str, list[float]] = {}
     for one in valid:
-        stalls.setdefault(one.kind, []).extend([one.stall_ms] if one.stall_ms is not None else [])
+        by_kind.setdefault(one.kind, []).extend([one.stall_ms] if one.stall_ms is not None else [])
         if "stalls_ms" in one.parameters:
-            stalls.setdefault("transfer", []).extend(one.parameters["stalls_ms"])
+            by_kind.setdefault("transfer", []).extend(one.parameters["stalls_ms"])
     both: list[FaultResult | Stage] = [*faults, *stages]
     return Summary(
         faults=len(valid),
@@ -380,7 +381,7 @@ def summary(faults: Sequence[FaultResult], stages: Sequence[Stage]) -> Summary:
         stale_reads=total(one.stale_reads for one in both),
         not_identical=total(None if one.bit_identical is None else not one.bit_identical for one in both),
         hangs=sum(one.hang for one in faults),
-        stall_ms={kind: figures.distribution(values) for kind, values in sorted(stalls.items())},
+        stall_ms={kind: figures.distribution(values) for kind, values in sorted(by_kind.items())},
         elections_without_fault=sum(stage.elections or 0 for stage in stages),
         lag_without_fault_ms=_largest(stage.lag_ms for stage in stages),
         lag_ms=_largest([*(stage.lag_ms for stage in stages), *(one.lag_ms for one in faults)]),

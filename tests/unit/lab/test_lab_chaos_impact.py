@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 
 from paramserver.lab.chaos import impact
-from paramserver.lab.chaos.figures import distribution, stall_ms, without_answer_ms
+from paramserver.lab.chaos.figures import distribution, without_answer_ms
 from paramserver.lab.chaos.growth import unwatched
 from paramserver.lab.chaos.impact import Conditions, InjectedFault
 from paramserver.lab.chaos.kinds import During
 from paramserver.lab.chaos.observed import Counted, Digests, ErrorSeen, Observed, Read
 from paramserver.lab.chaos.result import FaultResult, Growth, Stage
+from paramserver.lab.stalls import stall_ms
 from tests.unit.lab.chaos_results import GROWTH
 
 CONDITIONS = Conditions(stage="processes", origin_s=100.0, margin=10, proxied=False)

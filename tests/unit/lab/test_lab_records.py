@@ -30,6 +30,17 @@ def test_stall_is_the_maximum_over_workers() -> None:
     assert math.isclose(records.stall_ms([steady, hit], fault_s=0.495), 300.0, abs_tol=0.01)
 
 
+def test_a_slow_worker_is_compared_with_its_own_median() -> None:
+    """Asynchronous workers differ in speed. A worker that keeps its own pace has not stalled."""
+    fast, slow = record(*(number * 0.01 for number in range(100))), record(0.0, 0.25, 0.5, 0.75, 1.0, rank=1)
+    assert records.stall_ms([fast, slow], fault_s=0.6) < 1.0
+
+
+def test_stall_ignores_a_worker_that_finished_before_the_fault() -> None:
+    finished, hit = record(0.0, 0.1), record(0.0, 0.1, 0.2, 0.3, 0.9, rank=1)
+    assert math.isclose(records.stall_ms([finished, hit], fault_s=0.35), 500.0)
+
+
 def test_stall_is_nan_if_no_worker_resumes() -> None:
     assert math.isnan(records.stall_ms([record(0.0, 0.1)], fault_s=5.0))
 
