@@ -106,13 +106,13 @@ nav:
           - benchmarks/network.md
           - benchmarks/tables.md
   - Operate a cluster:
+      - operate/runbook.md
       - operate/sizing.md
       - operate/start.md
       - operate/deploy.md
       - operate/autoscaling.md
       - operate/security.md
       - operate/monitoring.md
-      - operate/runbook.md
       - operate/nodes.md
       - operate/backup.md
       - operate/disks.md
