@@ -23,8 +23,8 @@ import asyncio
 import contextlib
 import logging
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from typing import Any
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any, TypeVar
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
@@ -46,6 +46,7 @@ from paramserver.server.catalogue.placement.records import (
 from paramserver.server.catalogue.state import NodeState
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 MOVES_AT_ONCE = 4
 """The maximum number of moves that run concurrently."""
@@ -242,31 +243,32 @@ class Mover:
                 await self._end(move, observed, done=False)
         elif member:
             await self._advance(move, Stage.LEARN)
-            async with self._watching_target(move, observed):
-                return await self._swap(move, observed)
+            return await self._watching_target(move, observed, self._swap(move, observed))
         elif move.replica < observed.next_replica:
             # The replica is not a member, and the group has already moved past its id. Either the replica was added and
             # then removed, or its id was skipped. In both cases it can never become a member, so abandon the move.
             await self._end(move, observed, done=False)
         else:
-            async with self._watching_target(move, observed):
-                await self._create(move, observed)
+            await self._watching_target(move, observed, self._create(move, observed))
         return True
 
-    @contextlib.asynccontextmanager
-    async def _watching_target(self, move: Move, observed: ObservedGroup) -> AsyncIterator[None]:
-        """Check the target from time to time while the enclosed step fails."""
+    async def _watching_target(self, move: Move, observed: ObservedGroup, step: Coroutine[Any, Any, T]) -> T:
+        """Run the step, and check the target from time to time while the step hangs or fails."""
+        loop, interval_s = asyncio.get_running_loop(), self._patience_s / TARGET_CHECKS
+        watch = self._watches.setdefault(move.move, _TargetWatch(loop.time()))
+        running = asyncio.create_task(step)
         try:
-            yield
-        except Refusal:
-            now_s = asyncio.get_running_loop().time()
-            watch = self._watches.setdefault(move.move, _TargetWatch(now_s))
-            if now_s - watch.checked_s >= self._patience_s / TARGET_CHECKS:
-                fault = await self._check_target(move, observed)
-                watch.count(now_s, is_faulty=bool(fault))
-                if watch.faulty_s >= self._patience_s:
-                    self.give_up([move.move], fault)
-            raise
+            while not running.done():
+                await asyncio.wait([running], timeout=interval_s)
+                has_succeeded = running.done() and running.exception() is None
+                if not has_succeeded and (now_s := loop.time()) - watch.checked_s >= interval_s:
+                    fault = await self._check_target(move, observed)
+                    watch.count(now_s, is_faulty=bool(fault))
+                    if watch.faulty_s >= self._patience_s:
+                        self.give_up([move.move], fault)
+            return running.result()
+        finally:
+            running.cancel()
 
     async def _check_target(self, move: Move, observed: ObservedGroup) -> str:
         """Return why the target cannot hold the new replica, or "". Delete a former member that is in its way."""

@@ -261,8 +261,8 @@ class FakeCluster:
         self.replicas.setdefault(uuid(node, life), set())
         return NodeRecord(node, f"h:{node}", uuid(node, life))
 
-    def mover(self) -> Mover:
-        return Mover(lambda: self.placement, lambda: self.machine.groups, self, self.commit)
+    def mover(self, **options) -> Mover:
+        return Mover(lambda: self.placement, lambda: self.machine.groups, self, self.commit, **options)
 
     def nodes_of(self, group: int) -> set[int]:
         return set(self.observed(group).voter_nodes())

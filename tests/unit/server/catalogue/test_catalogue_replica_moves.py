@@ -129,6 +129,28 @@ def test_move_waits_for_an_unavailable_target() -> None:
     assert cluster.nodes_of(1) == {1, 2, 4}
 
 
+def test_a_move_is_given_up_while_a_call_to_its_vanished_target_still_hangs(caplog) -> None:
+    """A machine that has lost its power closes no connection, so each call to it takes the complete timeout."""
+    cluster = FakeCluster()
+    request_move(cluster)
+    cluster.down.add(4)
+
+    async def scenario() -> None:
+        async def hang(*_) -> None:
+            await asyncio.Event().wait()
+
+        cluster.create = hang
+        (mover := cluster.mover(patience_s=0.01)).poke()
+        try:
+            async with asyncio.timeout(30):
+                while "cancelling the move to node 4: the node does not respond" not in caplog.text:
+                    await asyncio.sleep(0)
+        finally:
+            mover.end()
+
+    asyncio.run(scenario())
+
+
 def test_lagging_learner_is_not_promoted_until_it_catches_up() -> None:
     """The mover reports the learner's progress and keeps the voters unchanged. The move completes once the learner
     has all entries.
