@@ -81,9 +81,10 @@ class NodeFeatures:
         found = {
             node: self._introductions.features_of(node) for node in sorted(groups.addresses) if node != groups.node
         }
-        for node in found.keys() - self._connected():
-            if (record := groups.nodes.get(node)) is not None:
-                found[node] = groups.facts.of(record).features or found[node]
+        connected = self._connected()
+        for node, names in found.items():
+            if (names is None or node not in connected) and (record := groups.nodes.get(node)) is not None:
+                found[node] = groups.facts.of(record).features or names
         return found
 
     def in_use(self) -> set[str]:

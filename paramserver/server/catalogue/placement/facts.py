@@ -24,7 +24,7 @@ class Founding:
 
 @dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """The facts about one data directory. `features` is empty until the node has connected to a leader."""
+    """The facts about one data directory. `features` is empty until the node has first connected to a leader."""
 
     node: NodeId
     node_uuid: bytes
@@ -41,8 +41,12 @@ class ClusterFacts:
     nodes: tuple[NodeFacts, ...] = ()
 
     def of(self, node: NodeRecord) -> NodeFacts:
-        found = (one for one in self.nodes if (one.node, one.node_uuid) == (node.node, node.node_uuid))
-        return next(found, NodeFacts(node.node, node.node_uuid))
+        """Return the node's facts. A new data directory has the features of the previous one until it connects.
+
+        Otherwise, admitting a wiped server would briefly make the cluster reject every call that needs a feature.
+        """
+        found = next((one for one in self.nodes if one.node == node.node), NodeFacts(node.node, node.node_uuid))
+        return found if found.node_uuid == node.node_uuid else NodeFacts(node.node, node.node_uuid, found.features)
 
 
 @dataclass(frozen=True, slots=True)

@@ -58,3 +58,9 @@ def test_records_stay_bounded_after_a_thousand_replacements():
         sizes.append(len(snapshot_of(cluster.machine)))
     assert sorted(cluster.placement.nodes) == [1, 2, 3, 4, 5]
     assert sizes[-1] < 1.1 * sizes[200]
+
+
+def test_a_new_data_directory_has_the_features_of_the_previous_one_but_not_its_maintenance():
+    wiped = replace(FIRST, node_uuid=b"w" * 16)
+    assert FACTS.of(wiped) == NodeFacts(1, wiped.node_uuid, frozenset({"locks", "cut"}))
+    assert not FACTS.of(replace(wiped, node=2)).features
