@@ -16,6 +16,7 @@ from paramserver.lab.simulation.impaired.machines import Processor, Victim
 from paramserver.lab.simulation.impaired.scenario import Impairment
 from paramserver.lab.simulation.unattended.fleet import HEALING_S, Fleet
 from paramserver.lab.simulation.unattended.machines import DISK, Machine
+from paramserver.lab.simulation.unattended.oracle import is_unfit
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S
 from paramserver.lab.simulation.unattended.world import DATA_DIRECTORY
@@ -29,8 +30,8 @@ BRIEF_S = HEAL_AFTER_S / 3
 """A fault of this length stays below the delay, even with the restart and the reconnection that follow it."""
 SLOW_BYTES_PER_S = 100_000
 DAY_S = 24 * 3600
-CERTAIN_IMPAIRMENTS = (Impairment.HUNG_DISK, Impairment.FILLED_VOLUME, Impairment.DISK_QUOTA)
-"""A server with one of these soon stores nothing at all. With any other, it may still keep up with the small job."""
+STOPS_STORING = (Impairment.HUNG_DISK, Impairment.FILLED_VOLUME, Impairment.DISK_QUOTA)
+"""A server with one of these stores nothing once its log has no room left. With any other, it may keep up."""
 
 
 def episode(function: Episode) -> Episode:
@@ -278,16 +279,10 @@ def impair(fleet: Fleet, impairment: Impairment) -> bool:
     lost_links = [(machine.node, other) for other in world.nodes if other != machine.node]
     fleet.note(f"impairment: {impairment.value}", machine)
     victim.impair(impairment, SLOW_BYTES_PER_S, lost_links, (8, 2) if impairment is Impairment.PAUSES else None)
-    is_certain = impairment is Impairment.ONE_WAY_LOSS
-    if impairment in CERTAIN_IMPAIRMENTS:
-        # The log may have room left, so the server fails only once it says so itself.
-        is_certain = wait_until(lambda: _is_unfit(machine), HEALING_S, poll_s=0.25)
-    with fleet.marked(conditions.failing if is_certain else conditions.doubtful, [machine]):
-        sleep(0 if is_certain else 2 * HEAL_AFTER_S)
+    # A server whose messages are lost cannot notice that. Any other may recover, for example by compacting its log.
+    with fleet.marked(conditions.failing if impairment is Impairment.ONE_WAY_LOSS else conditions.doubtful, [machine]):
+        wait_until(lambda: is_unfit(machine), HEALING_S if impairment in STOPS_STORING else 2 * HEAL_AFTER_S, 0.25)
         fleet.settle()
-    # A full server that has lost its replicas may have room again, so a repair is free to use it.
-    is_certain = is_certain and (bool(machine.handles) or impairment is Impairment.ONE_WAY_LOSS)
-    with fleet.marked(conditions.failing if is_certain else conditions.doubtful, [machine]):
         if fleet.random.random() < 0.4 and a_server_dies(fleet):
             fleet.note("a death beside an impairment")
             fleet.settle()
@@ -295,10 +290,6 @@ def impair(fleet: Fleet, impairment: Impairment) -> bool:
     machine.kill("its repair needs a restart")
     machine.start()
     return True
-
-
-def _is_unfit(machine: Machine) -> bool:
-    return machine.server is None or not machine.server.runtime.fitness.verdict.awaited
 
 
 @episode

@@ -28,8 +28,17 @@ class Conditions:
     failing: set[Machine] = field(default_factory=set)
     """These cannot keep up, so healing must replace them."""
     doubtful: set[Machine] = field(default_factory=set)
-    """These are so slow, or so partly connected, that it is right both to keep and to replace them."""
+    """These are impaired, but may keep up. It is right both to keep and to replace them, unless they report that they
+    are unfit.
+    """
     in_maintenance: dict[NodeId, Machine] = field(default_factory=dict)
+
+    def must_replace(self, machine: Machine) -> bool:
+        return machine in self.failing or (machine in self.doubtful and is_unfit(machine))
+
+
+def is_unfit(machine: Machine) -> bool:
+    return machine.server is None or not machine.server.runtime.fitness.verdict.awaited
 
 
 class Safety(NamedTuple):
@@ -62,7 +71,7 @@ class Oracle:
     def healthy_voters(self, group: GroupId) -> list[Machine]:
         configuration = self._world.configuration(group)
         machines = (self._world.machine_of(group, voter) for voter in (configuration.voters if configuration else ()))
-        return [machine for machine in machines if machine is not None and machine not in self._conditions.failing]
+        return [machine for machine in machines if machine is not None and not self._conditions.must_replace(machine)]
 
     def lagging_nodes(self, group: GroupId) -> list[NodeId]:
         """Return the numbers of the nodes whose voters do not run, or run on a failing machine."""
@@ -125,7 +134,7 @@ class Oracle:
                 yield f"{where}, although machine {free[0].node} could replace node {due[0]}"
             if due == lagging and len(healthy) >= REPLICAS:
                 yield f"{where}, and keeps the useless voters of nodes {due}"
-        elif not self._conditions.doubtful:
+        elif all(map(self._conditions.must_replace, self._conditions.doubtful)):
             present, fixed = safety_of(healthy), [machine for machine in healthy if machine in protected.values()]
             is_large = group == CATALOGUE_GROUP and self._may_be_large(healthy, free)
             for size in sorted({REPLICAS, len(configuration.voters), LARGE_GROUP if is_large else REPLICAS}):
