@@ -7,17 +7,13 @@ only by the leader (R1 versioned-pulls).
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import dataclass
-from typing import Any
 
-import grpc
-
-import paramserver
 from paramserver.admin import status
+from paramserver.lab import raw
 from paramserver.lab.cluster import Cluster
-from paramserver.net.identity import ClusterIdentity
 from paramserver.processes.errors import DeadlinePassed, ProcessError
-from paramserver.v1 import paramserver_pb2, paramserver_pb2_grpc
 from paramserver.wire.block_runs import shard_blocks
 
 PULL_TIMEOUT_S = 10.0
@@ -68,21 +64,11 @@ def read_final(cluster: Cluster, model_name: str, version: int) -> FinalState:
         pass  # The verdict reports the lagging replica.
     answers = cluster.statuses(blocks=True, timeout_s=SETTLE_TIMEOUT_S)
     model = find_model(answers, model_name)
-    with paramserver.connect(cluster.endpoints) as client:
-        placement_epoch = client.describe(model_name).placement_epoch
-    states = status.block_states(answers, model.model)
-    blocks: dict[BlockKey, dict[int, Replica]] = {}
-    for node in status.reached(answers):
-        wanted: dict[int, list[tuple[int, status.BlockReport]]] = {}
-        for (group, block), copies in states.items():
-            if node.node in copies:
-                wanted.setdefault(group, []).append((block, copies[node.node]))
-        for group, some in wanted.items():
-            weights = _pull(node, model, placement_epoch, group, dict(some))
-            for block, state in some:
-                blocks.setdefault(BlockKey(group, block), {})[node.node] = Replica(
-                    state.version, state.digest, weights.get(block, b"")
-                )
+    try:
+        with closing(raw.Nodes({node.node: node.address for node in status.reached(answers)})) as nodes:
+            blocks = _read_blocks(raw.Model(nodes, model_name), status.block_states(answers, model.model))
+    except raw.Failed as failed:
+        raise ProcessError(f"the replicas of model {model_name!r} could not be read: {failed}") from None
     return FinalState(
         model=model.model,
         generation=model.generation,
@@ -122,32 +108,22 @@ def _settled(cluster: Cluster, model_name: str, version: int) -> bool:
     return True
 
 
-def _pull(
-    node: status.NodeReport,
-    model: status.ModelReport,
-    placement_epoch: int,
-    group: int,
-    states: Mapping[int, status.BlockReport],
-) -> dict[int, bytes]:
-    """Pull this node's copies of the blocks, each at the version that the node reported."""
-    found: dict[int, bytes] = {}
-    named = ClusterIdentity(bytes.fromhex(node.cluster)).metadata()
-    with status.open_channel(node.address) as channel:
-        data: Any = paramserver_pb2_grpc.DataStub(channel)
+def _read_blocks(
+    model: raw.Model, states: Mapping[tuple[int, int], Mapping[int, status.BlockReport]]
+) -> dict[BlockKey, dict[int, Replica]]:
+    """Pull each node's copy of each block, at the version that the node reported. `states` is by group and block."""
+    pulls: dict[tuple[int, int, int], list[int]] = {}
+    for (group, block), copies in states.items():
+        for node, state in copies.items():
+            pulls.setdefault((node, group, state.version), []).append(block)
+    found: dict[BlockKey, dict[int, Replica]] = {}
+    for (node, group, version), blocks in pulls.items():
         try:
-            for version in sorted({state.version for state in states.values()}):
-                request = paramserver_pb2.PullRequest(
-                    cluster=bytes.fromhex(node.cluster),
-                    group=group,
-                    model=model.model,
-                    generation=model.generation,
-                    placement_epoch=placement_epoch,
-                    blocks=sorted(block for block, state in states.items() if state.version == version),
-                    version=version,
-                )
-                for frame in data.Pull(request, timeout=PULL_TIMEOUT_S, metadata=named):
-                    found[frame.header.block] = bytes(frame.payload)
-        except grpc.RpcError as error:
-            details = error.details() if isinstance(error, grpc.Call) else str(error)
-            raise ProcessError(f"node {node.node} did not serve its blocks of group {group}: {details}") from None
+            pulled = model.pull(node, group, PULL_TIMEOUT_S, blocks=sorted(blocks), version=version)
+        except raw.Failed as failed:
+            raise ProcessError(f"node {node} did not serve its blocks of group {group}: {failed}") from None
+        for block in blocks:
+            weights = pulled[block][1].tobytes() if block in pulled else b""
+            replica = Replica(version, states[group, block][node].digest, weights)
+            found.setdefault(BlockKey(group, block), {})[node] = replica
     return found

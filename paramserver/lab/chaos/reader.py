@@ -20,7 +20,8 @@ from pathlib import Path
 
 import paramserver
 from paramserver.common.checksum import digest
-from paramserver.lab.chaos import counted_rows, counting, raw
+from paramserver.lab import raw
+from paramserver.lab.chaos import counted_rows, counting
 from paramserver.lab.chaos.counting import Array
 from paramserver.lab.chaos.lines import Lines, LineTail
 from paramserver.processes.patience import Patience

@@ -13,7 +13,8 @@ from itertools import count
 
 from paramserver.admin import status
 from paramserver.common.checksum import digest
-from paramserver.lab.chaos import counting, raw
+from paramserver.lab import raw
+from paramserver.lab.chaos import counting
 from paramserver.lab.chaos.load import COUNTING, DIGITS, Load
 from paramserver.lab.chaos.observed import Counted, Digests
 from paramserver.lab.cluster import Cluster

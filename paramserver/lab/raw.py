@@ -1,6 +1,6 @@
 """Pulls blocks from a specific node through the generated gRPC stubs.
 
-The public client always chooses the node itself, but chaos checks must read each replica separately.
+The public client always chooses the node itself, but the demos and chaos runs must check each replica separately.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from paramserver.admin.status import CHANNEL_OPTIONS
 from paramserver.common.checksum import crc32c
+from paramserver.net import tls
 from paramserver.net.channels import open_channel
 from paramserver.net.identity import ClusterIdentity, Metadata
 from paramserver.processes.patience import Patience
@@ -45,7 +46,7 @@ class Nodes:
     def channel(self, node: int) -> grpc.Channel:
         address = self.addresses[node]
         if address not in self._channels:
-            self._channels[address] = open_channel(address, OPTIONS)
+            self._channels[address] = open_channel(address, OPTIONS, tls.certificates(tls.from_environment()))
         return self._channels[address]
 
     def close(self) -> None:
