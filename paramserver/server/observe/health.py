@@ -65,14 +65,14 @@ def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> ClusterHealt
             findings[f"cannot commit writes: {cause}"].append(group)
         elif len(members - {0}) >= DATA_REPLICAS and (cause := why_fragile(leader, state, nodes)):
             findings[f"may stop if one more server fails: {cause}"].append(group)
-    problems = [f"group{'s' * (len(some) > 1)} {_listed(some)} {text}" for text, some in findings.items()]
+    problems = [f"{_named(some)} {text}" for text, some in findings.items()]
     problems += [*zone_warnings(answers), *machine_warnings(answers), *_reported(list(nodes.values()))]
     problems += [_why_silent(one, nodes.values()) for one in silent if _may_hold_replicas(one.node, nodes, serving)]
     level, summary = WARNING if problems else OK, "every group has a working leader"
     if unserved := [group for group, node in serving.items() if not node]:
-        level, summary = UNAVAILABLE, f"groups without a working leader: {_listed(unserved)}"
+        level, summary = UNAVAILABLE, f"{_named(unserved)} {'have' if len(unserved) > 1 else 'has'} no working leader"
     elif unwritable:
-        level, summary = UNAVAILABLE, f"groups that cannot commit writes: {_listed(unwritable)}"
+        level, summary = UNAVAILABLE, f"{_named(unwritable)} cannot commit writes"
     peers = [peer for node in nodes.values() if node.pace for peer in node.pace.peers]
     leaders = [nodes[number] for number in set(serving.values()) - {0}]
     lags = {number: _lag_seconds(leaders, number) for number in nodes}
@@ -202,5 +202,5 @@ def _uses(node: NodeReport) -> list[tuple[float, str]]:
     return [(node.pace.disk_busy, _slow_part(node, Cause.SLOW_DISK)), cpu]
 
 
-def _listed(groups: Iterable[int]) -> str:
-    return " ".join(map(str, groups))
+def _named(groups: Sequence[int]) -> str:
+    return f"group{'s' * (len(groups) > 1)} {' '.join(map(str, groups))}"

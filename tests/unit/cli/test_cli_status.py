@@ -171,7 +171,7 @@ SERVED = "nodes respond; every group has a working leader"
             (SERVING, DIVERGED),
             [f"health WARNING: 2 of 2 {SERVED}", "! model dig\\x0aits: the replicas' digests DIFFER in block 0"],
         ),
-        ((FOLLOWER,), ["health UNAVAILABLE: 1 of 1 nodes respond; groups without a working leader: 0 1"]),
+        ((FOLLOWER,), ["health UNAVAILABLE: 1 of 1 nodes respond; groups 0 1 have no working leader"]),
     ],
 )
 def test_status_begins_with_the_health_and_its_reasons(responses: tuple[Answer, ...], expected: list[str]) -> None:

@@ -90,7 +90,7 @@ def test_older_servers_are_judged_by_entries(commit, level):
 
 def test_a_group_with_a_leader_is_unavailable_if_it_cannot_commit():
     leader, *others = healthy_nodes()
-    assert judge([replace(leader, suspended=(1,)), *others]).summary.endswith("cannot commit writes: 1")
+    assert judge([replace(leader, suspended=(1,)), *others]).summary.endswith("; group 1 cannot commit writes")
     stalled = [replace(node, pace=PaceReport(disk_stalled=True)) for node in others]
     assert judge([leader, *stalled]).level == "UNAVAILABLE"
     silent = [UnreachableNode(f"h:{node}", "timed out", node) for node in (2, 3)]

@@ -66,7 +66,7 @@ def test_node_statuses_are_merged_into_one_overview() -> None:
         {"group": 0, "leader": 0, "term": 0, "lag": {}},
         {"group": 1, "leader": 2, "term": 4, "lag": {"1": 2}},
     ]
-    assert seen["health"]["summary"] == "2 of 3 nodes respond; groups without a working leader: 0"
+    assert seen["health"]["summary"] == "2 of 3 nodes respond; group 0 has no working leader"
     assert "node 2: <b>" in seen["health"]["problems"]
     (model,) = seen["models"]
     assert (model["steps"], model["bytes"], model["late_rank"], model["late_s"]) == (12, 11, 1, 2)
