@@ -22,6 +22,8 @@ STEPS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500)
 """The upper limits of the histogram's buckets."""
 ALARM_MS = 150.0
 """A lag above this value is logged. It is half an election timeout."""
+QUIET_MS = 60_000.0
+"""After a line about lag, further delays are collected for this long, and then logged as one line."""
 
 
 class LoopLag:
@@ -39,6 +41,9 @@ class LoopLag:
         self._max_ms = 0.0
         self._total_ms = 0.0
         self._counts = [0] * (len(STEPS_MS) + 1)
+        self._quiet_ms = 0.0
+        """The time until the next line may be logged."""
+        self._unlogged_ms: list[float] = []
 
     async def run(self) -> None:
         while True:
@@ -52,8 +57,18 @@ class LoopLag:
         self._counts[bisect_left(STEPS_MS, lag_ms)] += 1
         self._max_ms = max(self._max_ms, lag_ms)
         self._total_ms += lag_ms
+        self._log_delays(lag_ms)
+
+    def _log_delays(self, lag_ms: float) -> None:
+        """Log a first delay at once. A server that keeps pausing logs one line per QUIET_MS."""
+        self._quiet_ms -= INTERVAL_MS + lag_ms
         if lag_ms > ALARM_MS:
-            log.warning("the event loop was %.0f ms late", lag_ms)
+            self._unlogged_ms.append(lag_ms)
+        if self._unlogged_ms and self._quiet_ms <= 0:
+            count = len(self._unlogged_ms)
+            others = f", the longest of {count} delays since the last such line" if count > 1 else ""
+            log.warning("the event loop was %.0f ms late%s", max(self._unlogged_ms), others)
+            self._quiet_ms, self._unlogged_ms = QUIET_MS, []
 
     def gauges(self) -> Mapping[str, float]:
         samples = sorted(self._samples) or [0.0]

@@ -117,6 +117,21 @@ def test_loop_lag_reports_all_time_maximum_and_recent_window(caplog: pytest.LogC
     assert "500 ms late" in caplog.text
 
 
+def test_a_server_that_keeps_pausing_logs_one_line_per_minute(caplog: pytest.LogCaptureFixture) -> None:
+    """The first pause is logged at once. The others are logged together, even if the pauses have ended by then."""
+    lag = LoopLag()
+    for lag_ms in [200.0, *[300.0] * 50, 900.0, *[300.0] * 49]:
+        lag.sample(lag_ms)
+    assert caplog.messages == ["the event loop was 200 ms late"]
+    for _ in range(2 * WINDOW):
+        lag.sample(1.0)
+    lag.sample(400.0)
+    assert caplog.messages[1:] == [
+        "the event loop was 900 ms late, the longest of 100 delays since the last such line",
+        "the event loop was 400 ms late",
+    ]
+
+
 def test_loop_lag_reports_percentiles_and_a_cumulative_histogram() -> None:
     """Of 100 samples, 90 are 0.2 ms, nine are 3 ms and one is 700 ms. The outlier sets p99 and exceeds every bucket."""
     lag = LoopLag()
