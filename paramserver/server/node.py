@@ -50,6 +50,7 @@ from paramserver.server.idle_connections import IdleConnections
 from paramserver.server.known_answers import check_arithmetic, known_answers
 from paramserver.server.membership.application import Surroundings
 from paramserver.server.membership.member import Member
+from paramserver.server.observe.alarm_history import AlarmHistory, about_maintenance
 from paramserver.server.observe.contribution import Contribution
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.disk_space import DiskSpace
@@ -83,6 +84,8 @@ log = logging.getLogger("paramserver")
 
 STOP_GRACE_S = 0.3
 """How long calls in progress may continue during a clean stop."""
+ALARMS_S = 1.0
+"""The interval between the checks for alarms that have begun or ended."""
 COMPARE_S = 1.0
 """The interval between the periodic checks that compare the replicas' states. `LeaderOptions.scrub_period_ms`
 determines how many blocks each check covers.
@@ -289,6 +292,7 @@ class Node:
         await self._server.start()
         self._tasks.append(asyncio.create_task(self._lag.run(), name="loop lag"))
         self._tasks.append(asyncio.create_task(self._compare_states(), name="comparing states"))
+        self._tasks.append(asyncio.create_task(self._record_alarms(), name="recording alarms"))
         self._tasks.append(asyncio.create_task(self._usage.follow_volume(), name="volume size"))
         self._tasks.append(asyncio.create_task(self._files.run(), name="open files"))
         self._tasks.append(asyncio.create_task(self._idle_connections.run(), name="idle connections"))
@@ -321,6 +325,16 @@ class Node:
             self._incidents.record_changes(self._transport.connected, self._parts.board.leaderships)
             for leader in tuple(self._parts.shards.values()):
                 leader.tick(self._clock.now_ms())
+
+    async def _record_alarms(self) -> None:
+        """Show each alarm in the page's events, and log the alarms that no component logs."""
+        history = AlarmHistory(self._config.node, self._incidents)
+        while True:
+            await asyncio.sleep(ALARMS_S)
+            history.log_changes([*self._setup_alarms(), *about_maintenance(self._parts.catalogue_leader.troubles())])
+            lines = self._alarm_lines()
+            added_by_on_alarm = {line for leader in self._parts.shards.values() for line in leader.alarms}
+            history.add_events(line for line in lines if line not in added_by_on_alarm)
 
     async def stop(self) -> None:
         """Transfer leaderships, reject waiting requests, and close the log. Acknowledged writes are already durable."""
@@ -373,14 +387,18 @@ class Node:
         if self._injection is not None:
             yield self._injection.alarm()
         yield from self._files.alarms()
-        states = [one.machine.size_bytes() for one in self._groups.hosted.values()]
-        yield from memory.recovery_alarms(self._config, states, self._memory_capacity)
-        yield from expiry.alarms(self._certificates)
-        yield from self._wall.alarms()
+        yield from self._setup_alarms()
         for leader in self._parts.shards.values():
             yield from leader.alarms
         yield from full_tables(self._parts.shards_here())
         yield from self._parts.catalogue_leader.troubles()
+
+    def _setup_alarms(self) -> Iterator[str]:
+        """Yield the alarms about this server's memory limit, certificates and clock."""
+        states = [one.machine.size_bytes() for one in self._groups.hosted.values()]
+        yield from memory.recovery_alarms(self._config, states, self._memory_capacity)
+        yield from expiry.alarms(self._certificates)
+        yield from self._wall.alarms()
 
     def _peer_addresses(self) -> list[str]:
         """Return the addresses at which this node dials the other nodes."""
