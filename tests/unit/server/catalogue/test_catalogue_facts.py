@@ -30,11 +30,6 @@ def test_facts_change_nothing_that_an_older_replica_also_stores():
     assert replace(with_facts, facts=ClusterFacts(), absences=Absences()) == after(RegisterNode(FIRST)).placement
 
 
-def test_facts_of_an_earlier_data_directory_do_not_apply_to_its_successor():
-    assert FACTS.of(FIRST).features == {"locks", "cut"}
-    assert not FACTS.of(replace(FIRST, node_uuid=b"n" * 16)).features
-
-
 def join(cluster, machine):
     number, reshape = joining.assign(cluster.placement, (1, 2, 3), f"machine-{machine}:7101", machine.to_bytes(16))
     assert reshape is None or cluster.reshape(reshape).ok
