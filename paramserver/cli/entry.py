@@ -89,6 +89,7 @@ COMMANDS = (
     Command("model export", "write compressed weights for inference", "paramserver.cli.models.export:EXPORT"),
     Command("model load", "load a checkpoint", "paramserver.cli.models.models:LOAD"),
     Command("model grow", "raise the row limits of tables", "paramserver.cli.models.models:GROW"),
+    Command("model divide", "spread tables over new servers", "paramserver.cli.models.models:DIVIDE"),
     Command("model delete", "delete a model, a Run or one of its versions", "paramserver.cli.models.models:DELETE"),
     Command("table read", "print rows of an embedding table", "paramserver.cli.models.rows:READ"),
     Command("table write", "replace rows of a table", "paramserver.cli.models.rows:WRITE"),

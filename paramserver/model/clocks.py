@@ -43,6 +43,11 @@ def ending(scalars: tuple[float, ...], clocks: Clocks) -> tuple[float, ...]:
     return (*scalars[: len(scalars) - len(clocks)], *map(float, clocks))
 
 
+def parts_to_keep(saved: Sequence[Clocks]) -> int:
+    """Return the number of saved parts if a push has reached only some of them, or else 0."""
+    return len(saved) if len(set(saved)) > 1 else 0
+
+
 def of_parts(saved: Sequence[Clocks], parts: int) -> Sequence[Clocks]:
     """Return the clocks of each part when a checkpoint's embedding tables are loaded into `parts` parts.
 

@@ -81,6 +81,8 @@ CLUSTER_FACTS = "cluster facts"
 """The cluster's random id, and the other records of `placement/facts.py`. Older servers ignore them."""
 JOINING = "joining"
 """Servers that join automatically. An older metadata leader would admit none, and remove none that has expired."""
+CHOSEN_GROUPS = "chosen groups"
+"""Models with tables that use only some of the data groups."""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 
@@ -94,6 +96,7 @@ COMMAND_FEATURES = (
     CLOSED_CLUSTERS,
     CLUSTER_FACTS,
     JOINING,
+    CHOSEN_GROUPS,
     *ASYNCHRONOUS,
 )
 NEVER_REQUIRED = frozenset({VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING})

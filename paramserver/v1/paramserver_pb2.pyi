@@ -1985,7 +1985,8 @@ class LoadModelRequest(google.protobuf.message.Message):
     """Creates the next generation of the named model, or its first. The new model has its own ID and no name until it is
     opened. The caller receives the initialization lease. If the lease ends before the model is opened, the model is
     deleted.
-    With `changes`, the spec may differ from the spec of the existing model.
+    With `changes`, the spec may differ from the spec of the existing model. `parts` is the number of parts that
+    the tables must keep, because a push has reached only some of them, or 0 if the server may choose.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -1999,6 +2000,7 @@ class LoadModelRequest(google.protobuf.message.Message):
     STRIPES_FIELD_NUMBER: builtins.int
     SHIFTS_FIELD_NUMBER: builtins.int
     CHANGES_FIELD_NUMBER: builtins.int
+    PARTS_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     secret: builtins.bytes
@@ -2006,6 +2008,7 @@ class LoadModelRequest(google.protobuf.message.Message):
     stripes: builtins.bool
     shifts: builtins.bool
     changes: builtins.bool
+    parts: builtins.int
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -2022,9 +2025,11 @@ class LoadModelRequest(google.protobuf.message.Message):
         stripes: builtins.bool = ...,
         shifts: builtins.bool = ...,
         changes: builtins.bool = ...,
+        parts: builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["changes", b"changes", "rates", b"rates", "secret", b"secret", "sequence", b"sequence", "session", b"session", "shifts", b"shifts", "spec", b"spec", "step", b"step", "stripes", b"stripes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_parts", b"_parts", "parts", b"parts", "spec", b"spec"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_parts", b"_parts", "changes", b"changes", "parts", b"parts", "rates", b"rates", "secret", b"secret", "sequence", b"sequence", "session", b"session", "shifts", b"shifts", "spec", b"spec", "step", b"step", "stripes", b"stripes"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_parts", b"_parts"]) -> typing.Literal["parts"] | None: ...
 
 global___LoadModelRequest = LoadModelRequest
 
@@ -6713,6 +6718,7 @@ class CatalogueCommand(google.protobuf.message.Message):
     PASS_BARRIER_FIELD_NUMBER: builtins.int
     REVISE_TABLES_FIELD_NUMBER: builtins.int
     PLACEMENT_RULE_FIELD_NUMBER: builtins.int
+    PLACEMENT_GROUPS_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     secret_digest: builtins.bytes
@@ -6794,6 +6800,10 @@ class CatalogueCommand(google.protobuf.message.Message):
     def pass_barrier(self) -> global___PassBarrier: ...
     @property
     def revise_tables(self) -> global___ReviseTables: ...
+    @property
+    def placement_groups(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The data groups that the model of create_model or load_model uses. If this is empty, it may use all."""
+
     def __init__(
         self,
         *,
@@ -6838,9 +6848,10 @@ class CatalogueCommand(google.protobuf.message.Message):
         pass_barrier: global___PassBarrier | None = ...,
         revise_tables: global___ReviseTables | None = ...,
         placement_rule: builtins.int = ...,
+        placement_groups: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_groups", b"placement_groups", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "open_cluster", "record_facts", "record_absences", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier", "revise_tables"] | None: ...
 
 global___CatalogueCommand = CatalogueCommand

@@ -34,11 +34,12 @@ from hypothesis.stateful import (
 import paramserver
 from paramserver import Change, cli
 from paramserver.errors import InvalidArgument, ParameterServerError, SpecMismatch
-from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.cluster import ServerOptions
 from paramserver.numerics.tables.optimizers import rule_of, updated
 from paramserver.numerics.tables.spec import Member
 from paramserver.worker.checkpoint.change import declared
 from paramserver.worker.tables.names import MergedKeys, shared_name
+from tests.process.every_group import EveryGroupCluster
 
 KEYS = np.arange(6)
 DIM, EXPIRY = 2, 3
@@ -416,7 +417,7 @@ def run(number, sequences, nodes, lease_ms=10_000):
     )
     with (
         tempfile.TemporaryDirectory() as directory,
-        Cluster(nodes, options=ServerOptions(flags=flags)) as cluster,
+        EveryGroupCluster(nodes, options=ServerOptions(flags=flags)) as cluster,
         closing(Lab(cluster, Path(directory))) as lab,
     ):
         run_state_machine_as_test(seed(number)(lambda: ChangeSequences(lab, counts)), settings=limits)

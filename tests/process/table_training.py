@@ -12,7 +12,7 @@ NAME, STEPS, DIM = "clicks", 24, 64
 KEYS = np.arange(-3000, 3000)
 
 
-def train(client: paramserver.Client, rank: int) -> None:
+def train(client: paramserver.Client, rank: int, steps: int = STEPS) -> None:
     dense = {"w": np.ones(DIM, np.float32)}
     table = paramserver.table(
         DIM, paramserver.adam(0.01), max_rows=3000, admit_after=2, expire_after_steps=4, buckets=16
@@ -20,7 +20,7 @@ def train(client: paramserver.Client, rank: int) -> None:
     options = {"ranks": 2, "rank": rank, "initial": dense, "block_bytes": 32_768, "max_grad_norm": 1.0}
     with client.model(NAME, dense, optimizer=paramserver.adam(0.01), tables={"ids": table}, **options) as model:
         weights = model.pull()
-        for step in model.steps(STEPS):
+        for step in model.steps(steps):
             rng = np.random.default_rng((rank, step))
             keys = rng.choice(KEYS, 2000)
             errors = model.tables["ids"].lookup(keys) * weights["w"] - rng.random((len(keys), DIM), np.float32)

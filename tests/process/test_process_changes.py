@@ -24,6 +24,7 @@ from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import PartialStep
 from paramserver.worker.tables.names import shared_name
 from tests.compat.archives import unpack
+from tests.process.every_group import EveryGroupCluster
 
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 NAMES = (f"changes-{number}" for number in itertools.count())
@@ -33,7 +34,7 @@ ROW = np.ones((1, 2), np.float32)
 
 @pytest.fixture(scope="module")
 def cluster():
-    with Cluster(1, options=ServerOptions(flags=("--groups", "2"))) as running:
+    with EveryGroupCluster(1, options=ServerOptions(flags=("--groups", "2"))) as running:
         yield running
 
 

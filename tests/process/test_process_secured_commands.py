@@ -39,6 +39,7 @@ ARGUMENTS = {
     "model export": "dense {own}/exported.safetensors",
     "model load": "{shared}/dense.npz --name loaded",
     "model grow": "rows --max-rows ids=200",
+    "model divide": "rows",
     "model delete": "unwanted --yes",
     "table read": "rows ids --keys 1",
     "table write": "rows ids --keys 1 --rows 1,2",

@@ -11,6 +11,7 @@ from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.checkpoint import files, save
 from paramserver.worker.push.stream import GroupPusher
+from tests.process.every_group import EveryGroupCluster
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -28,7 +29,7 @@ def clusters():
     """Three groups on three nodes, and two groups on one node."""
     with (
         Cluster(3, options=ServerOptions(flags=(*SMALL.flags, *CALM))) as first,
-        Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "2"))) as second,
+        EveryGroupCluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "2"))) as second,
     ):
         yield first, second
 

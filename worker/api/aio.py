@@ -307,6 +307,13 @@ class Client:
         """
         return await settled(self._client._start_grow(name, max_rows, timeout))
 
+    async def divide(self, name: str, *, timeout: float = LOAD_TIMEOUT_S) -> Description:
+        """Divide a model's tables again, into one part per server that can lead.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Client.divide`][].
+        """
+        return await settled(self._client._start_divide(name, timeout))
+
     async def delete(self, name: str, *, force: bool = False, timeout: float | None = None) -> None:
         """Delete a model.
 

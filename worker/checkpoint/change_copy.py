@@ -1,4 +1,4 @@
-"""Carries out the plan of a change (T9 whole-changes).
+"""Carries out the plan of a change, or divides a model's tables again (T9 whole-changes).
 
 The client reads the model as a save does, rearranges the result, and loads it as the model's next generation.
 """
@@ -10,7 +10,7 @@ import logging
 import math
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -161,11 +161,66 @@ async def _fence(catalogue: Catalogue, found: Description, rank: int) -> None:
             left_ms, extensions = taken.lease_ends_ms, extensions + (taken.lease_ends_ms > left_ms)
             if extensions > 1:
                 cause = f"model {found.spec.name!r} cannot change while its old workers are alive: {taken.cause}"
-                hint = "stop them first, and pass the same changes on every worker"
+                hint = "stop them first; if a script changes the model, pass the same changes on every worker"
                 raise RankTaken(
                     cause, hint, holder=taken.holder, holder_name=taken.holder_name, lease_ends_ms=taken.lease_ends_ms
                 ) from None
         await asyncio.sleep(POLL_S)
+
+
+@dataclass(frozen=True)
+class _Stopped:
+    """A model whose workers are fenced off, with its contents and the number of row edits that they include."""
+
+    model: Description
+    edits: list[int]
+    saved: Checkpoint
+    shares_state: bool
+
+
+async def _read(
+    editor: RowEditor, new_saver: Callable[[], Saver], found: Description, stored: Mapping[str, TableSpec]
+) -> _Stopped:
+    """Read a model that no worker uses. `stored` gives the spec under which each table's rows are spooled."""
+    catalogue = editor.catalogue
+    for one in sorted((one for one in found.ranks if one.lease_epoch), key=lambda one: not one.held):
+        await _fence(catalogue, found, one.rank)
+    found, edits = await catalogue.describe_again(found), await editor.counts(found)
+    if any(one.held for one in found.ranks):
+        raise FailedPrecondition("a worker joined the model during the change", "stop it and try again")
+
+    def read(spec: TableSpec, pages: Any, arrived: Callable[[int], None]) -> Any:
+        return spooled(stored[spec.name], pages(), Path(tempfile.gettempdir()), arrived, weights_only=False)
+
+    def saver() -> Saver:
+        (made := new_saver()).read_table = read
+        return made
+
+    if shares_state := await has_shared_state(catalogue, found):
+        saved = await read_with_shared_state(catalogue, saver, found, None, lambda _done, _total: None)
+    else:
+        saved = await saver().run_model(found, None, lambda _done, _total: None)
+    return _Stopped(found, edits, saved, shares_state)
+
+
+async def _replace(
+    editor: RowEditor, stopped: _Stopped, changed: Checkpoint, added_rows: RowLoader | None = None
+) -> Description:
+    """Load `changed` as the model's next generation, unless the model was used or edited since it was read."""
+    catalogue, found = editor.catalogue, stopped.model
+
+    async def open_(model: Description, epoch: int) -> Description:
+        if added_rows is not None:
+            await added_rows.load(model, epoch)
+        if await editor.counts(found) != stopped.edits or (await catalogue.describe_again(found)).spec != found.spec:
+            raise FailedPrecondition("rows or limits were edited during the change; nothing was changed", "try again")
+        return await catalogue.open(model, epoch, found)
+
+    loader = Loader(network=editor.network, cluster=editor.cluster, routes=editor.routes, catalogue=catalogue)
+    model = await loader.run(changed, found.spec.name, lambda _done, _total: None, open_, changes=True)
+    if stopped.shares_state:
+        await delete_companions(catalogue, model, keep_own=True)
+    return model
 
 
 async def apply_change(
@@ -181,44 +236,30 @@ async def apply_change(
 
     `aside` runs the code that reads `initial` and `rows`.
     """
-    network, cluster, routes, catalogue = editor.network, editor.cluster, editor.routes, editor.catalogue
-    for one in sorted((one for one in found.ranks if one.lease_epoch), key=lambda one: not one.held):
-        await _fence(catalogue, found, one.rank)
-    found, edits = await catalogue.describe_again(found), await editor.counts(found)
-    if any(one.held for one in found.ranks):
-        raise FailedPrecondition("a worker joined the model during the change", "stop it and try again")
-
-    def read(spec: TableSpec, pages: Any, arrived: Callable[[int], None]) -> Any:
-        return spooled(plan.stored[spec.name], pages(), Path(tempfile.gettempdir()), arrived, weights_only=False)
-
-    def saver() -> Saver:
-        (made := new_saver()).read_table = read
-        return made
-
-    if shares_state := await has_shared_state(catalogue, found):
-        saved = await read_with_shared_state(catalogue, saver, found, None, lambda _done, _total: None)
-    else:
-        saved = await saver().run_model(found, None, lambda _done, _total: None)
-    changed = await aside(partial(_rearranged, plan, saved, initial))
+    name, stopped = found.spec.name, await _read(editor, new_saver, found, plan.stored)
+    changed = await aside(partial(_rearranged, plan, stopped.saved, initial))
     if changed.spec.ranks != found.spec.ranks:  # The new ranks repeat the collective calls that began their epoch.
-        await delete_constants(catalogue, found.spec.name, new_saver().lowest_version, force=True, kinds=[EPOCHS])
-
-    async def open_(model: Description, epoch: int) -> Description:
-        added = {
-            one.spec.name: partial(_added_rows, plan, one, rows[one.spec.name])
-            for one in changed.tables
-            if one.spec.name in rows
-        }
-        await RowLoader(network, cluster, routes, aside, added, changed.part_clocks).load(model, epoch)
-        if await editor.counts(found) != edits or (await catalogue.describe_again(found)).spec != found.spec:
-            raise FailedPrecondition("rows or limits were edited during the change; nothing was changed", "try again")
-        return await catalogue.open(model, epoch, found)
-
-    loader = Loader(network=network, cluster=cluster, routes=routes, catalogue=catalogue)
-    model = await loader.run(changed, found.spec.name, lambda _done, _total: None, open_, changes=True)
+        await delete_constants(editor.catalogue, name, new_saver().lowest_version, force=True, kinds=[EPOCHS])
+    added = {
+        one.spec.name: partial(_added_rows, plan, one, rows[one.spec.name])
+        for one in changed.tables
+        if one.spec.name in rows
+    }
+    added_rows = RowLoader(editor.network, editor.cluster, editor.routes, aside, added, changed.part_clocks)
+    model = await _replace(editor, stopped, changed, added_rows)
     if plan.recorded:
-        log.warning("model %r changed at %s", found.spec.name, plan.entry._replace(step=changed.step))
-    warn_not_reset(found.spec.name, plan.spared)
-    if shares_state:
-        await delete_companions(catalogue, model, keep_own=True)
+        log.warning("model %r changed at %s", name, plan.entry._replace(step=changed.step))
+    warn_not_reset(name, plan.spared)
     return model
+
+
+async def divide(editor: RowEditor, new_saver: Callable[[], Saver], found: Description) -> Description:
+    """Replace `found` with an exact copy, whose parts the servers choose again (T12 parts-follow-servers)."""
+    if not found.spec.tables or not found.open:
+        lacks = "has no initial values yet" if found.spec.tables else "has no embedding tables"
+        raise FailedPrecondition(f"model {found.spec.name!r} {lacks}, so there is nothing to divide")
+    stopped = await _read(editor, new_saver, found, {one.name: one for one in found.spec.tables})
+    # An asynchronous push that reached only some parts counts as complete, so no row gets it twice.
+    saved = stopped.saved
+    merged = (tuple(map(max, zip(*saved.part_clocks, strict=True))),) if saved.part_clocks else ()
+    return await _replace(editor, stopped, replace(saved, part_clocks=merged))

@@ -17,6 +17,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.model import clocks
 from paramserver.model.layout import Layout
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.types import Flat
@@ -95,8 +96,8 @@ class Loader:
         There is no timeout, so the caller must cancel the call. Raises SpecMismatch, or FailedPrecondition if another
         load is in progress or the lease expired.
         """
-        spec = replace(checkpoint.spec, name=name)
-        grant = await self._catalogue.load(spec, checkpoint.step, checkpoint.rates, changes)
+        spec, parts = replace(checkpoint.spec, name=name), clocks.parts_to_keep(checkpoint.part_clocks)
+        grant = await self._catalogue.load(spec, checkpoint.step, checkpoint.rates, changes, parts)
         filling = self._send_and_open(grant, checkpoint, Layout(spec), progress, open_ or self._catalogue.open)
         return await self._under_lease(grant, filling)
 

@@ -462,7 +462,7 @@ class Catalogue:
         return await self._call(Method.BACKUP, request)
 
     async def load(
-        self, spec: ModelSpec, step: int, rates: tuple[tuple[int, float], ...], changes: bool = False
+        self, spec: ModelSpec, step: int, rates: tuple[tuple[int, float], ...], changes: bool = False, parts: int = 0
     ) -> LoadGrant:
         request = pb.LoadModelRequest(
             spec=_checked(spec),
@@ -471,6 +471,7 @@ class Catalogue:
             stripes=True,
             shifts=True,
             changes=changes,
+            parts=parts,
         )
         answer = await self._command(Method.LOAD_MODEL, request)
         return LoadGrant(self._description(answer.model), answer.epoch, answer.lease_ms)

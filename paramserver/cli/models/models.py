@@ -1,4 +1,4 @@
-"""Implements `paramserver model list|show|rounds|save|load|grow|delete`.
+"""Implements `paramserver model list|show|rounds|save|load|grow|divide|delete`.
 
 This module defines the flags and formats the output. The client library does the work.
 """
@@ -372,6 +372,18 @@ def _grow(values: flags.Values) -> int:
     return codes.OK
 
 
+def _divide(values: flags.Values) -> int:
+    name = values["MODEL"]
+    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
+        before, after = client.describe(name), client.divide(name, timeout=values["timeout"])
+    if values["json"]:
+        parts = {"parts_before": before.parts, "parts": after.parts}
+        print(json.dumps({"model": name, "generation": after.generation, **parts}))
+    else:
+        print(f"parts of {escape(name)}: {after.parts} (before: {before.parts}); its workers can start again")
+    return codes.OK
+
+
 def _delete(values: flags.Values) -> int:
     name = values["MODEL"]
     with runs.connection(values) as client:
@@ -463,6 +475,14 @@ GROW = Verb(
     (MODEL, MAX_ROWS._replace(required=True), SERVERS, TIMEOUT, JSON),
     "model grow",
     _grow,
+)
+DIVIDE = Verb(
+    "Divide a model's embedding tables again, into one part per server that can lead. Stop its workers first.\n"
+    "The command copies the model. If it is interrupted, the model stays as it was.",
+    f"example:\n  paramserver model divide clicks {SOME}\n",
+    (MODEL, SERVERS, TIMEOUT._replace(default=3600.0), JSON),
+    "model divide",
+    _divide,
 )
 DELETE = runs.StorageVerb(
     "Delete a model on all servers, a Run with its files, or one version or milestone of a Run.",

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 from paramserver.common.errors import Refusal
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.consensus.core.interface import Payload
+from paramserver.consensus.core.interface import GroupId, Payload
 from paramserver.model.spec import ModelSpec
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.locks.records import AcquireLock, EndClaim, LockCommand, PassBarrier, RaiseLockToken
@@ -76,11 +76,13 @@ class CreateModel:
     """Create a model.
 
     `rule` selects how the model's blocks are assigned to data groups. A command in an older log may have no rule. It
-    then decodes to the rule that the servers used when that log was written.
+    then decodes to the rule that the servers used when that log was written. `groups` lists the data groups that the
+    model uses, and is empty if it may use all.
     """
 
     spec: ModelSpec
     rule: ShardingRule = ShardingRule.BY_BYTES
+    groups: tuple[GroupId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +94,7 @@ class LoadModel:
     rule: ShardingRule = ShardingRule.BY_BYTES
     changes: bool = False
     """Whether the spec may differ from the spec of the existing model."""
+    groups: tuple[GroupId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -433,12 +436,12 @@ def encode(envelope: CommandEnvelope) -> bytes:
                     node=node.node, address=node.address, node_uuid=node.node_uuid, closes=closes, expires=node.expires
                 )
             )
-        case CreateModel(spec, rule):
+        case CreateModel(spec, rule, groups):
             message.create_model.CopyFrom(spec_to_proto(spec))
-            message.placement_rule = int(rule)
-        case LoadModel(spec, loaded, rule, changes):
+            message.placement_rule, message.placement_groups[:] = int(rule), groups
+        case LoadModel(spec, loaded, rule, changes, groups):
             message.load_model.CopyFrom(build(pb.LoadModelWish, loaded, spec=spec_to_proto(spec), changes=changes))
-            message.placement_rule = int(rule)
+            message.placement_rule, message.placement_groups[:] = int(rule), groups
         case MoveEnded(move, group, members, done):
             message.move_ended.CopyFrom(pb.MoveEnded(move=move, members=protos.from_members(group, members), done=done))
         case plain:
@@ -465,11 +468,12 @@ def _command(message: pb.CatalogueCommand) -> Command:
             node = message.register_node
             return RegisterNode(NodeRecord(node.node, node.address, node.node_uuid, expires=node.expires), node.closes)
         case "create_model":
-            return CreateModel(spec_from_proto(message.create_model), ShardingRule(message.placement_rule))
+            rule, groups = ShardingRule(message.placement_rule), tuple(message.placement_groups)
+            return CreateModel(spec_from_proto(message.create_model), rule, groups)
         case "load_model":
             load = message.load_model
-            loaded = read(CheckpointOrigin, load)
-            return LoadModel(spec_from_proto(load.spec), loaded, ShardingRule(message.placement_rule), load.changes)
+            rule, groups = ShardingRule(message.placement_rule), tuple(message.placement_groups)
+            return LoadModel(spec_from_proto(load.spec), read(CheckpointOrigin, load), rule, load.changes, groups)
         case "reshape":
             return read(Reshape, message.reshape, nodes=tuple(map(protos.to_node, message.reshape.nodes)))
         case "move_ended":

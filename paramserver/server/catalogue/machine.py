@@ -204,9 +204,11 @@ class CatalogueMachine:
         self.leaving = {gone.model: gone for gone in contents.leaving}
         self._held = sharding.loads(self._data_groups, contents.models)
 
-    def shards_for(self, spec: ModelSpec, rule: sharding.ShardingRule) -> tuple[ShardRecord, ...]:
+    def shards_for(
+        self, spec: ModelSpec, rule: sharding.ShardingRule, groups: tuple[GroupId, ...] = ()
+    ) -> tuple[ShardRecord, ...]:
         """Return the shards that a model would get if it were created next."""
-        return sharding.place(rule, spec, self._next_model, self._held)
+        return sharding.place(rule, spec, self._next_model, self._held, groups)
 
     def size_bytes(self) -> int:
         return (

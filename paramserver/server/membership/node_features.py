@@ -13,6 +13,7 @@ from paramserver.consensus.transport.grpc.introduction import Introductions
 from paramserver.server.assembly import Assembly
 from paramserver.server.catalogue.state import NodeRecord
 from paramserver.server.features import (
+    CHOSEN_GROUPS,
     CLOSED_CLUSTERS,
     GROUPS,
     LOCKS,
@@ -98,6 +99,10 @@ class NodeFeatures:
         names |= {REVISED_TABLES for shard in shards if shard.info.create.revised}
         names |= {NAMED_TABLES for shard in shards if shard.info.create.edits}
         names |= {TABLE_UNDO for shard in shards if isinstance(shard, TableShard) and shard.undo_in_snapshot}
+        parts = {shard.info.create.parts for shard in shards}
+        parts |= {len(model.shards) for model in catalogue.models.values() if model.spec.tables}
+        if parts - {0, len(catalogue.groups) - 1}:
+            names.add(CHOSEN_GROUPS)
         if any(shard.info.create.stride for shard in shards):
             names.add(STRIPES)
         return names | {GROUPS for shard in shards if shard.extended}

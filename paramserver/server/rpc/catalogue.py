@@ -221,6 +221,7 @@ class CatalogueService:
             stripes=request.stripes,
             shifts=request.shifts,
             changes=request.changes,
+            parts=request.parts if request.HasField("parts") else None,
         )
         return pb.LoadModelResponse(
             model=protos.from_model(model), epoch=model.initialization.epoch, lease_ms=self._leader.lease_ms

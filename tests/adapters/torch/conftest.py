@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from paramserver.lab.cluster import Cluster, ServerOptions
+from tests.process.every_group import EveryGroupCluster
 
 
 @pytest.fixture(scope="module")
@@ -14,7 +15,7 @@ def servers(request: pytest.FixtureRequest) -> Iterator[str]:
     Replicas would triple the CPU time of most tests, so only a module that is marked `replicated` gets them.
     """
     nodes = 3 if request.node.get_closest_marker("replicated") else 1
-    with Cluster(nodes, options=ServerOptions(flags=("--groups", "3"))) as cluster:
+    with EveryGroupCluster(nodes, options=ServerOptions(flags=("--groups", "3"))) as cluster:
         yield cluster.endpoints
 
 

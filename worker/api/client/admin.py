@@ -23,6 +23,7 @@ from paramserver.model.versions import part_name
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model.creation import ModelCreator
 from paramserver.worker.checkpoint import files
+from paramserver.worker.checkpoint.change_copy import divide
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.fragments import name_of
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded, Loader
@@ -39,6 +40,7 @@ from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, NotFound, SpecMismatch
 from paramserver.worker.pull.replicas import ReplicaChooser
+from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.transport.network import Network
 from paramserver.worker.types.spec import check_name
 
@@ -417,6 +419,36 @@ class ModelAdmin:
             return await self._catalogue.create(with_max_rows(spec, max_rows, at_least=True))
 
         return self._calls.start(work(), timeout, f"growing {name!r}", lambda: self._catalogue.problem)
+
+    def divide(self, name: str, *, timeout: float = LOAD_TIMEOUT_S) -> Description:
+        """Divide a model's tables again, into one part per server that can lead. Use this after the cluster has grown.
+
+        The model's workers must be stopped. The call copies the model into its next generation, and spools the rows in
+        the temporary directory. If it is interrupted, the model stays as it was. Training resumes bit-identically.
+
+        Args:
+            name: The model's name.
+            timeout: Seconds.
+
+        Returns:
+            The new generation of the model.
+
+        Raises:
+            NotFound: The model does not exist.
+            RankTaken: A worker of the model is still running.
+            FailedPrecondition: The model has no tables, or it was used or edited during the call.
+            DeadlineExceeded: The call timed out. The model has either its old or its new parts.
+        """
+        return self._calls.result(self._start_divide(name, timeout))
+
+    def _start_divide(self, name: str, timeout: float) -> Future[Description]:
+        self._calls.check()
+        editor = RowEditor(self._network, self._cluster, self._routes, self._catalogue)
+
+        async def work() -> Description:
+            return await divide(editor, self._saver, await self._catalogue.describe(name))
+
+        return self._calls.start(work(), timeout, f"dividing {name!r}", lambda: self._catalogue.problem)
 
     def delete(self, name: str, *, force: bool = False, timeout: float | None = None) -> None:
         """Delete a model and its internal models. The servers free the memory, and the name is available immediately.

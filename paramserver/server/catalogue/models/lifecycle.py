@@ -8,14 +8,13 @@ leader commits it only after every group has confirmed that its values are compl
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Protocol
 
 from paramserver.common.errors import Reason, Refusal, refuse_problems
 from paramserver.common.listing import listed
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.core.interface import GroupId
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.table_limits import grown, limits_of, with_limits_of
 from paramserver.model.versions import whole_name
@@ -31,19 +30,19 @@ from paramserver.server.catalogue.commands import (
 )
 from paramserver.server.catalogue.interface import ClientRequests
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.models.footprint import Footprints, check_disk, check_memory, footprint
+from paramserver.server.catalogue.models.admission import MemoryAdmission
 from paramserver.server.catalogue.models.mismatch import mismatch
 from paramserver.server.catalogue.models.sharding import ShardingRule
 from paramserver.server.catalogue.models.table import load_problems
 from paramserver.server.catalogue.models.table_shifts import even_shifts, with_shifts
 from paramserver.server.catalogue.placement.observations import Survey
-from paramserver.server.catalogue.placement.planning import hosted
 from paramserver.server.catalogue.publishing.holds import Holds
 from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import CommandResult, NotApplied, SessionProof
-from paramserver.server.catalogue.state import ModelId, ModelRecord, SessionId, ShardRecord
+from paramserver.server.catalogue.state import ModelId, ModelRecord, SessionId
 from paramserver.server.features import (
+    CHOSEN_GROUPS,
     DISCARD,
     HISTORY,
     NAMED_TABLES,
@@ -61,66 +60,6 @@ LOADING_RETRY_MS = 200
 """A client cannot create a model while a checkpoint is being loaded under the same name. It is told to retry after this
 delay.
 """
-
-
-UNCHECKED_BYTES = 16 * 10**6
-"""Any server can hold this many bytes, so the checks are skipped while all models together are smaller."""
-SURVEY_MS = 30_000
-"""The memory check needs a *survey*, in which all nodes report their memory. For models without tables, a survey is
-reused for this long. Without reuse, every published version would wait for its own survey, because each version is
-stored as a new model. A survey can be slow, because it waits for dead nodes.
-"""
-
-
-class MemoryAdmission:
-    """Rejects a model that would not fit in the memory or on the disk of a node, before the leader proposes it."""
-
-    def __init__(
-        self, machine: CatalogueMachine, survey: Callable[[], Awaitable[Survey]], now_ms: Callable[[], int]
-    ) -> None:
-        self._machine = machine
-        self._survey = survey
-        self._now_ms = now_ms
-        self._footprints = Footprints()
-        self._last: tuple[int, int, Survey] | None = None
-        """The last survey, as (version of the node list, time in ms, survey)."""
-
-    async def check(self, spec: ModelSpec, shards: tuple[ShardRecord, ...], *, grows: bool = False) -> None:
-        """Raise `Refusal` if the model would not fit in the memory or on the disk of some node.
-
-        When a checkpoint replaces a model of the same name, the old model stays in memory until the new one is open, so
-        the check includes both. With `grows`, `spec` describes the existing model with higher row limits, so the check
-        includes that model only once.
-        """
-        new, machine = footprint(spec, shards), self._machine
-
-        def others(*, on_disk: bool = False) -> dict[int, int]:
-            old = machine.named(spec.name)
-            models = [
-                one for one in machine.models.values() if one.spec.name != spec.name or (one is old and not grows)
-            ]
-            return self._footprints.total(models, replaced=old.model if old is not None else 0, on_disk=on_disk)
-
-        def check(survey: Survey) -> None:
-            places = hosted(machine.placement, survey)
-            check_memory(spec, new, others(), places, survey.memory)
-            if new.dense.total() + new.tables.total() + sum(others().values()) > UNCHECKED_BYTES:
-                check_disk(spec, new, others(on_disk=True), places, survey)
-
-        if not spec.tables:
-            if new.dense.total() + sum(others().values()) <= UNCHECKED_BYTES:
-                return
-            if self._last is not None:
-                directory, at_ms, survey = self._last
-                if directory == machine.placement.directory and self._now_ms() - at_ms < SURVEY_MS:
-                    # If the model does not fit according to the cached survey, take a new survey. A node may have more
-                    # memory by now.
-                    with contextlib.suppress(Refusal):
-                        check(survey)
-                        return
-        directory, survey = machine.placement.directory, await self._survey()
-        self._last = directory, self._now_ms(), survey
-        check(survey)
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,12 +121,12 @@ class Lifecycle:
                 f"model {spec.name!r} is being loaded from a checkpoint",
                 retry_after_ms=LOADING_RETRY_MS,
             )
+        rule, groups = self._rule(spec, stripes=stripes), tuple[GroupId, ...]()
         if existing is None:
-            spec = self._spread(spec, shifts=shifts)
-            self._check_all_nodes_know(spec)
-            await self._check_memory(spec, stripes=stripes)
+            self._check_all_nodes_know(with_shifts(spec, [0] * len(spec.tables)))
+            spec, groups = await self._place(spec, rule, shifts=shifts)
         spec = self._storable(spec if existing is None else replace(spec, history=existing.spec.history))
-        answer = await self._commit_spec(caller, CreateModel(spec, self._rule(spec, stripes=stripes)))
+        answer = await self._commit_spec(caller, CreateModel(spec, rule, groups))
         model = await self._complete(reconciler, answer.value)
         if not stripes and any(shard.stride > 1 for shard in model.shards):
             raise Refusal(
@@ -214,10 +153,15 @@ class Lifecycle:
         stripes: bool = False,
         shifts: bool = False,
         changes: bool = False,
+        parts: int | None = 0,
     ) -> ModelRecord:
         """Create the first or next generation of the named model, and return it once all its groups have it.
 
         The caller gets the initialization lease. The new generation takes over the name when it is opened.
+
+        The checkpoint of an asynchronous model counts the pushes of each part of its tables. If the counts differ, the
+        rows must be loaded into the same parts as before, and `parts` is their number. It is 0 if any division will do,
+        and None from a client that is too old to tell.
         """
         reconciler = self._leader.require_leadership().reconciler
         refuse_problems(spec.validate())
@@ -226,21 +170,17 @@ class Lifecycle:
         spec = replace(spec, name=self._machine.known_as(spec.name))
         self._check_all_nodes_know(spec)
         saved_shifts = [table.shift for table in spec.tables]
+        if parts is None:
+            parts = self._likely_parts(spec)
         if changes:
             require(NAMED_TABLES, self._leader.lacking, "changing a model")
         else:
             spec = replace(await self._grow_existing(caller, spec), history=spec.history)
         spec = self._storable(spec)
-        # Each data group stores one part of the tables, and the tables' shifts determine which rows belong to which
-        # part. The checkpoint of an asynchronous model stores push counters for each part. The rows must therefore be
-        # loaded into the same parts as before, so the saved shifts are kept.
-        keeps_shifts = spec.tables and spec.mode.asynchronous
-        spec = with_shifts(spec, saved_shifts) if keeps_shifts else self._spread(spec, shifts=shifts)
-        await self._check_memory(spec, stripes=stripes)
+        rule = self._rule(spec, stripes=stripes)
+        spec, groups = await self._place(with_shifts(spec, saved_shifts), rule, shifts=shifts, parts=parts)
         try:
-            answer = await self._commit_spec(
-                caller, LoadModel(spec, loaded, self._rule(spec, stripes=stripes), changes)
-            )
+            answer = await self._commit_spec(caller, LoadModel(spec, loaded, rule, changes, groups))
         except NotApplied as refused:
             if refused.answer.reason != Reason.CONFLICT or not refused.answer.value:
                 raise
@@ -318,12 +258,29 @@ class Lifecycle:
         """Omit a history that an older node would forget, so that all replicas agree. The model then has no record."""
         return replace(spec, history=None) if self._leader.lacking(HISTORY) and not spec.needs_history else spec
 
-    def _spread(self, spec: ModelSpec, *, shifts: bool) -> ModelSpec:
+    def _likely_parts(self, spec: ModelSpec) -> int:
+        """Return `parts` for the load of an older client. The checkpoint probably has those of the present model."""
+        if not spec.mode.asynchronous:
+            return 0
+        existing = self._machine.named(spec.name)
+        return len(self._machine.groups) - 1 if existing is None else len(existing.shards)
+
+    async def _place(
+        self, spec: ModelSpec, rule: ShardingRule, *, shifts: bool, parts: int = 0
+    ) -> tuple[ModelSpec, tuple[GroupId, ...]]:
+        """Return the spec with its tables' shifts, and the groups for the command. `parts` keeps the spec's shifts."""
         if not spec.tables:
-            return spec
-        if shifts and not self._leader.lacking(SHIFTED_TABLES):
-            return with_shifts(spec, even_shifts(spec, len(self._machine.groups) - 1))
-        return with_shifts(spec, [0] * len(spec.tables))
+            await self._memory.check(spec, self._machine.shards_for(spec, rule))
+            return spec, ()
+        may_shift = shifts and not self._leader.lacking(SHIFTED_TABLES)
+
+        def shifted(count: int) -> ModelSpec:
+            if count == parts:
+                return spec
+            return with_shifts(spec, even_shifts(spec, count) if may_shift else [0] * len(spec.tables))
+
+        wanted = len(self._machine.groups) - 1 if self._leader.lacking(CHOSEN_GROUPS) else parts
+        return await self._memory.place_tables(spec, rule, wanted, shifted)
 
     def _rule(self, spec: ModelSpec, *, stripes: bool) -> ShardingRule:
         """Choose between striped shards, which assign blocks to groups round-robin, and contiguous shards.
@@ -353,9 +310,6 @@ class Lifecycle:
                     field="spec",
                     hint=f"upgrade or start {lacking} with this server's version, then create the model",
                 )
-
-    async def _check_memory(self, spec: ModelSpec, *, stripes: bool) -> None:
-        await self._memory.check(spec, self._machine.shards_for(spec, self._rule(spec, stripes=stripes)))
 
     async def _commit_spec(self, caller: SessionProof, command: CreateModel | LoadModel) -> CommandResult:
         try:

@@ -8,7 +8,7 @@ The command that creates a model records its `ShardingRule`, so replaying an old
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import IntEnum
 
 from paramserver.consensus.core.interface import GroupId
@@ -30,12 +30,16 @@ class ShardingRule(IntEnum):
     """
 
 
-def place(rule: ShardingRule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int]) -> tuple[ShardRecord, ...]:
+def place(
+    rule: ShardingRule, spec: ModelSpec, model: ModelId, held: Mapping[GroupId, int], chosen: Collection[GroupId] = ()
+) -> tuple[ShardRecord, ...]:
     """Return the shards of a new model. `held` maps each data group to the bytes of weights that it already holds.
 
-    The rows of embedding tables are divided over all groups. A model with tables therefore has a shard in every group,
-    even in a group that gets no blocks. The i-th shard stores part i of the tables.
+    The model uses only the `chosen` groups, or all groups if it names none of them. The rows of embedding tables are
+    divided over all groups that it may use, so a model with tables has a shard even in a group that gets no blocks. The
+    i-th shard stores part i of the tables.
     """
+    held = {group: size for group, size in held.items() if group in chosen} or held
     shards = _of_blocks(rule, spec, model, held) if spec.tensors else ()
     if not spec.tables:
         return shards

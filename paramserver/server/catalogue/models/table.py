@@ -81,7 +81,7 @@ def new(
         model=model,
         generation=generation,
         spec=spec,
-        shards=sharding.place(command.rule, spec, model, held),
+        shards=sharding.place(command.rule, spec, model, held, command.groups),
         placement_epoch=FIRST_PLACEMENT_EPOCH,
         view=RankView(FIRST_VIEW, 0, (0,) * spec.ranks),
         leases=(Lease(),) * spec.ranks,

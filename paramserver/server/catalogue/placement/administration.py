@@ -20,6 +20,7 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Home, NodeId
 from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.models import table_groups
 from paramserver.server.catalogue.models.footprint import Footprints
 from paramserver.server.catalogue.placement import draining, planning, rebalancing, replacing
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey, UnregisteredNode
@@ -140,7 +141,8 @@ class Administration:
             case Rebalance():
                 if before.directory != placement.directory:  # The cluster changed during the survey.
                     return await self.plan(request, dry_run=dry_run)
-                return self._with_enough_streams(rebalancing.plan(placement, survey, request, dry_run=dry_run), survey)
+                plan = self._with_enough_streams(rebalancing.plan(placement, survey, request, dry_run=dry_run), survey)
+                return plan if request.drain_only else self._with_advice(plan, placement)
             case AddNode(address=address):
                 return planning.add(placement, survey, _present(newcomer), address)
             case RemoveNode(node):
@@ -201,6 +203,14 @@ class Administration:
             )
             self._check_streams(model, before, after)
         return plan
+
+    def _with_advice(self, plan: PlacementPlan, placement: Placement) -> PlacementPlan:
+        """Add the models that need more parts to the result of a rebalance."""
+        assert plan.progress is not None
+        lines = table_groups.advice(
+            self._machine.models.values(), table_groups.staying_voters(placement.nodes, plan.layout)
+        )
+        return replace(plan, progress=replace(plan.progress, outcome=(*plan.progress.outcome, *lines)))
 
     async def _transfer(self, transfer: LeaderTransfer) -> None:
         observed = await self._node_client.observe_group(transfer.group)

@@ -10,7 +10,7 @@ import paramserver
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import Configuration
 from paramserver.server.catalogue.commands import CommandEnvelope, CreateModel
-from paramserver.server.catalogue.models.lifecycle import MemoryAdmission
+from paramserver.server.catalogue.models.admission import MemoryAdmission
 from paramserver.server.catalogue.models.sharding import ShardingRule
 from paramserver.server.catalogue.placement.administration import (
     Administration,

@@ -1,0 +1,81 @@
+"""Chooses the data groups that store a new model with embedding tables (T12 parts-follow-servers).
+
+Each such group holds one *part* of every table, and costs every step a request, a log entry and its replication. A
+model therefore gets one part per server that can lead, however many groups the cluster has. The leader of the metadata
+group makes this choice, and records it in the command that creates the model.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+
+from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.model.layout import Layout as BlockLayout
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
+from paramserver.server.catalogue.placement.balance import Layout
+from paramserver.server.catalogue.placement.observations import Survey
+from paramserver.server.catalogue.state import ModelRecord, NodeRecord, NodeState
+
+
+def staying_voters(nodes: Mapping[NodeId, NodeRecord], layout: Layout) -> Layout:
+    """Return the data groups without their draining voters. A node that is down or in maintenance leads again later."""
+    leaving = {number for number, node in nodes.items() if node.state in (NodeState.DRAINING, NodeState.REMOVED)}
+    return {
+        group: tuple(node for node in voters if node not in leaving) or voters
+        for group, voters in layout.items()
+        if group != CATALOGUE_GROUP
+    }
+
+
+def layout_in(survey: Survey, groups: Iterable[GroupId]) -> Layout:
+    """Return the voters of each group, including a group that has not responded."""
+    observed = {group: one.voter_nodes() for group, one in survey.groups.items()}
+    return {group: observed.get(group) or survey.last_known.get(group, ()) for group in groups}
+
+
+def usable_parts(layout: Layout) -> int:
+    """Return how many servers can each lead one of these groups."""
+    return max(1, min(len(layout), len({node for voters in layout.values() for node in voters})))
+
+
+def part_counts(layout: Layout) -> list[int]:
+    """Return the numbers of parts to try until a model fits. More parts spread its memory more evenly."""
+    counts = [usable_parts(layout)]
+    while counts[-1] < len(layout):
+        counts.append(min(2 * counts[-1], len(layout)))
+    return counts
+
+
+def choose(layout: Layout, reserved: Mapping[GroupId, int], count: int) -> tuple[GroupId, ...]:
+    """Choose `count` groups. `reserved` gives the bytes that other models need in each group.
+
+    The choice spreads the model's leaders over the servers first, and then its followers. Among equally good groups it
+    takes the emptiest, so several models use different groups.
+    """
+    led, held, left = Counter[NodeId](), Counter[NodeId](), dict(layout)
+
+    def cost(group: GroupId) -> tuple[int, int, int, int]:
+        voters = left[group]
+        return sum(led[node] for node in voters[:1]), sum(held[node] for node in voters), reserved.get(group, 0), group
+
+    for _ in range(count):
+        voters = left.pop(min(left, key=cost))
+        led.update(voters[:1])
+        held.update(voters)
+    return tuple(sorted(layout.keys() - left.keys()))
+
+
+def advice(models: Iterable[ModelRecord], layout: Layout) -> list[str]:
+    """Return a line for each model that would use more servers if it were divided again."""
+    usable, lines = usable_parts(layout), []
+    for model in models:
+        spec, parts = model.spec, len(model.shards)
+        if not spec.tables or not model.open or parts >= usable:
+            continue
+        if max(sum(table.buckets for table in spec.tables), BlockLayout(spec).blocks) > parts:
+            lines.append(
+                f"model {spec.name!r} has {parts} part{'s' * (parts > 1)}, but {usable} servers can lead: to use them "
+                f"all, stop its workers and run paramserver model divide {spec.name}"
+            )
+    return lines
