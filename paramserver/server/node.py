@@ -179,7 +179,9 @@ class Node:
             exchanges_reports=lambda node: self._transport.introductions.supports(node, VERDICTS),
         )
         mailbox.batch_scope = self._runtime.event_scope
-        self._ticker = Ticker(self._runtime, tick_ms=options.tick_ms, read_rest=mailbox.read_rest)
+        self._ticker = Ticker(
+            self._runtime, tick_ms=options.tick_ms, read_rest=mailbox.read_rest, on_lag=self._lag.sample
+        )
         limits = config.limits()
         limits = replace(limits, connections_max=file_limit.for_clients(limits.connections_max))
         secure = sockets.accepted_lane if sockets.certificates is not None else None
@@ -290,7 +292,6 @@ class Node:
         self._recovery.starting = False
         await asyncio.to_thread(self._usage.measure_volume)  # A move to this node is checked against its first status.
         await self._server.start()
-        self._tasks.append(asyncio.create_task(self._lag.run(), name="loop lag"))
         self._tasks.append(asyncio.create_task(self._compare_states(), name="comparing states"))
         self._tasks.append(asyncio.create_task(self._record_alarms(), name="recording alarms"))
         self._tasks.append(asyncio.create_task(self._usage.follow_volume(), name="volume size"))

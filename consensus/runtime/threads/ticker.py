@@ -21,13 +21,20 @@ class Ticker:
     """A timer on the event loop that calls `NodeRuntime.tick` when it is due.
 
     Before each tick it calls `Mailbox.read_rest`, which runs the callbacks that were posted without waking the loop.
+    `on_lag` receives the milliseconds by which each tick is late.
     """
 
     def __init__(
-        self, runtime: NodeRuntime, *, tick_ms: int = 10, read_rest: Callable[[], None] = lambda: None
+        self,
+        runtime: NodeRuntime,
+        *,
+        tick_ms: int = 10,
+        read_rest: Callable[[], None] = lambda: None,
+        on_lag: Callable[[float], None] = lambda _: None,
     ) -> None:
         self._runtime = runtime
         self._read_rest = read_rest
+        self._on_lag = on_lag
         self._tick_s = tick_ms / 1000
         self._handle: asyncio.TimerHandle | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -53,9 +60,11 @@ class Ticker:
     def _tick(self) -> None:
         if self._loop is None:
             return
-        self.lag_ms_max = max(self.lag_ms_max, int((self._loop.time() - self._due_s) * 1000))
         began_s, delay_s = self._loop.time(), self._tick_s
+        lag_ms = (began_s - self._due_s) * 1000
+        self.lag_ms_max = max(self.lag_ms_max, int(lag_ms))
         try:
+            self._on_lag(lag_ms)
             self._read_rest()
             delay_s = self._runtime.tick() / 1000
         finally:

@@ -1,23 +1,23 @@
 """Measures event loop lag, which shows whether votes and heartbeats are handled in time (C3 control-apart).
 
-A task sleeps for a fixed time and records how late it wakes up.
+The samples are the delays of the consensus runtime's ticks, so measuring does not wake an idle server.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
+import math
 import time
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import accumulate
 
 log = logging.getLogger(__name__)
 
-INTERVAL_MS = 50
-WINDOW = 1200
-"""The number of samples that are kept, which covers one minute."""
+INTERVAL_MS = 40
+"""The least time between two samples. A busy server ticks more often than an idle one, which must not bias them."""
+WINDOW_MS = 60_000
 STEPS_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500)
 """The upper limits of the histogram's buckets."""
 ALARM_MS = 150.0
@@ -36,42 +36,40 @@ class LoopLag:
     `loop_lag_samples` counts all samples, and `loop_lag_total_ms` is their sum.
     """
 
-    def __init__(self) -> None:
-        self._samples: deque[float] = deque(maxlen=WINDOW)
+    def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
+        self._now_s = now_s
+        self._samples: deque[tuple[float, float]] = deque()
+        """The time and the lag of each sample in the window, in milliseconds."""
         self._max_ms = 0.0
         self._total_ms = 0.0
         self._counts = [0] * (len(STEPS_MS) + 1)
-        self._quiet_ms = 0.0
-        """The time until the next line may be logged."""
+        self._quiet_until_ms = -math.inf
         self._unlogged_ms: list[float] = []
 
-    async def run(self) -> None:
-        while True:
-            begin = time.monotonic()
-            await asyncio.sleep(INTERVAL_MS / 1000)
-            self.sample((time.monotonic() - begin) * 1000 - INTERVAL_MS)
-
     def sample(self, lag_ms: float) -> None:
-        lag_ms = max(0.0, lag_ms)
-        self._samples.append(lag_ms)
+        now_ms, lag_ms = self._now_s() * 1000, max(0.0, lag_ms)
+        if self._samples and now_ms - self._samples[-1][0] < INTERVAL_MS:
+            return
+        self._samples.append((now_ms, lag_ms))
+        while now_ms - self._samples[0][0] > WINDOW_MS:
+            self._samples.popleft()
         self._counts[bisect_left(STEPS_MS, lag_ms)] += 1
         self._max_ms = max(self._max_ms, lag_ms)
         self._total_ms += lag_ms
-        self._log_delays(lag_ms)
+        self._log_delays(lag_ms, now_ms)
 
-    def _log_delays(self, lag_ms: float) -> None:
+    def _log_delays(self, lag_ms: float, now_ms: float) -> None:
         """Log a first delay at once. A server that keeps pausing logs one line per QUIET_MS."""
-        self._quiet_ms -= INTERVAL_MS + lag_ms
         if lag_ms > ALARM_MS:
             self._unlogged_ms.append(lag_ms)
-        if self._unlogged_ms and self._quiet_ms <= 0:
+        if self._unlogged_ms and now_ms >= self._quiet_until_ms:
             count = len(self._unlogged_ms)
             others = f", the longest of {count} delays since the last such line" if count > 1 else ""
             log.warning("the event loop was %.0f ms late%s", max(self._unlogged_ms), others)
-            self._quiet_ms, self._unlogged_ms = QUIET_MS, []
+            self._quiet_until_ms, self._unlogged_ms = now_ms + QUIET_MS, []
 
     def gauges(self) -> Mapping[str, float]:
-        samples = sorted(self._samples) or [0.0]
+        samples = sorted(lag_ms for _, lag_ms in tuple(self._samples)) or [0.0]
         return {
             "loop_lag_ms_max": round(self._max_ms, 3),
             "loop_lag_ms_max_1m": round(samples[-1], 3),

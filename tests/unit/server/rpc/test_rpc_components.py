@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import itertools
 from typing import Any
 
 import pytest
@@ -10,7 +10,7 @@ import pytest
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import Configuration
 from paramserver.server.observe.counters import Counters
-from paramserver.server.observe.lag import WINDOW, LoopLag
+from paramserver.server.observe.lag import LoopLag
 from paramserver.server.rpc.groups import Groups, Hosted
 from paramserver.server.rpc.pull import PullRequirement, checked
 from paramserver.server.rpc.watch import LeadershipBoard, LeadershipNotice
@@ -101,11 +101,26 @@ def test_counters_from_included_sources_are_summed() -> None:
     assert counters.all() == {"refused_busy": 2, "pushes_taken": 6, "peers_lost": 1}
 
 
+TICKS_PER_MINUTE = 1200
+
+
+class TickedLag(LoopLag):
+    """Each sample comes from a tick that was due 50 ms after the previous one."""
+
+    def __init__(self) -> None:
+        self.now_ms = 0.0
+        super().__init__(lambda: self.now_ms / 1000)
+
+    def sample(self, lag_ms: float) -> None:
+        self.now_ms += 50 + lag_ms
+        super().sample(lag_ms)
+
+
 def test_loop_lag_reports_all_time_maximum_and_recent_window(caplog: pytest.LogCaptureFixture) -> None:
     """A 500 ms lag is logged and stays the overall maximum after it has left the one-minute window."""
-    lag = LoopLag()
+    lag = TickedLag()
     lag.sample(500.0)
-    for _ in range(WINDOW):
+    for _ in range(TICKS_PER_MINUTE):
         lag.sample(1.0)
     assert lag.gauges() == {
         "loop_lag_ms_max": 500.0,
@@ -119,11 +134,11 @@ def test_loop_lag_reports_all_time_maximum_and_recent_window(caplog: pytest.LogC
 
 def test_a_server_that_keeps_pausing_logs_one_line_per_minute(caplog: pytest.LogCaptureFixture) -> None:
     """The first pause is logged at once. The others are logged together, even if the pauses have ended by then."""
-    lag = LoopLag()
+    lag = TickedLag()
     for lag_ms in [200.0, *[300.0] * 50, 900.0, *[300.0] * 49]:
         lag.sample(lag_ms)
     assert caplog.messages == ["the event loop was 200 ms late"]
-    for _ in range(2 * WINDOW):
+    for _ in range(2 * TICKS_PER_MINUTE):
         lag.sample(1.0)
     lag.sample(400.0)
     assert caplog.messages[1:] == [
@@ -134,7 +149,7 @@ def test_a_server_that_keeps_pausing_logs_one_line_per_minute(caplog: pytest.Log
 
 def test_loop_lag_reports_percentiles_and_a_cumulative_histogram() -> None:
     """Of 100 samples, 90 are 0.2 ms, nine are 3 ms and one is 700 ms. The outlier sets p99 and exceeds every bucket."""
-    lag = LoopLag()
+    lag = TickedLag()
     for lag_ms in [0.2] * 90 + [3.0] * 9 + [700.0]:
         lag.sample(lag_ms)
     assert lag.gauges()["loop_lag_ms_p50_1m"] == 0.2
@@ -154,18 +169,12 @@ def test_loop_lag_reports_percentiles_and_a_cumulative_histogram() -> None:
     }
 
 
-def test_loop_lag_is_measured() -> None:
-    """The lag monitor runs until it has a sample. Its gauge then reports a positive maximum lag."""
-
-    async def busy() -> LoopLag:
-        lag = LoopLag()
-        measuring = asyncio.create_task(lag.run())
-        while not lag._samples:  # noqa: ASYNC110 (there is no event to await)
-            await asyncio.sleep(0.01)
-        measuring.cancel()
-        return lag
-
-    assert asyncio.run(busy()).gauges()["loop_lag_ms_max"] > 0
+def test_a_busy_server_takes_no_more_samples_than_an_idle_one() -> None:
+    clock = itertools.count(0, 0.011)
+    lag = LoopLag(clock.__next__)
+    for _ in range(100):
+        lag.sample(0.0)
+    assert lag.counts()["samples"] == 25
 
 
 def test_a_node_does_not_lead_a_group_that_was_moved_away_from_it() -> None:
