@@ -127,6 +127,8 @@ class NodeRuntime:
             wake=self._wake,
         )
         self._dirty: dict[GroupId, GroupHandle] = {}
+        self._unapplied: dict[GroupId, GroupHandle] = {}
+        """The groups that had entries to apply at the last tick, or have had an event since."""
         self._outbox: dict[tuple[NodeId, Channel], list[Envelope]] = {}
         self._scope = EventScope(running=lambda: self._running, process_ready=self._process_ready, fatal=fatal)
         self._running = False
@@ -390,6 +392,7 @@ class NodeRuntime:
             del self._groups[group]
             self._dirty.pop(group, None)
             self._awake.pop(group, None)
+            self._unapplied.pop(group, None)
             self._woke(group)
         found = self._recovered.pop(group, None)
         if found is not None and owner_unknown(found) and replica != self.node:
@@ -579,8 +582,14 @@ class NodeRuntime:
             self.heartbeats.claim(one for handle in self._awake.values() for one in handle.leaderships())
         self._apply_policies(elapsed_ms, now_ms)
         self._services.share.tick(elapsed_ms)
-        unapplied_bytes = sum(handle.core.unapplied_bytes() for handle in self._awake.values() if handle.core)
-        self._services.applying.congested = unapplied_bytes > self._options.applying_bytes_max
+        self._note_congestion()
+
+    def _note_congestion(self) -> None:
+        """Sum the committed entries that wait to be applied. Only an event can give a group such entries."""
+        cores = ((group, handle.core) for group, handle in self._unapplied.items())
+        sizes = {group: core.unapplied_bytes() for group, core in cores if core is not None}
+        self._unapplied = {group: self._unapplied[group] for group, size in sizes.items() if size}
+        self._services.applying.congested = sum(sizes.values()) > self._options.applying_bytes_max
 
     def _apply_policies(self, elapsed_ms: int, now_ms: int) -> None:
         if elapsed_ms > self._options.stall_ms:
@@ -635,7 +644,7 @@ class NodeRuntime:
     def _process_ready_groups(self) -> None:
         while self._dirty:
             group = next(iter(self._dirty))
-            handle = self._dirty.pop(group)
+            handle = self._unapplied[group] = self._dirty.pop(group)
             handle.process_ready()
             self._follow_sleep(group, handle)
 

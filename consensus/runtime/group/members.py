@@ -78,7 +78,7 @@ class ReplicaLocations:
 class Members:
     """The group's current configuration. `on_configuration` is called when it changes and when it commits."""
 
-    __slots__ = ("_in_force", "_locations", "_on_configuration", "configuration")
+    __slots__ = ("_in_force", "_locations", "_on_configuration", "_others", "configuration")
 
     def __init__(
         self, configuration: Configuration, locations: ReplicaLocations, on_configuration: OnConfiguration | None
@@ -89,6 +89,8 @@ class Members:
         self._on_configuration = on_configuration
         self._in_force: tuple[int, bool] | None = None
         """The log index of the last reported configuration, and whether it was committed."""
+        self._others: dict[ReplicaId, NodeId] = {}
+        """The result of `without` for this configuration. Each heartbeat needs it."""
 
     def follow(self, status: Status) -> None:
         """Call `on_configuration` if the status shows a new configuration, or that the current one is now committed."""
@@ -100,7 +102,7 @@ class Members:
             return
         self._in_force = in_force
         if configuration != self.configuration:
-            self.configuration = configuration
+            self.configuration, self._others = configuration, {}
             self._locations.follow(configuration)
         if self._on_configuration is not None:
             self._on_configuration(configuration, in_force[1])
@@ -115,7 +117,9 @@ class Members:
             return voters[0]
         return next((voter for voter in voters if self._locations.node_of(voter) not in avoided), replica)
 
-    def without(self, replica: ReplicaId) -> dict[ReplicaId, NodeId]:
-        """Return the node of each member other than `replica`."""
-        members = members_of(self.configuration) - {replica}
-        return {member: self._locations.node_of(member) for member in sorted(members)}
+    def without(self, replica: ReplicaId) -> Mapping[ReplicaId, NodeId]:
+        """Return the node of each member other than `replica`, which must be the same in every call."""
+        if not self._others or not all(self._others.values()):  # An unknown node may have become known.
+            members = members_of(self.configuration) - {replica}
+            self._others = {member: self._locations.node_of(member) for member in sorted(members)}
+        return self._others
