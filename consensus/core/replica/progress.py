@@ -146,8 +146,7 @@ class Progress:
         self.streak = 0
         """The number of requests that were sent only to announce the commit index.
 
-        When the count reaches `replication.STREAK`, the leader waits longer before the next announcement. That
-        announcement resets the count.
+        When the count reaches `replication.STREAK`, the leader waits for the next entry to carry the commit index.
         """
 
     def wait_for_snapshot(self) -> None:

@@ -129,6 +129,7 @@ class Reads:
         if self._state.role is not Role.LEADER or len(self) >= self._state.config.reads_max:
             self._refuse(read)
         else:
+            self._replication.note_reader(request.sender)
             self._take(read)
 
     def _take(self, read: _Read) -> None:

@@ -37,15 +37,16 @@ from paramserver.consensus.core.replica.progress import CONTACT_BEATS, Progress,
 from paramserver.consensus.core.replica.state import ReplicaState
 
 STREAK = 16
-STREAK_ANNOUNCE_MS = 25
-"""Limits on how often the leader announces commits to a peer.
+STREAK_ANNOUNCE_MS = 250
+UNTOLD_BYTES_MAX = 2 * MIB
+"""When the next append request carries a commit, instead of an announcement of its own (C13 commits-ride-along).
 
-An announcement is an empty request that only tells the peer the commit index. It costs almost as much as a small entry.
-After `STREAK` announcements, the leader therefore delays the next announcement by an extra `STREAK_ANNOUNCE_MS`, so
-that a new entry can carry the commit index instead.
+An announcement is an empty request that only tells a peer the commit index. It costs almost as much as a small entry.
+After `STREAK` announcements, the leader therefore waits up to `STREAK_ANNOUNCE_MS` for the next entry. If none arrives,
+it sends the announcement and restarts the count.
 
-If no entry arrives during that delay, the leader sends the announcement and restarts the count. A client that reads
-from a follower between writes thus sees the extra delay only once per `STREAK` announcements.
+Waiting would delay a reader on the peer, so a read request from the peer restarts the count too. It would also delay
+a failover by the time to apply the entries, so the leader never waits with more than `UNTOLD_BYTES_MAX` of them.
 """
 
 
@@ -222,14 +223,25 @@ class Replication:
             progress.untold_ms = 0
             return
         progress.untold_ms += elapsed_ms
-        patient = progress.streak >= STREAK
-        if progress.untold_ms >= self._state.config.announce_ms + STREAK_ANNOUNCE_MS * patient:
-            progress.streak = 0 if patient else progress.streak + 1
+        waits = self._waits_for_entries(progress)
+        if progress.untold_ms >= (STREAK_ANNOUNCE_MS if waits else self._state.config.announce_ms):
+            progress.streak = 0 if waits else progress.streak + 1
             self._request(progress, progress.next_index - 1, ())
 
     def announcing(self) -> bool:
-        """Return whether a commit is waiting to be announced."""
-        return any(one.state is ProgressState.REPLICATE and self._untold(one) for one in self.progress.values())
+        """Return whether a commit must be announced before the next heartbeat is due."""
+        return any(
+            one.state is ProgressState.REPLICATE and self._untold(one) and not self._waits_for_entries(one)
+            for one in self.progress.values()
+        )
+
+    def note_reader(self, peer: ReplicaId) -> None:
+        """Announce the next commits to the peer promptly, because it has a reader."""
+        if (progress := self.progress.get(peer)) is not None:
+            progress.streak = 0
+
+    def _waits_for_entries(self, progress: Progress) -> bool:
+        return progress.streak >= STREAK and self._state.log.bytes_above(progress.commit_sent) <= UNTOLD_BYTES_MAX
 
     def _untold(self, progress: Progress) -> bool:
         """Return whether the peer lacks the latest commit index and has no request in flight.

@@ -48,6 +48,7 @@ from paramserver.consensus.core.interface import (
     Status,
 )
 from paramserver.consensus.core.replica.log import payload_bytes
+from paramserver.consensus.core.replica.replication import STREAK
 from paramserver.consensus.runtime.disk import are_small, brings_commands
 from paramserver.consensus.runtime.event_scope import ReplicaEventScope
 from paramserver.consensus.runtime.group.admin_requests import AdminRequests
@@ -158,6 +159,8 @@ class GroupHandle:
         self._entry_loader = EntryLoader(self._services, group=group, send=self._send)
         self._notes = PiggybackedNotes(self._services, replica=replica, listener=listener, send=self._send)
         self._backlog = Backlog()
+        self._asked_at_index = 0
+        """The commit index at which `note_waiting_reader` last sent a read request."""
         self._stopped: bool = False
         self._leads_term = 0
         """The term in which this replica was last observed as leader, or 0 if it is not the leader."""
@@ -247,6 +250,18 @@ class GroupHandle:
                 done(Refused(status.leader, status.term, busy=True, reason="too many reads are pending"))
                 return
             core.read(self._reads.add(done))
+
+    def note_waiting_reader(self) -> None:
+        """Make sure that this replica learns of commits promptly, because a reader waits for one.
+
+        The leader announces `STREAK` commits promptly after each read request (C13 commits-ride-along), so a request
+        per half of that many entries is enough. An idle group gets none, and can stay asleep.
+        """
+        if self._core is not None and not self._leads_term and self.asleep is None:
+            commit_index = self._core.status().commit_index
+            if commit_index >= self._asked_at_index + STREAK // 2:
+                self._asked_at_index = commit_index
+                self.read_index(lambda _: None)
 
     def transfer(self, replica: ReplicaId, done: TransferDone, *, cause: str = "a transfer was requested") -> None:
         """Transfer leadership to that replica, and log `cause` if that succeeds.
@@ -535,7 +550,7 @@ class GroupHandle:
         return self._snapshots is not None and self._snapshots.active
 
     @property
-    def elsewhere(self) -> dict[ReplicaId, NodeId]:
+    def elsewhere(self) -> Mapping[ReplicaId, NodeId]:
         """The node of each member other than this replica."""
         return self._members.without(self.replica)
 

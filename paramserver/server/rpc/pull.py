@@ -165,6 +165,10 @@ class PullService:
             raise Refusal(Reason.DAMAGED, message, group=group)
         return replica
 
+    def _note_waiting(self, group: GroupId) -> None:
+        if (hosted := self._groups.hosted.get(group)) is not None:
+            hosted.handle.note_waiting_reader()
+
     async def _confirmed(
         self, wanted: PullRequirement, known: Confirmation | None, deadline: float
     ) -> Confirmation | None:
@@ -197,6 +201,7 @@ class PullService:
                 # The replica does not have the model, so this read raises a `Refusal` that explains why.
                 replica.read(wanted.of(0), _nothing)
             except Refusal as refusal:
+                self._note_waiting(wanted.group)
                 await _later(refusal, deadline)
             else:
                 raise Refusal(Reason.NOT_READY, f"this replica has just learned of model {wanted.model}")
@@ -217,6 +222,7 @@ class PullService:
             try:
                 found = replica.read(read, awake.set)
             except Refusal as refusal:
+                self._note_waiting(wanted.group)
                 await _later(refusal, deadline)
                 continue
             if isinstance(found, Value):
@@ -232,6 +238,7 @@ class PullService:
                         group=wanted.group,
                         hint="another replica may have it",
                     )
+                self._note_waiting(wanted.group)
                 async with asyncio.timeout(deadline - _now_s()):
                     await awake.wait()
             except TimeoutError:

@@ -3,7 +3,7 @@
 import pytest
 
 from paramserver.consensus.core.errors import Busy, InvariantViolated, NotLeader
-from paramserver.consensus.core.interface import Configuration, EntryKind, Role
+from paramserver.consensus.core.interface import Configuration, EntryKind, ReadRequest, Role
 from paramserver.consensus.core.raft import RaftConfig
 from tests.protocols import raft_only
 from tests.unit.consensus.core.harness import (
@@ -326,27 +326,38 @@ def test_commit_announcement_waits_for_next_append_or_timer() -> None:
     assert of(AppendRequest, host.tick(20)) == []
 
 
+def announcements_of_a_commit(host: Host, payload: bytes = b"a", then_ms: int = 20) -> int:
+    (request,) = of(AppendRequest, host.propose(payload), to=2)
+    host.persist()
+    host.match(2, request.entries[-1].index)
+    return len(of(AppendRequest, host.tick(then_ms), to=2))
+
+
+def leader_in_a_streak() -> Host:
+    host = replicating_leader(1, config=RaftConfig(announce_ms=1))
+    assert [announcements_of_a_commit(host) for _ in range(20)] == [1] * 16 + [0] * 4
+    return host
+
+
 def test_steady_proposals_suppress_separate_commit_announcements() -> None:
-    """After 16 commits in quick succession, the leader sends the commit index only with new entries. When proposals
+    """After 16 commits, the leader sends the commit index only with new entries, even 140 ms apart. When proposals
     pause, it announces the last commit and resumes prompt announcements.
     """
-    host = replicating_leader(1, config=RaftConfig(announce_ms=1))
+    host = leader_in_a_streak()
+    assert [announcements_of_a_commit(host, then_ms=140) for _ in range(4)] == [0] * 4
+    assert len(of(AppendRequest, host.tick(110), to=2)) == 1
+    assert [announcements_of_a_commit(host) for _ in range(16)] == [1] * 16
 
-    def commit() -> None:
-        (request,) = of(AppendRequest, host.propose(b"a"), to=2)
-        host.persist()
-        host.match(2, request.entries[-1].index)
 
-    announced = []
-    for _ in range(40):
-        commit()
-        announced.append(len(of(AppendRequest, host.tick(20), to=2)))
-    assert announced == [1] * 16 + [0] * 24
-    assert len(of(AppendRequest, host.tick(10), to=2)) == 1
-    # A client that reads from a follower before it continues is not delayed again for a while.
-    for _ in range(16):
-        commit()
-        assert len(of(AppendRequest, host.tick(10), to=2)) == 1
+def test_a_follower_with_a_reader_learns_of_commits_promptly() -> None:
+    host = leader_in_a_streak()
+    host.core.step(ReadRequest(sender=2, to=1, term=host.core.status().term, incarnation=1, token=7))
+    assert [announcements_of_a_commit(host) for _ in range(17)] == [1] * 16 + [0]
+
+
+def test_a_large_commit_is_announced_promptly_so_that_a_failover_need_not_apply_it() -> None:
+    host = leader_in_a_streak()
+    assert [announcements_of_a_commit(host, bytes(size)) for size in (3 << 20, 1)] == [1, 0]
 
 
 def next_heartbeat_recipients(host: Host) -> set[int]:

@@ -43,6 +43,10 @@ class Handle:
         self.current = Status()
         self.read_requests: list[Callable[[Any], None]] = []
         self.answer: Any = None
+        self.waiting_readers = 0
+
+    def note_waiting_reader(self) -> None:
+        self.waiting_readers += 1
 
     def status(self) -> Status:
         return self.current
