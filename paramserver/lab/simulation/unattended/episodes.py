@@ -146,9 +146,9 @@ def the_target_of_a_repair_fails(fleet: Fleet) -> bool:
 @episode
 def the_metadata_leader_keeps_changing(fleet: Fleet) -> bool:
     """No term lasts as long as the delay, and a dead server must be replaced all the same."""
-    if (victim := fleet.expendable()) is None:
+    # A vanished machine would delay each check by a timeout, which is not scaled down like the delay and the terms.
+    if fleet.stopped() or (victim := fleet.expendable()) is None:
         return False
-    # A vanished machine would delay each check by a timeout, which is not scaled down like the delay.
     victim.kill("a fault")
     for _ in range(HEALING_S // HEAL_AFTER_S):
         sleep(0.8 * HEAL_AFTER_S)
