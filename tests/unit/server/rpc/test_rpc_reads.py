@@ -352,6 +352,7 @@ def test_follower_waits_only_for_the_next_version() -> None:
         waiting = asyncio.ensure_future(world.frame(version=6))
         await run_pending_tasks()
         assert not waiting.done()
+        assert world.handle.waiting_readers == 1
         wake = world.replica.wake
         assert wake is not None
         refusal = await world.refusal(version=7)
