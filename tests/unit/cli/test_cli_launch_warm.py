@@ -131,7 +131,7 @@ def test_unseeded_generators_differ_in_every_fork(tmp_path):
     [
         ("import os; os.environ['MODE'] = 'a'", "import os; X = os.environ.get('MODE')", "the script changes MODE"),
         ("import random; random.seed(1)", "import random; random.seed(2); X = 0", "changes the random state of random"),
-        ("", "import helper; X = helper.X", "it imports your module helper"),
+        ("", "import helper; X = helper.X", "it imports helper, which is not an installed library"),
         ("X = 5", "from __main__ import X", "importing it before the script raises ImportError"),
         ("import sys; sys.argv.append('x')", "import sys; X = sys.argv[1:]", "the script changes sys.argv"),
         (
@@ -152,7 +152,7 @@ def test_unseeded_generators_differ_in_every_fork(tmp_path):
         ),
         ("import math; math.exp = lambda _: 5", "from math import exp; X = exp(0)", "one uses your <lambda>"),
         ("import sys; sys.modules['two'] = sys", "import two; X = two.__name__", "the script replaces a package"),
-        ("import sys; sys.path.insert(1, 'copy'); import two", "from two import X", "it imports your module two"),
+        ("import sys; sys.path.insert(1, 'copy'); import two", "from two import X", "it imports two, which is not"),
     ],
     ids=[
         "environment",

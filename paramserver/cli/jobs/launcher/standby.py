@@ -221,7 +221,10 @@ class Starter:
 
     def _stop_at(self, module: str, reason: str) -> None:
         self._complete = True
-        self._say(f"warm restarts cannot preload {module} or later libraries, because {reason}")
+        self._say(
+            f"warm restarts cannot preload {module} or later libraries, because {reason}; training is not affected, "
+            "but a restarted worker takes longer to import them"
+        )
 
     def _read_record(self) -> None:
         if self._record is None or not self._record.exists():

@@ -24,6 +24,8 @@ _PR_SET_PDEATHSIG, _SIGKILL = 1, 9
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _bootstrap = sys.modules["_frozen_importlib"]
 
+_IMPORTS_USER_CODE = "it imports {}, which is not an installed library and counts as part of the script"
+
 # Maps each module with a global random number generator to two functions. The first reads the generator's state, and
 # the second reseeds it from the operating system.
 _GENERATORS = {
@@ -298,7 +300,7 @@ class Imports:
         if drawn := sorted(name for name in self._used if states[name] != self._states[name]):
             return f"this import changes the random state of {drawn[0]} after the script has used it"
         if self._user_module:
-            return f"it imports your module {self._user_module}"
+            return _IMPORTS_USER_CODE.format(self._user_module)
         return "it creates a CUDA context" if not had_context and _has_cuda_context() else ""
 
     def _captured_user_code(self, modules: set) -> str:
@@ -418,7 +420,7 @@ class Standby:
         try:
             __import__(name)
         except UserCode as error:
-            return f"it imports your module {error}"
+            return _IMPORTS_USER_CODE.format(error)
         except BaseException as error:
             return f"importing it before the script raises {type(error).__name__}: {error}"
         finally:
