@@ -46,7 +46,7 @@ KNOWN = {
     "nan_to_num": (Loop(net=Update(skip="nan_to_num"), nan_at=2, update_on="workers"), "exact"),
     "own-guard": (Loop(net=Update(skip="guard"), nan_at=3, blocks=True), "warned: own gradient"),
     "unscaled": (Loop(net=Update(clip="data"), scaler="unscale"), "rejected: changed gradient"),
-    "ppo": (Loop(net=Update(repeats=4), gathers=True, target="large"), "warned: several steps"),
+    "ppo": (Loop(net=Update(repeats=4), gathers="small", target="large"), "warned: several steps"),
     "carried": (Loop(net=Update(zero="never")), "warned: carried gradients"),
 }
 

@@ -29,6 +29,8 @@ class Update(NamedTuple):
     rate: str = ""
     clip: str = ""
     skip: str = ""
+    stops_early: bool = False
+    """Whether the inner loop ends once the weights have moved far enough, as with PPO's limit on the KL divergence."""
 
     @property
     def works_after_step(self) -> bool:
@@ -47,7 +49,8 @@ class Loop(NamedTuple):
     """The number of the batch that has a NaN on rank 1, or 0."""
     target: str = ""
     """A tracked copy of the weights that follows each step, and is part of the loss."""
-    gathers: bool = False
+    gathers: str = ""
+    """The size of the values that each iteration gathers first. "large" ones exceed the tracked state's limit."""
     overlap: bool = True
     local_update: bool = False
     update_on: str = "servers"
@@ -62,6 +65,12 @@ class Loop(NamedTuple):
     def decides_per_rank(self) -> bool:
         """Whether a rank may skip a step that the other one makes, because it judges its own gradient."""
         return self.update_on == "servers" and bool(self.nan_at) and self.net.skip in ("guard", "catch")
+
+    @property
+    def may_lose_phase(self) -> bool:
+        """Whether a restarted rank may make other steps in the repeated iteration than the other rank has made."""
+        inner_loop = self.net.repeats > 1 and not self.net.unrolled
+        return (inner_loop and self.form == "unmarked") or any(one.stops_early for one in self.updates)
 
 
 def generate(seed: int) -> Loop:
@@ -82,6 +91,7 @@ def generate(seed: int) -> Loop:
             rate=pick("", "scheduler", "scheduler", "before", "between", "between once", chance=0.7),
             clip=pick("", "option", "option", "option", "norm", "data", chance=clips),
             skip=pick("", "counter", chance=0.15),
+            stops_early=pick(False, True, chance=0.5),
         )
 
     update_on = pick("servers", "workers")
@@ -94,7 +104,7 @@ def generate(seed: int) -> Loop:
         scaler=pick("", "step", "unscale", chance=0.25),
         nan_at=pick(0, *range(1, STEPS), chance=0.3),
         target=pick("", "small", "small", "small", "large", chance=0.4),
-        gathers=pick(False, True, chance=0.2),
+        gathers=pick("", "small", "small", "large", chance=0.3),
         overlap=pick(True, False, chance=0.2),
         local_update=update_on == "servers" and pick(False, True, chance=0.25),
         update_on=update_on,
@@ -121,19 +131,15 @@ def _meaningful(loop: Loop) -> Loop:
             update = update._replace(zero="module")
         if update.extra_pass == "discarded once on rank 1" and loop.update_on == "workers":
             update = update._replace(extra_pass="discarded")  # As under DDP, every rank must make each pass.
-        return update
+        return update._replace(stops_early=update.stops_early and update.repeats > 1 and not update.unrolled)
 
     loop = loop._replace(net=fitted(loop.net), critic=loop.critic and fitted(loop.critic))
     if loop.critic and loop.critic.zero in ("after", "never"):
         loop = loop._replace(crossing=loop.crossing and not loop.scaler and not loop.nan_at)
     if loop.critic and loop.crossing and loop.critic.zero in ("after", "never"):
         loop = loop._replace(critic=loop.critic._replace(clip=""))
-    if loop.decides_per_rank:
-        # The ranks would make different numbers of steps, so one would wait for the other until the timeout.
-        loop = loop._replace(form="steps", net=loop.net._replace(repeats=1), critic=None, gathers=False)
-    if loop.form == "unmarked":
-        # Without marks, an inner loop over steps looks like a loop over an epoch, and a restart cannot find its place.
-        loop = loop._replace(net=loop.net._replace(unrolled=True))
+    if loop.gathers == "large" and all(one.repeats == 1 for one in loop.updates):
+        loop = loop._replace(gathers="small")  # Only an iteration with several steps stores its gathers.
     return loop
 
 
@@ -180,7 +186,10 @@ def _steps(name: str, update: Update, loop: Loop, ported: bool) -> list[str]:
     lines = _gradients(name, update, loop, ported) + _step(name, update, loop, ported)
     if update.unrolled or update.repeats == 1:
         return lines * update.repeats
-    return _block(f"for _ in range({update.repeats}):", lines)
+    if update.stops_early:
+        lines += _block(f"if job.has_moved({name}, start):", ["break"])
+    start = [f"start = job.weights({name})"] * update.stops_early
+    return start + _block(f"for _ in range({update.repeats}):", lines)
 
 
 def _gradients(name: str, update: Update, loop: Loop, ported: bool) -> list[str]:

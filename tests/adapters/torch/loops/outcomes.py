@@ -30,6 +30,7 @@ from tests.adapters.torch.loops.ranks import DdpRank, Kill, Run
 
 DDP, RESTART = "differs from DDP", "differs after a restart"
 AFTER_RESTART = "not bit-identical"
+OUT_OF_PHASE = r"^FailedPrecondition: .*(out of phase|diverged|disagree|different steps).*"
 
 
 class Cause(NamedTuple):
@@ -58,6 +59,10 @@ def carries_gradients(loop: Loop) -> bool:
     return bool(crossed) or any(one.zero == "never" for one in loop.updates)
 
 
+def loses_phase(loop: Loop) -> bool:
+    return loop.may_lose_phase or loop.decides_per_rank
+
+
 WARNINGS = {
     "own gradient": Cause(r"line \d+ of .* uses \.grad.*update_on=", uses_own_gradients, DDP),
     "no mean": Cause(r"local_update=True: .* holds this rank's gradient", lambda loop: loop.local_update),
@@ -66,6 +71,7 @@ WARNINGS = {
     "carried gradients": Cause(r"line \d+ of .* gradients of an earlier iteration", carries_gradients, RESTART),
     "unmarked": Cause(r"line \d+ of .* does not mark.*steps\(\)", lambda loop: loop.form == "unmarked", RESTART),
     "other batch": Cause(r"did not draw the same batch", lambda loop: loop.form == "unmarked"),
+    "incomplete gather": Cause(ranks.INCOMPLETE, loses_phase),
     "lost weights": Cause(r"repeats step .* its weights are gone", lambda _: True),
 }
 ERRORS = {
@@ -77,6 +83,18 @@ ERRORS = {
         lambda loop: loop.critic and (loop.form == "unmarked" or (loop.form == "epochs" and loop.net.works_after_step)),
     ),
     "two on the workers": Cause(r"pass a list of optimizers", lambda loop: loop.critic and loop.update_on == "workers"),
+    "skipped on one rank": Cause(
+        OUT_OF_PHASE + r"(uses this rank's own \.grad|raised NonFinite on rank 1 only)",
+        lambda loop: loop.decides_per_rank,
+    ),
+}
+ERRORS_AFTER_RESTART = {
+    "skipped on one rank": ERRORS["skipped on one rank"],
+    "large gathers": Cause(OUT_OF_PHASE + "gathers did not fit into the 1 MiB", lambda loop: loop.gathers == "large"),
+    "restarted out of phase": Cause(
+        OUT_OF_PHASE + r"a restart can cause this, because line \d+ of .*(does not mark|more than once per iteration)",
+        lambda loop: loop.may_lose_phase,
+    ),
 }
 
 
@@ -101,12 +119,13 @@ def differences_allowed(loop: Loop, causes: set[str]) -> set[str]:
 
 
 def judge(loop: Loop, name: str, directory: Path) -> str:
-    """Return "exact", "warned: CAUSES" or "rejected: CAUSE". Raises AssertionError for any other outcome."""
+    """Return "exact", "warned: CAUSES", "rejected: CAUSE" or "rejected after a restart: CAUSE", or fail."""
     calm = ranks.run(loop, f"{name}-calm", directory)
     causes = warned(loop, calm)
     if calm.error:
         return f"rejected: {named_by(calm.error, loop, ERRORS)}"
     assert "lost weights" not in causes
+    assert "incomplete gather" not in causes or loop.decides_per_rank
     ddp = ranks.run(loop, f"{name}-ddp", directory, kind=DdpRank)
     assert not ddp.error, ddp.error
     weights = calm.results[0]["weights"]
@@ -118,10 +137,16 @@ def judge(loop: Loop, name: str, directory: Path) -> str:
     victim = rng.randrange(2)
     kill = Kill(victim, rng.randrange(calm.results[victim]["points"]), rng.choice([0, 0, rng.uniform(0, 0.005)]))
     killed = ranks.run(loop, f"{name}-killed", directory, kill)
-    assert not killed.error, f"after {kill}: {killed.error}"
-    allowed = differences_allowed(loop, causes | (warned(loop, killed) & {"no mean"}))
+    later = warned(loop, killed)
+    allowed = differences_allowed(loop, causes | (later & {"no mean"}))
+    if killed.error:
+        assert RESTART in allowed or loop.decides_per_rank, f"after {kill}, without a warning: {killed.error}"
+        return f"rejected after a restart: {named_by(killed.error, loop, ERRORS_AFTER_RESTART)}"
     for before, after in zip(calm.results, killed.results, strict=True):
-        assert (before["steps"], before["seen"]) == (after["steps"], after["seen"]), f"out of phase after {kill}"
+        if (before["steps"], before["seen"]) != (after["steps"], after["seen"]):
+            assert loop.may_lose_phase, f"out of phase after {kill}"
+            assert RESTART in allowed, f"out of phase after {kill}, without a warning in the first run"
+            causes |= {"other steps after a restart"}
         if not torch.equal(before["weights"], after["weights"]):
             assert RESTART in allowed, f"the weights differ after {kill}, without a warning in the first run"
             said = "\n".join(killed.messages[2])

@@ -21,12 +21,19 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import paramserver.torch
+from paramserver.worker.adapters.pytorch.optimizer import deadlocks
+from paramserver.worker.cluster import rank_values
 from tests.adapters.torch.loops.grammar import BATCHES, Loop, source
 
 WIDTH = 36
 """Each network then has three blocks of 4 KiB."""
 TIMEOUT_S = 30
 LAG_S = 0.02
+LARGE_GATHERS = 9
+"""So many gathers of 60 kB per rank exceed 1 MiB."""
+MOVED = 0.15
+"""The weights move this far in one to three steps."""
+INCOMPLETE = "a gather lacks a rank's value"
 FORK = multiprocessing.get_context("fork")
 
 
@@ -117,6 +124,12 @@ class Rank(logging.Handler):
         outputs = net(inputs) if critic is None else critic(net(inputs))
         return (outputs - (1 if target is None else target.net(inputs) + target.more[0] + 1)).square().mean()
 
+    def weights(self, *nets):
+        return torch.cat([one.detach().flatten() for net in nets for one in net.parameters()])
+
+    def has_moved(self, net, start):
+        return (self.weights(net) - start).norm() > MOVED
+
     def is_finite(self, net):
         return bool(torch.stack([one.grad.norm() for one in net.parameters()]).isfinite().all())
 
@@ -133,7 +146,11 @@ class Rank(logging.Handler):
             one.copy_(values)
 
     def gather(self, optimizer, iteration):
-        assert optimizer.model.gather(iteration, step=iteration) == [iteration] * 2, "the ranks are out of phase"
+        large = self.loop.gathers == "large"
+        for key in map(str, range(LARGE_GATHERS if large else 1)):
+            found = optimizer.model.gather([iteration, bytes(60_000 * large)], step=iteration, key=key)
+            if [one[0] for one in found] != [iteration] * 2:
+                self.caught(f"{INCOMPLETE} in iteration {iteration}")
 
     def lag(self):
         time.sleep(LAG_S * (self.rank == self.loop.lagging))
@@ -144,9 +161,8 @@ class Rank(logging.Handler):
             timer.start() if self.kill.delay_s else timer.run()
 
     def result(self, nets, seen):
-        weights = torch.cat([one.detach().flatten() for net in nets for one in net.parameters()])
         steps = [one.model.step for one in self.optimizers]
-        return {"weights": weights, "seen": seen, "steps": steps, "points": next(self.points)}
+        return {"weights": self.weights(*nets), "seen": seen, "steps": steps, "points": next(self.points)}
 
 
 class DdpRank(Rank):
@@ -168,6 +184,7 @@ def _work(job: Rank, result: Path) -> None:
     session = job.log.with_name(f"{job.run}.{job.rank}.session")
     os.environ.update(RANK=str(job.rank), WORLD_SIZE="2", PARAMSERVER_SESSION=str(session))
     logging.getLogger("paramserver").addHandler(job)
+    deadlocks.PAUSE_S, rank_values.GATHER_WAIT_MS = 0.2, 200
     namespace: dict = {"__name__": "generated"}
     exec(compile(source(job.loop, ported=type(job) is Rank), "loop.py", "exec"), namespace)
     try:

@@ -23,7 +23,7 @@ from paramserver.worker.adapters.pytorch.embedding.modules import tables_in
 from paramserver.worker.adapters.pytorch.embedding.table_names import naming_members
 from paramserver.worker.adapters.pytorch.optimizer.gradients import conflicts
 from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import GradientCollector, Scaling
-from paramserver.worker.adapters.pytorch.optimizer.gradients.mean_gradients import MeanGradients
+from paramserver.worker.adapters.pytorch.optimizer.gradients.mean_gradients import GRADIENTS, MeanGradients
 from paramserver.worker.adapters.pytorch.optimizer.hyperparameters import to_torch
 from paramserver.worker.adapters.pytorch.optimizer.options import Options
 from paramserver.worker.adapters.pytorch.optimizer.settings import OptimizerSettings
@@ -32,7 +32,7 @@ from paramserver.worker.adapters.pytorch.optimizer.state import moments
 from paramserver.worker.adapters.pytorch.optimizer.ungrouped import Ungrouped
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import named_groups
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
+from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, NonFinite, NormTooLarge
 from paramserver.worker.types.tensors import Tensors
 
 
@@ -54,6 +54,8 @@ class ServerUpdate(SingleProcess):
         else:
             settings = OptimizerSettings(owner, optimizer, options.unused)
         self._disagreement: FailedPrecondition | None = None
+        self._rejected = ""
+        """The last error with which `step()` has rejected this rank's gradient."""
         self._table_modules = tables_in(source) if isinstance(source, torch.nn.Module | list) else {}
         with naming_members(self._table_modules):
             super().__init__(settings, source, options, options.model)
@@ -64,8 +66,11 @@ class ServerUpdate(SingleProcess):
         parts = steps, self._weights.parameters, self._tables, self.settings, self.transfer.out
         gradients: GradientCollector
         averaged = self.processes > 1 and not options.asynchronous
+        self.deadlocks.counters[GRADIENTS] = lambda: steps.step
         if watch and options.model["local_update"]:
             hooks: dict[str, Any] = {"prepare": self._prepare_to_send, "timeout": self._timeout}
+            # A rank that waits for the mean has not submitted the step yet, so it counts as half a step.
+            hooks["waiting"] = lambda: self.deadlocks.waiting(self.model, GRADIENTS, steps.step + 0.5)
             gradients = MeanGradients(*parts, watch=True, averaged=averaged, **hooks)
         else:
             gradients = GradientCollector(*parts, watch=watch, averaged=averaged)
@@ -90,11 +95,14 @@ class ServerUpdate(SingleProcess):
             if future is None:
                 return False
             gradients.waiting = True
-            self._wait(future, version, timeout)
+            with self.deadlocks.waiting(self.model, GRADIENTS, version):
+                self._wait(future, version, timeout)
             # Copy the weights before marking the step as done. After an error or Ctrl-C, the next step() call then
             # repeats the copy.
             self.transfer.copy_step()
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, NonFinite | NormTooLarge):
+                self._rejected = f"step {version - 1} raised {type(error).__name__} on rank {self.model.rank}"
             if not gradients.waiting:
                 gradients.discard()
                 gradients.scale_lost |= scaling is not None and scaling.scale is not None
@@ -112,6 +120,9 @@ class ServerUpdate(SingleProcess):
                 raise
             gradients = self.gradients
             if not conflicts.settle(self._steps, gradients.plan(), lambda: gradients.send_again(timeout), timeout):
+                if cause := self.deadlocks.cause:
+                    error.hint = f"{error.hint}; {cause}"
+                    error.args = (f"{error.cause}; {error.hint}",)
                 self._disagreement = error
                 raise
 
@@ -140,6 +151,17 @@ class ServerUpdate(SingleProcess):
         gradients.uses.stepping(unscaled=scaling is not None and scaling.scale is None)
         buffers = self._weights.values(self._before_step())
         return gradients.send(scaling, buffers, timeout)
+
+    def _phase_cause(self) -> str:
+        causes = []
+        if self._rejected:
+            causes.append(f"{self._rejected} only; pass non_finite=paramserver.NonFinite.SKIP or update_on='workers'")
+        if line := self.gradients.uses.used_in:
+            causes.append(
+                f"{line} uses this rank's own .grad, so a check there can skip step() on only some ranks; pass "
+                "update_on='workers' to DistributedOptimizer"
+            )
+        return "; ".join(filter(None, (*causes, super()._phase_cause())))
 
     def _check_wrappers(self) -> None:
         if not self.started and wrappers_around(self._weights.parameters.values()):

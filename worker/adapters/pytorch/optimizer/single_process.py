@@ -12,10 +12,11 @@ from typing import Any
 
 import torch
 
-from paramserver.model.spec import ModelSpec
+from paramserver.model.spec import Mode, ModelSpec
 from paramserver.numerics.optimizers import sgd
 from paramserver.worker.adapters.pytorch.common import run_facts
 from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient
+from paramserver.worker.adapters.pytorch.optimizer.deadlocks import Deadlocks
 from paramserver.worker.adapters.pytorch.optimizer.gradients.all_reduce import AllReduce
 from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import GradientCollector
 from paramserver.worker.adapters.pytorch.optimizer.options import Options
@@ -68,7 +69,8 @@ class SingleProcess(Participant):
             self.model = self._open_model(options.name, options.rank, options.ranks, **stored)
             undo.callback(self.model.close)
             self._steps = steps = steps_of(self.model)
-            self.shared = SharedState(self.client, self.model, timeout)
+            self.deadlocks = Deadlocks(self.model, self._phase_cause)
+            self.shared = SharedState(self.client, self.model, self.deadlocks, timeout)
             undo.callback(self.shared.close)
             self.transfer = WeightTransfer(self.model, self._weights, stored, timeout)
             self._opened_at = self.model.step
@@ -79,6 +81,8 @@ class SingleProcess(Participant):
             self.gradients = self._new_gradients(undo)
             self._closing = undo.pop_all()
         steps.between_steps = self.begin_step
+        if settings.grouped and self._spec.mode is Mode.FIXED and self._spec.ranks > 1:
+            self.deadlocks.attach()
 
     @abc.abstractmethod
     def _new_gradients(self, undo: contextlib.ExitStack) -> GradientCollector | AllReduce:
@@ -106,6 +110,16 @@ class SingleProcess(Participant):
 
         return self.settings.open_model(self.client, open_with, self._weights)
 
+    def join(self) -> None:
+        for other in self._neighbors():
+            if isinstance(other, SingleProcess):
+                self.deadlocks.join(other.deadlocks)
+        super().join()
+
+    def _phase_cause(self) -> str:
+        """Return why this rank may be out of phase with the others and what to do about that, or ""."""
+        return "" if self.tracker is None else self.tracker.phase_cause
+
     def close(self) -> None:
         self.gradients.close()
         if self.tracker is not None:
@@ -114,6 +128,7 @@ class SingleProcess(Participant):
             # repeats the last step.
             with contextlib.suppress(ParameterServerError):
                 self.tracker.wait()
+        self.deadlocks.close()
         self._closing.close()
 
     # --- a step

@@ -27,14 +27,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
 import torch
 
-from paramserver.model.spec import GRADIENT_CODEC_NAMES, NonFinite, Reduction
-from paramserver.numerics.types import GradientCodec
-from paramserver.worker.adapters.pytorch.common.process_group import is_distributed, wrappers_around
-from paramserver.worker.adapters.pytorch.common.staging import copy_to_host
-from paramserver.worker.adapters.pytorch.embedding.modules import tables_in
+from paramserver.model.spec import NonFinite, Reduction
+from paramserver.worker.adapters.pytorch.common.process_group import wrappers_around
 from paramserver.worker.adapters.pytorch.optimizer.gradients.all_reduce import AllReduce
 from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import Scaling
 from paramserver.worker.adapters.pytorch.optimizer.options import Options
@@ -46,10 +42,11 @@ from paramserver.worker.adapters.pytorch.optimizer.state.large_objects import OB
 from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import as_record
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.optimizer.weights import loading
-from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, digests_of, placed
+from paramserver.worker.adapters.pytorch.optimizer.weights.weight_shares import WeightShares
+from paramserver.worker.adapters.pytorch.optimizer.worker_options import check_options, policy_of, unsupported
+from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, placed
 from paramserver.worker.api.model.loop import WorkerSteps
-from paramserver.worker.api.model.shares import Shares
-from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError
+from paramserver.worker.errors import FailedPrecondition, Gone, ParameterServerError
 from paramserver.worker.errors import NonFinite as NonFiniteError
 from paramserver.worker.types.param_groups import checked_norm
 
@@ -58,36 +55,6 @@ log = logging.getLogger("paramserver")
 _OF_THE_MEAN = ("codec", "log_codec", "reduction")
 _OF_THE_UPDATE = ("max_grad_norm", "local_update", "non_finite")
 _SEVERAL = "pass a list of optimizers to one DistributedOptimizer"
-
-
-def unsupported(what: str, reason: str, hint: str) -> InvalidArgument:
-    return InvalidArgument(f"{what} is not supported with an optimizer that runs on the workers ({reason})", hint)
-
-
-def _check_options(source: Any, options: Options, reason: str) -> None:
-    servers = "use an optimizer that the servers run, or paramserver.torch.DiLoCo"
-    if options.process_group is not None or is_distributed(source):
-        raise unsupported("DDP, FSDP2 or a process group", reason, f"make each process a rank, or {servers}")
-    codec = options.model.get("codec")
-    if options.asynchronous or options.elastic or options.rank == "any":
-        raise unsupported("asynchronous training" if options.asynchronous else "elastic training", reason, servers)
-    if isinstance(source, torch.nn.Module | list) and (tables := tables_in(source)):
-        hint = "use torch.nn.Embedding, or an optimizer that the servers run"
-        raise unsupported(f"the embedding table {next(iter(tables))!r}", reason, hint)
-    if isinstance(GRADIENT_CODEC_NAMES.get(codec, codec), GradientCodec):  # type: ignore[arg-type]
-        raise unsupported(f"codec={codec!r}", reason, "use 'bf16' or 'fp16'")
-    for option in ("clip_norm", "reject_norm"):
-        if options.model.get(option) is not None:
-            raise unsupported(option, reason, ".grad holds the mean after backward(), so clip or check it there")
-    if "weights_codec" in options.model:
-        raise unsupported("weights_codec", reason, "remove it; a step downloads the mean gradient, in log_codec")
-
-
-def _policy_of(options: Options) -> NonFinite:
-    given = options.model.get("non_finite") or NonFinite.REJECT
-    if (policy := NonFinite.__members__.get(str(given).upper(), given)) not in tuple(NonFinite):
-        raise InvalidArgument(f"non_finite: expected REJECT, SKIP or ALLOW, received {given!r}")
-    return NonFinite(policy)
 
 
 class _Skipped(Exception):
@@ -123,9 +90,9 @@ class WorkerUpdate(SingleProcess):
         """
         self.optimizers = OwnOptimizers(optimizer)
         source = reusable(source)
-        _check_options(source, options, reason)
+        check_options(source, options, reason)
         self._reason, self._max_norm = reason, checked_norm(options.model["max_grad_norm"])
-        self._policy = _policy_of(options)
+        self._policy = policy_of(options)
         self._rejected_at: int | None = None
         """The number of exchanges when `step()` last raised NonFinite."""
         # The main model only stores weights. Each block comes from one rank, so the sum is that rank's exact values.
@@ -133,15 +100,10 @@ class WorkerUpdate(SingleProcess):
         stored |= {"reduction": Reduction.SUM, "non_finite": NonFinite.ALLOW}
         super().__init__(OwnSettings(owner, self.optimizers, options.unused), source, options, stored)
         self._names = {id(one): name for name, one in (self._weights.parameters | self._weights.local).items()}
-        self._shares = Shares(self.model, self._timeout)
+        self._shares = WeightShares(self.model, self._weights, self.deadlocks, self._timeout)
         self._boundary = Boundary()
         self._closing.callback(self._boundary.close)
         self._progress = WorkerSteps(self.model.step, self._settle, self._boundary.iteration)
-        self._values = np.empty(self._steps.layout.elements, np.float32)
-        self._digests: dict[str, bytes] = {}
-        """The digest of each parameter in the newest uploaded version."""
-        self._upload: tuple[list[int], dict[str, bytes], str, dict[str, Any]] | None = None
-        """The pending upload, as (changed blocks, parameter digests, digest of the whole state, changed buffers)."""
         self._stored: dict[str, Any] | None = None
         """The stored state from which this process resumed. It is kept until the process has begun the resumed step."""
         self._captured = self._position = 0
@@ -174,6 +136,7 @@ class WorkerUpdate(SingleProcess):
             self.model,
             self._weights,
             mean | {"timeout": self._timeout},
+            self.deadlocks,
             overlap=self.options.overlap,
             zeros=self.settings.unused == "zeros",
             computing=self._computing,
@@ -209,7 +172,7 @@ class WorkerUpdate(SingleProcess):
         self._new_state = copy.deepcopy(self.optimizers.capture(self._names)) if entries else {}
         self._changed = {name for one in entries for name in (*one.added, *one.removed, *one.reset)}
         self.optimizers.restore(self._after_changes(stored), self._names, model.name)
-        self._digests = self._parameter_digests()
+        self._shares.digests = self._shares.current_digests()
         self._optimizer_digest = self._digest_optimizers()
         self.gradients.resume(*stored["exchanges"])
         self._position, self.gradients.detached = self.gradients.position, stored["marks"]
@@ -457,10 +420,6 @@ class WorkerUpdate(SingleProcess):
             self.capture({})
         self.upload()
 
-    def _parameter_digests(self) -> dict[str, bytes]:
-        named = self._weights.parameters
-        return dict(zip(named, map(bytes.fromhex, digests_of(list(named.values()))), strict=True))
-
     def after_repeated_step(self, *, weights: bool) -> None:
         """If a restart has made the script repeat a step, undo the changes that the script made after that `step()`.
 
@@ -486,7 +445,7 @@ class WorkerUpdate(SingleProcess):
             self._marks = self._trailing if early else self._marked == step
         if step > self._captured or (self.shared.pending and not early):
             self._position = gradients.at_last_step if self._late else gradients.position
-        digests, own = self._parameter_digests(), self.optimizers.capture(self._names)
+        digests, own = self._shares.current_digests(), self.optimizers.capture(self._names)
         state = {key: own.pop(key) for key in ("the optimizer", "param_groups")} | {"parameters": digests} | own
         state |= {OBJECTS: objects, "exchanges": [gradients.identity, self._position], "marks": self._marks}
         snapshot = self.shared.capture(step, state | {"last step": [progress.grad_norm, progress.skipped]})
@@ -494,32 +453,10 @@ class WorkerUpdate(SingleProcess):
         if snapshot is not None:
             changed = gradients.changed_buffers if self.model.rank == 0 else ()
             buffers = {name: gradients.values[name].numpy() for name in changed}
-            self._upload = self._copy_weights(digests), digests, snapshot.digest, buffers
-
-    def _copy_weights(self, digests: Mapping[str, bytes]) -> list[int]:
-        """Copy this rank's changed blocks into the upload buffer, and return their numbers."""
-        layout, values, blocks = self._steps.layout, torch.from_numpy(self._values), []
-        flat: tuple[int, torch.Tensor] | None = None
-        pairs = []
-        for block in self._shares.own_blocks():
-            names = {at: layout.spec.tensors[at].name for at in layout.tensors_in(block)}
-            if all(digests[name] == self._digests.get(name) for name in names.values()):
-                continue
-            blocks.append(block)
-            for at, name in names.items():
-                if flat is None or flat[0] != at:
-                    flat = at, self._weights.parameters[name].detach().reshape(-1)
-                place, bounds = layout.tensor_slice(at), layout.block_slice(block)
-                low, high = max(place.start, bounds.start), min(place.stop, bounds.stop)
-                pairs.append((values[low:high], flat[1][low - place.start : high - place.start]))
-        copy_to_host(pairs)
-        return blocks
+            self._shares.capture(digests, snapshot.digest, buffers)
 
     def upload(self) -> None:
-        if self._upload is not None:
-            blocks, digests, digest, buffers = self._upload
-            self._shares.start(self._values, blocks, digest, buffers)
-            self._upload, self._digests = None, digests
+        if self._shares.upload():
             self.gradients.changed_buffers.clear()
         # Uploading the optimizer state may require creating a new model on the servers to hold it. Before creating that
         # model, wait for the upload of the weights. If the ranks have diverged, the upload of the weights fails, and no

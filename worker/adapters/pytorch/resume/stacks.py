@@ -44,8 +44,10 @@ def lines(stack: Stack) -> Lines:
 
 def script_line() -> str:
     """Describe the innermost running line that belongs to the script, and not to an installed library."""
-    found = list(frames())
-    frame = next((one for one in found if "-packages" not in one.f_code.co_filename), found[0])
+    if not (found := list(frames())):
+        return "an unknown line"  # The caller is one of autograd's threads, or an exit handler.
+    own = (one for one in found if "-packages" not in one.f_code.co_filename)
+    frame = next((one for one in own if one.f_globals.get("__name__") != "contextlib"), found[0])
     return f"line {frame.f_lineno} of {os.path.basename(frame.f_code.co_filename)}"
 
 

@@ -33,10 +33,10 @@ from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common.connection import once_free
 from paramserver.worker.adapters.pytorch.optimizer.collectives import unsupported
 from paramserver.worker.adapters.pytorch.optimizer.collectives.places import Ambiguous, Place, Places
+from paramserver.worker.adapters.pytorch.optimizer.deadlocks import gather_once
 from paramserver.worker.adapters.pytorch.optimizer.settings import RESTART_TIMEOUT_S
 from paramserver.worker.adapters.pytorch.optimizer.state.gathers import remembered
 from paramserver.worker.api.client.client import Client, connect
-from paramserver.worker.api.model.gather import gather_once
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.environment import SESSION

@@ -31,11 +31,13 @@ from paramserver.numerics.optimizers import Replace
 from paramserver.worker.adapters.pytorch.common import internals, staging
 from paramserver.worker.adapters.pytorch.common.connection import once_free
 from paramserver.worker.adapters.pytorch.common.staging import Upload
+from paramserver.worker.adapters.pytorch.optimizer.deadlocks import Deadlocks
 from paramserver.worker.adapters.pytorch.optimizer.gradients.kept_means import TOO_MANY, KeptMeans
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.handover import Handover
 from paramserver.worker.api.model.model import Model, steps_of
+from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import (
     DeadlineExceeded,
     FailedPrecondition,
@@ -57,6 +59,7 @@ and the record tells the next run to ignore the means of those passes.
 """
 FAILED_PASSES_MAX = 32
 """The number of passes with a non-finite mean that are remembered. A restart needs only those of one iteration."""
+_MEAN = "the mean gradient"
 ALL_RANKS = "every rank must make the same backward passes; put any extra backward pass under optimizer.no_sync()"
 
 
@@ -69,6 +72,7 @@ class AllReduce:
         model: Model,
         weights: ModuleWeights,
         options: Mapping[str, Any],
+        deadlocks: Deadlocks,
         *,
         overlap: bool,
         zeros: bool,
@@ -84,6 +88,7 @@ class AllReduce:
             committing: Called before an exchange becomes durable. It returns the names of the changed buffers.
         """
         self._client, self._owner, self._weights, self._options = client, model, weights, options
+        self._deadlocks, deadlocks.counters[_MEAN] = deadlocks, lambda: self.position
         self._timeout: float | None = options["timeout"]
         self._streams, self._zeros, self._computing, self._committing = overlap, zeros, computing, committing
         self._names = [one.name for one in model.spec.tensors if not one.buffer]
@@ -330,7 +335,7 @@ class AllReduce:
         model = self.connect()
         try:
             if self.waiting:
-                steps_of(model).resume(timeout).result()
+                self._wait(model, steps_of(model).resume(timeout))
             elif self.position < model.step:
                 if not self._read_stored(model, timeout):
                     self.passes += 1
@@ -344,7 +349,8 @@ class AllReduce:
         except FailedPrecondition as error:
             if error.field != "the tracked objects":
                 raise
-            raise FailedPrecondition(f"the ranks are at different steps ({error.cause})", ALL_RANKS) from None
+            hint = "; ".join(filter(None, (ALL_RANKS, self._deadlocks.cause)))
+            raise FailedPrecondition(f"the ranks are at different steps ({error.cause})", hint) from None
         self._deliver()
         self._advance()
         self.waiting, self._averaged, self._superseded = False, True, False
@@ -400,7 +406,11 @@ class AllReduce:
         opened.put(FLAGS)
         future = opened.finish(partial=True, timeout=timeout, buffers=buffers)
         self._open, self.waiting = None, True
-        future.result()
+        self._wait(model, future)
+
+    def _wait(self, model: Model, future: Future[Any]) -> None:
+        with self._deadlocks.waiting(model, _MEAN, self.position + 1):
+            future.result()
 
     def _is_finite(self, present: list[float]) -> bool:
         trained = torch.from_numpy(self._out.flat[: steps_of(self.connect()).layout.trained_elements])

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -31,6 +32,7 @@ from paramserver.worker.types.tensors import Tensors
 
 log = logging.getLogger("paramserver")
 
+GRADIENTS = "the gradients"
 IRREGULAR = (
     "a step had several backward passes outside no_sync(), a non-finite or discarded gradient, or hyperparameters that "
     "changed after backward()"
@@ -45,12 +47,24 @@ GATHER = (
 class MeanGradients(GradientCollector):
     """A gradient collector that also waits for the mean of all ranks at the end of the backward pass."""
 
-    def __init__(self, *given: Any, prepare: Callable[[], None], timeout: float | None, **options: Any) -> None:
-        """Register the hooks. `prepare` runs before a step is sent. See `GradientCollector` for the other arguments."""
+    def __init__(
+        self,
+        *given: Any,
+        prepare: Callable[[], None],
+        waiting: Callable[[], AbstractContextManager[None]],
+        timeout: float | None,
+        **options: Any,
+    ) -> None:
+        """Register the hooks. See `GradientCollector` for the other arguments.
+
+        Args:
+            prepare: Runs before a step is sent.
+            waiting: Returns a context for the wait for the other ranks.
+        """
         self._before_hooks: dict[str, Any] = {}
         super().__init__(*given, **options)
         self._outermost_end = internals.BackwardEnd(self._outermost_ended)
-        self._prepare, self._timeout = prepare, timeout
+        self._prepare, self._waiting, self._timeout = prepare, waiting, timeout
         self._streams = self.may_stream = self._watch
         self._sealed = self._warned = False
         self.uses.warns = False  # `send` warns whenever `.grad` lacks the mean.
@@ -128,7 +142,8 @@ class MeanGradients(GradientCollector):
             return
         self._sealed = True
         try:
-            means = self._steps.mean_gradients(opened, self._timeout)
+            with self._waiting():
+                means = self._steps.mean_gradients(opened, self._timeout)
         except DeadlineExceeded as error:
             self._cause = "backward() timed out"
             explained = DeadlineExceeded(error.cause, GATHER)

@@ -35,7 +35,8 @@ class GradientUses:
         self._unscaled = unscaled
         self._watched: dict[Any, torch.Tensor] = {}
         self._steps, self._unscales = 0, False
-        self._used_in = ""
+        self.used_in = ""
+        """The line of the script that first used a gradient, or ""."""
 
         def report(_kind: type, function: Any, _types: Any, given: Any = (), named: Any = None) -> Any:
             return self._run(function, given, named or {})
@@ -63,7 +64,7 @@ class GradientUses:
     def _run(self, function: Any, given: Any, named: Any) -> Any:
         user = internals.user_of_gradient()
         if user == "script":
-            self._used_in = self._used_in or script_line()
+            self.used_in = self.used_in or script_line()
             self.release()
         result = internals.call_plainly(function, given, named) if user != "script" else function(*given, **named)
         if user == "unscale_" and (gradients := internals.unscaled_by(function, given)):
@@ -74,11 +75,12 @@ class GradientUses:
         """Warn about a use. Call this once the step has passed its checks, because their errors are more specific."""
         self.release()
         self._steps, self._unscales = self._steps + 1, unscaled
-        if self._used_in and self.warns:
+        if self.used_in and self.warns:
             self.warns = False
             log.warning(
                 "%s uses .grad before step(), when it holds only this rank's gradient and not the mean as under DDP; "
-                "to get the mean, pass update_on='workers'; to clip or log its norm, pass max_grad_norm= and read "
-                "optimizer.grad_norm",
-                self._used_in,
+                "a check that skips step() may therefore skip it on only some ranks, which puts the ranks out of "
+                "phase; to get the mean, pass update_on='workers' to DistributedOptimizer; to clip or log its norm, "
+                "pass max_grad_norm= instead and read optimizer.grad_norm",
+                self.used_in,
             )

@@ -11,7 +11,8 @@ from typing import Any
 
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
-from paramserver.worker.adapters.pytorch.optimizer.state.tracking import KEY, Tracker, log
+from paramserver.worker.adapters.pytorch.optimizer.state.record_finder import KEY
+from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker, log
 from paramserver.worker.api.model.gather import Gathered
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.api.model.steps import ModelSteps

@@ -2,7 +2,8 @@
 
 The stored state of one rank at one step is called a record. The modules are, in reading order:
 
-- `tracking`: Decides when to store a record, and which record to restore.
+- `tracking`: Follows the script's loop, and decides when to store and restore a record.
+- `record_finder`: Finds the record from which a restarted rank resumes.
 - `iterations`, `carried`: Define which iterations a restart can repeat exactly, and warn about other loops.
 - `continuation`, `gathers`: Keep a restarted rank in phase if an iteration has several steps.
 - `optimizer_state`: Captures and loads one optimizer's part of a record.

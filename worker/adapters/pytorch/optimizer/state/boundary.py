@@ -94,6 +94,12 @@ class Boundary:
                 signal.signal(number, handler.original)
 
 
+def handles_signals() -> bool:
+    """Return whether the script has a handler for a signal with which a job is asked to stop."""
+    handlers = (signal.getsignal(one) for one in _SIGNALS if one is not signal.SIGINT)
+    return any(map(callable, handlers))
+
+
 def _handlers() -> list[tuple[int, Any]]:
     return [(one, signal.getsignal(one)) for one in _SIGNALS if threading.current_thread() is threading.main_thread()]
 

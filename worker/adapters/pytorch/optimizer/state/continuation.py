@@ -16,6 +16,7 @@ from paramserver.worker.adapters.pytorch.optimizer.state.gathers import Remember
 
 FIRST_STEP = "first step"
 """The key under which such a record holds the step with which its iteration began."""
+_OMITTED = "gathers omitted before"
 
 
 class Continuation:
@@ -30,7 +31,7 @@ class Continuation:
         self.gathers.forget_before(step)
 
     def resume(self, state: Mapping[str, Any]) -> None:
-        self.gathers.restore(state.get("gathers", ()))
+        self.gathers.restore(state.get("gathers", ()), state.get(_OMITTED, 0))
 
     def record(self, step: int, more: Mapping[str, Any], bytes_max: int) -> bytes:
         """Return the record of `step`, with the items of `more`. It omits the gathers if they exceed `bytes_max`."""
@@ -40,4 +41,4 @@ class Continuation:
         record = plain_data.dumps(state | {"gathers": gathers}, "the tracked state", sys.maxsize, devices=True)
         if len(record) <= bytes_max:
             return record
-        return plain_data.dumps(state, "the tracked state", STATE_BYTES_MAX, devices=True)
+        return plain_data.dumps(state | {_OMITTED: step}, "the tracked state", STATE_BYTES_MAX, devices=True)

@@ -39,6 +39,8 @@ class RecordKeeper(Protocol):
     def between_iterations(self) -> bool: ...
     @property
     def epoch(self) -> int: ...
+    @property
+    def phase_cause(self) -> str: ...
     def begin(self) -> None: ...
     def epochs(self, count: int) -> Iterator[int]: ...
     def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]: ...
@@ -72,6 +74,10 @@ class SecondaryOptimizer:
     @property
     def between_iterations(self) -> bool:
         return self._tracker.between_iterations
+
+    @property
+    def phase_cause(self) -> str:
+        return self._tracker.phase_cause
 
     def track(self, objects: Mapping[str, Any]) -> bool:
         """Add the objects from the follower's own `track()` call. Return False if that call is repeated or late."""

@@ -17,6 +17,11 @@ from paramserver.worker.api.model.gather import Gathered
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.api.model.steps import ModelSteps
 
+TOO_LARGE = (
+    "this restarted rank repeats an iteration whose gathers did not fit into the 1 MiB of tracked state; gather less "
+    "data in an iteration with several steps, or use paramserver.torch.Run"
+)
+
 _of_model: weakref.WeakKeyDictionary[ModelSteps, RememberedGathers] = weakref.WeakKeyDictionary()
 
 Name = tuple[int, str]
@@ -42,6 +47,8 @@ class RememberedGathers:
         self.results: dict[Name, bytes] = {}
         self.counts = Counter[Name]()
         self._model: Model | None = None
+        self._omitted_before = 0
+        """The restored record lacks the results before this step, because they were too large."""
 
     def attach(self, model: Model) -> None:
         """Remember the results of `model.gather` until `close`."""
@@ -54,7 +61,8 @@ class RememberedGathers:
 
     def close(self) -> None:
         if self._model is not None:
-            del vars(self._model)["gather"], _of_model[steps_of(self._model)]
+            vars(self._model).pop("gather", None)
+            del _of_model[steps_of(self._model)]
         self._model = None
 
     def forget_before(self, step: int) -> None:
@@ -65,5 +73,11 @@ class RememberedGathers:
         """Return the results from step `first` until before step `last`, in the form that `restore` takes."""
         return [[*name, one] for name, one in self.results.items() if first <= name[0] < last]
 
-    def restore(self, stored: Iterable[list[Any]]) -> None:
+    @property
+    def cause(self) -> str:
+        """Why a gather that is repeated now may never complete, or ""."""
+        return TOO_LARGE if self._model is not None and self._model.step < self._omitted_before else ""
+
+    def restore(self, stored: Iterable[list[Any]], omitted_before: int) -> None:
+        self._omitted_before = omitted_before
         self.results |= {(step, call): result for step, call, result in stored}

@@ -60,7 +60,8 @@ class Iterations:
         """False in elastic and asynchronous training, where any fault changes the result."""
         self.stored_limit: list[str] | None = None
         """The first `Limit` that this process has found. Records store it, so that a restart can report it."""
-        self._warned = self._resumed = False
+        self._warned: Limit | None = None
+        self._resumed = False
         self._set_up = stacks.current()
         """The place of the `track()` call. A loop around it, such as one over folds, is not the training loop."""
         self._mark: Stack = ()
@@ -126,10 +127,17 @@ class Iterations:
         if stored is not None:
             self._warn(Limit(*stored))
 
+    @property
+    def cause(self) -> str:
+        """Why a restart may put this loop out of phase and what to do about that, or ""."""
+        if (limit := self._warned) is None:
+            return ""
+        return f"a restart can cause this, because {limit.finding}; {limit.alternative}"
+
     def _warn(self, limit: Limit) -> None:
-        if self._warned:
+        if self._warned is not None:
             return
-        self._warned = True
+        self._warned = limit
         when = "this restart" if self._resumed else "a restart"
         finding, condition, alternative = limit
         message = f"{finding}; after {when}, the result is not bit-identical if {condition}; {alternative}"

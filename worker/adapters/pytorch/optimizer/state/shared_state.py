@@ -24,6 +24,7 @@ from paramserver.model.companions import Companion, store_of
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common.connection import once_free
+from paramserver.worker.adapters.pytorch.optimizer.deadlocks import Deadlocks
 from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, difference, restored
 from paramserver.worker.api.client.client import Client, budget_of
 from paramserver.worker.api.model.model import Model, steps_of
@@ -38,6 +39,7 @@ DIVERGENCE = "divergence"
 """If the ranks' states differ, each rank publishes a description of its state on the servers under this key."""
 EXPLAIN_S = 10.0
 """The time that a rank waits for another rank to publish its description under `DIVERGENCE`."""
+_UPLOAD = "the upload of the shared state"
 _POLL_S = 0.05
 _LOOK_S = 1.0
 _SPARE_BYTES = 64 << 10
@@ -74,8 +76,9 @@ def as_record(step: int, state: Mapping[str, Any]) -> Record:
 class SharedState:
     """Uploads this rank's share of the shared state, and reads the complete state after a restart."""
 
-    def __init__(self, client: Client, model: Model, timeout: float | None) -> None:
-        self._client, self._model, self._timeout = client, model, timeout
+    def __init__(self, client: Client, model: Model, deadlocks: Deadlocks, timeout: float | None) -> None:
+        self._client, self._model, self._deadlocks, self._timeout = client, model, deadlocks, timeout
+        deadlocks.counters[_UPLOAD] = lambda: self.step or 0
         self._store: Companion | None = None
         self._shares: Shares | None = None
         self._bytes = np.empty(0, np.uint8)
@@ -204,10 +207,11 @@ class SharedState:
         """Wait until the shares of all ranks are durable. Raises FailedPrecondition if the ranks' states differ."""
         if self._shares is None or not self._shares.in_flight:
             return
-        if self._new:
-            self._wait_for_first(self._shares)
-        with self.explaining():
-            self._shares.wait()
+        with self._deadlocks.waiting(self._shares.model, _UPLOAD, self.step or 0):
+            if self._new:
+                self._wait_for_first(self._shares)
+            with self.explaining():
+                self._shares.wait()
         if self._new and self._model.rank == 0:
             self._delete_older()
         self._new = False
@@ -254,8 +258,9 @@ class SharedState:
 
     def _diverged(self, found: str) -> FailedPrecondition:
         step = self._latest[0]
+        hint = "; ".join(filter(None, (_SAME, self._deadlocks.cause)))
         return FailedPrecondition(
-            f"the ranks have diverged before step {step}: {found}; that state was not stored", _SAME
+            f"the ranks have diverged before step {step}: {found}; that state was not stored", hint
         )
 
     @property

@@ -29,41 +29,37 @@ from typing import Any
 import torch
 
 from paramserver.common.checksum import digest
-from paramserver.model.spec import Mode
-from paramserver.wire.records import STATE_BYTES_MAX, TRACKED_KEY, Record
+from paramserver.wire.records import STATE_BYTES_MAX
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer import collectives
-from paramserver.worker.adapters.pytorch.optimizer.state.continuation import FIRST_STEP, Continuation
+from paramserver.worker.adapters.pytorch.optimizer.state.continuation import Continuation
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.iterations import Iterations
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState
+from paramserver.worker.adapters.pytorch.optimizer.state.record_finder import KEY, RecordFinder
 from paramserver.worker.adapters.pytorch.optimizer.state.step_state import LoopStyle, Phase, StepState
 from paramserver.worker.adapters.pytorch.optimizer.state.tracked_loader import TrackedLoader
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
 from paramserver.worker.adapters.pytorch.resume import stacks
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
 from paramserver.worker.adapters.pytorch.resume.random_state import (
-    exists,
-    moves_between,
     random_state,
     set_random_state,
 )
 from paramserver.worker.adapters.pytorch.resume.variables import LostVariables
-from paramserver.worker.api.model.model import Model, steps_of
-from paramserver.worker.api.model.steps import ModelSteps
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")
 
-KEY = TRACKED_KEY
 _ONE_STEP = (
     "call track() first on the optimizer that steps last and at most once per iteration, and loop over its "
     "model.steps() or a tracked loader, or call begin_step()"
 )
 
 
-class Tracker:
+class Tracker(RecordFinder):
     """Captures, stores and restores the records of one rank."""
 
     def __init__(
@@ -84,10 +80,8 @@ class Tracker:
         Raises:
             InvalidArgument: An object has no state, or its state cannot be stored.
         """
-        self.model = model
-        self._timeout = timeout
+        super().__init__(model, OptimizerState(weights, groups), timeout)
         self.beginning = beginning
-        self.state = OptimizerState(weights, groups)
         self.state.track(objects, self._fetch)
         self.followers: list[SecondaryOptimizer] = []
         self.begun = False
@@ -117,10 +111,6 @@ class Tracker:
         """
         self._resumed: dict[str, Any] | None = None
         """The restored record. It is kept until its step has been computed."""
-        self._old_ranks = 0
-        """The earlier number of ranks, if that record precedes a `Change(ranks=)`."""
-        self._moves: dict[str, str] = {}
-        """Maps each device that the module used before the restart to the device that it uses now."""
         self._style = LoopStyle.UNMARKED
         self._was_marked = False
         """Whether the script marked the beginning of the previous step's iteration."""
@@ -129,10 +119,6 @@ class Tracker:
 
         If the digest differs when the loop begins, the script has drawn a batch or random numbers since `track()`.
         """
-
-    @property
-    def _steps(self) -> ModelSteps:
-        return steps_of(self.model)
 
     @property
     def _states(self) -> list[OptimizerState]:
@@ -164,6 +150,11 @@ class Tracker:
     def within_marks(self) -> bool:
         return self._current.within_marks
 
+    @property
+    def phase_cause(self) -> str:
+        """Why a restart may have put this rank out of phase and what to do about that, or ""."""
+        return self._continuation.gathers.cause or self.iterations.cause
+
     def announce(self) -> None:
         """Send the names of the tracked objects with every step, so that the servers reject ranks that disagree."""
         self._steps.announce(self.state.names)
@@ -179,76 +170,6 @@ class Tracker:
         self._continuation.gathers.close()
 
     # --- resuming
-
-    def find(self) -> tuple[int, dict[str, Any]] | None:
-        """Return the step at which to resume and its decoded record, or None if there is no usable record.
-
-        Raises:
-            FailedPrecondition: The record has different object names from the objects tracked now.
-        """
-        return self._resumable(*self._newest())
-
-    def _newest(self) -> tuple[Record | None, Record | None]:
-        """Return the record to resume from, and this rank's own newest record. They differ only in elastic training."""
-        model, step = self.model, self.model.step
-        own = self._get(step, model.rank or 0)
-        if model.spec.mode is Mode.ELASTIC and (own is None or own.step < step - 1):
-            # The other ranks have continued without this rank. Use the newest record of any rank for objects such as
-            # the scheduler. `_resumable` still takes the sources from this rank's own record.
-            _, index = self._steps.get_record(step, "", 0, self._timeout)
-            newest = max((one for one in index if one.key == KEY), key=lambda one: one.step, default=None)
-            return None if newest is None else self._get(step, newest.rank), own
-        if own is None and step and model.spec.history:
-            for one in self._steps.get_record(step, "", 0, self._timeout)[1]:
-                if one.key.startswith(f"{KEY}/"):
-                    own = self._steps.get_record(step, one.key, 0, self._timeout)[0]
-        return own, own
-
-    def _resumable(self, record: Record | None, own: Record | None) -> tuple[int, dict[str, Any]] | None:
-        model, step = self.model, self.model.step
-        if record is None or record.step < step - 1:
-            if step:
-                message = "model %r resumes at step %d, which has no tracked state: %s will start from the beginning"
-                log.warning(message, model.name, step, self.state.names)
-            return None
-        value = record.value
-        if "processes" in (state := plain_data.loads(value)):  # A process group stored this record.
-            value, own = state["processes"][0], None
-        self._moves = moves_between(plain_data.loads(value).get("devices", []), self.state.devices())
-        state = self._decode(value)
-        # At step 0 the script has just created the same state, so there is nothing to restore. A record with followers
-        # is still restored, because the followers may already have made steps.
-        if not step and not (state.get("followers") and state["objects"].keys() == self.state.objects.keys()):
-            return None
-        self.state.check_names(state, model.name)
-        self._old_ranks = int(record.key.partition("/")[2] or 0)
-        if self._old_ranks and not model.rank:
-            names = ", ".join(["the random state", *self.state.of_one_rank])
-            log.warning(
-                "model %r had %d ranks, so %s will start from the beginning", model.name, self._old_ranks, names
-            )
-        if record is not own:
-            mine = {} if own is None else self._decode(own.value)
-            kept = {name: one for name, one in state["objects"].items() if not self.state.objects[name].is_source}
-            sources = {name: value for name, value in mine.get("objects", {}).items() if name not in kept}
-            state |= {"objects": kept | sources, "previous": None, "buffers": {}, "explicit": True}
-            state |= {"random": mine.get("random"), "epoch": mine.get("epoch", 0)}
-        return state.get(FIRST_STEP, record.step), state
-
-    def _decode(self, value: bytes) -> dict[str, Any]:
-        """Decode a record.
-
-        If a tensor's device no longer exists and has no replacement, the tensor goes to the module's device.
-        """
-
-        def place(device: str) -> str:
-            return self._moves.get(device) or (device if exists(device) else self.state.devices()[0])
-
-        state: dict[str, Any] = plain_data.loads(value, place)
-        return state
-
-    def _get(self, step: int, rank: int) -> Record | None:
-        return self._steps.get_record(step, KEY, rank, self._timeout)[0]
 
     def start(self, state: dict[str, Any] | None) -> None:
         """Restore the record that `find` returned, if there is one."""
