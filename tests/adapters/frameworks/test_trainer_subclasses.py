@@ -29,6 +29,7 @@ from paramserver.processes.child import Child
 from paramserver.transformers import Trainer, TrainingArguments, fault_tolerant
 from tests.adapters.forked.python import python
 from tests.adapters.frameworks.transformers_helpers import ROOT, assert_close, history
+from tests.adapters.loop_warnings import loop_warnings
 
 WORDS = ["one", "two", "three", "four", "five", "six", "seven", "eight"]
 SETTINGS = {
@@ -271,6 +272,7 @@ def test_two_ranks_match_ddp_through_a_killed_server_and_worker(tmp_path):
             child.terminate()
     assert "restart 1 of 3" in child.output()
     assert "restart 2 of 3" not in child.output()
+    assert not loop_warnings(child.output())
 
     for run, metric in (("example", "mean_token_accuracy"), ("dpo", "rewards/margins"), ("own", "loss")):
         ours, ddp = (

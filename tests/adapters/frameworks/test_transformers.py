@@ -29,6 +29,7 @@ from paramserver.processes.child import Child
 from paramserver.transformers import Trainer, TrainingArguments
 from tests.adapters.forked.python import python
 from tests.adapters.frameworks.transformers_helpers import ROOT, assert_close, history, make, rows, tiny
+from tests.adapters.loop_warnings import loop_warnings
 from tests.adapters.new_process import new_process
 from tests.sampling import sample
 
@@ -289,6 +290,7 @@ def test_killed_workers_change_nothing_and_the_example_runs(tmp_path: Path) -> N
     assert "restart 2 of 3" in output
     assert "restart 3 of 3" not in output
     assert "warning: rank" not in output
+    assert not loop_warnings(output)
     expected = torch.load(tmp_path / "intact-0.pt")
     for rank in (0, 1):
         actual = torch.load(tmp_path / f"killed-{rank}.pt")

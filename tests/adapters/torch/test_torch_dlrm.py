@@ -15,6 +15,7 @@ import pytest
 from paramserver.lab.cluster import Cluster
 from tests.adapters.devices import DEVICE
 from tests.adapters.forked.python import python
+from tests.adapters.loop_warnings import loop_warnings
 
 EXAMPLE = str(Path(__file__).parents[3] / "examples" / "dlrm.py")
 SMALL = ("--rows", "500", "--batch-size", "128", "--steps", "20")
@@ -65,7 +66,7 @@ def test_hexadecimal_and_empty_fields_are_read(example):
 
 
 @pytest.mark.cuda(only=True)
-def test_example_matches_torchrec_on_a_data_file(example, servers, tmp_path, monkeypatch, capsys):
+def test_example_matches_torchrec_on_a_data_file(example, servers, tmp_path, monkeypatch, capsys, caplog):
     """After 60 steps, the loss and AUC are within 0.002 of TorchRec, and the AUC exceeds 0.55."""
     (file := tmp_path / "day_0").write_text("\n".join(example["generated_lines"](3000)))
     monkeypatch.setenv("PARAMSERVER_SERVERS", servers)
@@ -74,6 +75,7 @@ def test_example_matches_torchrec_on_a_data_file(example, servers, tmp_path, mon
     output = capsys.readouterr().out
     assert scores(output, "result") == pytest.approx(scores(output, "TorchRec"), abs=2e-3)
     assert scores(output, "result")[1] > 0.55
+    assert not loop_warnings(caplog.text)
 
 
 @pytest.mark.timeout(400)
@@ -103,4 +105,5 @@ def test_example_serves_during_training_and_survives_kills(tmp_path):
         assert job.wait(200) == 0, job.output()
         baseline, killed = re.findall("result: .*", job.output())
         assert baseline == killed
+        assert not loop_warnings(job.output())
         assert predict(LINE)["step"] == 20

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.adapters.forked.python import python
+from tests.adapters.loop_warnings import loop_warnings
 
 pytestmark = pytest.mark.replicated
 
@@ -70,7 +71,7 @@ def test_ambiguous_columns_must_be_selected_explicitly(read, header, options):
 
 
 @pytest.mark.timeout(300)
-def test_example_matches_pytorch_and_serves_recommendations(servers):
+def test_example_matches_pytorch_and_serves_recommendations(servers, capfd):
     """After two epochs, the RMSE matches PyTorch, and the HTTP server returns the five items that the script
     printed.
     """
@@ -91,5 +92,6 @@ def test_example_matches_pytorch_and_serves_recommendations(servers):
     local, first, *_, ours = map(float, re.findall(r"RMSE ([\d.]+)", output))
     assert ours == pytest.approx(local, abs=2e-4)
     assert ours < first
+    assert not loop_warnings(capfd.readouterr().err)
     assert (served["step"], len(served["items"])) == (30, 5)
     assert output.endswith(f"items {', '.join(served['items'])}\n")

@@ -18,6 +18,7 @@ from paramserver.lab.scripts.script import Recording
 from paramserver.worker import probe
 from paramserver.worker.adapters import run_identity
 from tests.adapters.forked.python import python
+from tests.adapters.loop_warnings import loop_warnings
 from tests.adapters.torch.own import Killed
 from tests.sampling import pairs
 
@@ -67,10 +68,11 @@ def test_the_command_passes_an_example(capfd):
     out, err = capfd.readouterr()
     assert "kills at steps 2, 3\nThe runs agree up to step 4" in out
     assert "writes its usual" in err
+    assert not loop_warnings(out + err)
 
 
 @pytest.mark.parametrize(("expected", "port"), pairs(OMISSIONS, PORTS))
-def test_rehearsal_detects_untracked_state(one_server, monkeypatch, capsys, tmp_path, expected, port):
+def test_rehearsal_detects_untracked_state(one_server, monkeypatch, capsys, caplog, tmp_path, expected, port):
     """Each omission that is planted in the example fails with its own diagnosis. The unmodified example passes.
 
     The script runs in this process, so that PyTorch loads only once.
@@ -106,3 +108,4 @@ def test_rehearsal_detects_untracked_state(one_server, monkeypatch, capsys, tmp_
     monkeypatch.setattr(rehearse, "_launch", launch)
     assert main(["rehearse", "--", "train.py"]) == bool(OMISSIONS[expected])
     assert expected in capsys.readouterr().out
+    assert not loop_warnings(caplog.text)

@@ -21,6 +21,7 @@ from paramserver.worker.api.model.shares import Shares
 from paramserver.worker.checkpoint import shared_state
 from paramserver.worker.checkpoint.blocks import BlockReader
 from tests.adapters.forked.python import python
+from tests.adapters.loop_warnings import loop_warnings
 from tests.adapters.torch import own
 from tests.adapters.torch.own import MUON, Average, Run, assert_same, reference
 from tests.adapters.torch.ranks import Job, Net, step_once
@@ -303,6 +304,7 @@ def test_the_example_ends_with_the_same_weights_after_kills(servers, tmp_path):
         assert launcher.wait() == 0
         digests = re.findall(r"digest (\w+)", launcher.output)
         assert (len(list(tmp_path.glob("killed-*"))), len(digests), len(set(digests))) == (3, 7, 1)
+        assert not loop_warnings(launcher.output)
 
 
 @pytest.mark.long

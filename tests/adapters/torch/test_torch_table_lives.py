@@ -31,6 +31,7 @@ from paramserver.torch import (
 )
 from paramserver.worker.adapters.pytorch.optimizer import settings, single_process
 from paramserver.worker.checkpoint.load import Loader
+from tests.adapters.loop_warnings import loop_warnings
 
 ROOT = Path(__file__).parents[3]
 KEYS = torch.arange(9)
@@ -323,7 +324,7 @@ def test_a_prefetching_tracked_loader_resumes_exactly(client, workers):
 
 
 @pytest.mark.timeout(600)
-def test_three_days_with_kills_equal_three_days_without(tmp_path, monkeypatch, capsys):
+def test_three_days_with_kills_equal_three_days_without(tmp_path, monkeypatch, capsys, caplog):
     """Three workers run each day twice. Leaders are killed during the changes, and a worker crashes on each day."""
     live = runpy.run_path(str(ROOT / "examples" / "embedding_tables" / "three_days.py"))["live"]
     example, building, crashes, killed = live.__globals__, threading.Lock(), set(), []
@@ -370,4 +371,5 @@ def test_three_days_with_kills_equal_three_days_without(tmp_path, monkeypatch, c
             history = client.describe("killed").spec.history
     assert (outputs[0], len(killed), len(set(outputs[0]))) == (outputs[1], 2, 4)
     assert "predicts the same: True" in outputs[0][-1]
+    assert not loop_warnings(caplog.text)
     assert [(one.step, one.reset) for one in history] == [(4, ("mix.bias", "mix.weight")), (8, ())]

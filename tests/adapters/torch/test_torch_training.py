@@ -20,6 +20,7 @@ from paramserver.lab.cluster import Cluster
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.torch import DistributedOptimizer
 from tests.adapters.forked.python import python
+from tests.adapters.loop_warnings import loop_warnings
 from tests.sampling import sample
 
 ROOT = Path(__file__).parents[3]
@@ -284,6 +285,7 @@ def test_example_is_bit_identical_after_a_server_and_a_worker_are_killed(cluster
         finally:
             job.kill()
     assert job.returncode == 0, error
+    assert not loop_warnings(error + "".join(lines))
     assert re.search(r"rank 1 was killed by SIGKILL after [\d.]+ s: restart 1 of 3", error), error
     with launch_example(cluster.endpoints, "undisturbed") as job:
         try:

@@ -9,6 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.adapters.loop_warnings import loop_warnings
+
 ROOT = Path(__file__).parents[3]
 VICTIMS = {"10": r"server 1 at \S+ process (\d+)", "20": r"2 workers, processes \d+, (\d+)"}
 RESULTS = re.compile(r"^\[\d\] (?:step|digest|checksum) .*$", re.MULTILINE)
@@ -50,4 +52,5 @@ def train(page: str, directory: Path, state: str, program: str = sys.executable)
             assert job.wait() == 0, output
         finally:
             job.kill()
+    assert not loop_warnings(output)
     return output
