@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import field
 
 from paramserver.consensus.core.dataclass import dataclass
@@ -85,7 +86,7 @@ class RuntimeOptions:
 
     A follower may lag by this much before it is waited for, and the log may run this far ahead of a snapshot.
     """
-    slowdown_max: int = 3
+    slowdown_max: float = 3
     """Leaders wait for a follower that is at most this many times slower than they are. With 1, they never wait."""
     judge_ms: int = 30_000
     """How long a node must exceed `slowdown_max` before it is unfit. The policies' other periods derive from this."""
@@ -212,6 +213,11 @@ class RuntimeOptions:
         most = max(self.snapshot_log_bytes_max, self.snapshot_log_multiple_min * state_bytes)
         return max(min(self.snapshot_log_multiple * state_bytes, most), self.snapshot_log_bytes_min)
 
+    def recovery_bytes(self, states: Sequence[int]) -> int:
+        """Estimate the memory that a node needs to restart and catch up, in addition to its replicas' `states`."""
+        # A received snapshot replaces a group's state atomically, so both exist for a moment.
+        return max(states, default=0) + min(self.applying_bytes_max, self.snapshot_due_bytes(sum(states)))
+
     def validate(self) -> list[str]:
         """Return a one-line description of each invalid option."""
         problems = self.raft.validate()
@@ -221,10 +227,16 @@ class RuntimeOptions:
             value = getattr(self, name)
             may_be_none = name.startswith("keep_") or name.endswith(("_bytes_per_s", "_yield_ms"))
             least = 0 if may_be_none or name in ("drain_ms", "prefer_after_ms", "volume_bytes") else 1
-            if name not in ("protocol", "raft", "priority_groups") and (
+            if name not in ("protocol", "raft", "priority_groups", "slowdown_max") and (
                 not isinstance(value, int) or isinstance(value, bool) or value < least
             ):
                 problems.append(f"{name} must be a whole number of at least {least}, not {value!r}")
+        if (
+            isinstance(self.slowdown_max, bool)
+            or not isinstance(self.slowdown_max, int | float)
+            or not self.slowdown_max >= 1
+        ):
+            problems.append(f"slowdown_max must be a number of at least 1, not {self.slowdown_max!r}")
         if problems:
             return problems
         if self.tick_ms >= self.raft.heartbeat_ms:

@@ -108,7 +108,7 @@ class NodeConfig:
     """Each group prefers the first voter in its configuration as its leader. Once that voter has been healthy for this
     long, the current leader transfers leadership to it. 0 disables the transfer.
     """
-    slowdown_max: int = defaults.SLOWDOWN_MAX
+    slowdown_max: float = defaults.SLOWDOWN_MAX
     """Training waits for a server that is at most this many times slower than the others. With 1, it never waits."""
     heal_after: int = defaults.HEAL_AFTER
     """The seconds for which a server may lag before its replicas move to other servers. 0 turns healing off."""

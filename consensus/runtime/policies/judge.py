@@ -120,7 +120,7 @@ class _Suspicion:
 class Judge:
     """The decision on one node, and the memory from which the next decision follows."""
 
-    def __init__(self, periods: Periods, slowdown_max: int) -> None:
+    def __init__(self, periods: Periods, slowdown_max: float) -> None:
         self.decision = Decision()
         self._periods = periods
         # With a `slowdown_max` of 1, leaders never wait. That does not make every slightly slower node faulty.

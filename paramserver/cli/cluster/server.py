@@ -134,8 +134,8 @@ TUNING = _section(
     _ms("--election-timeout-ms", "how long a follower waits for its leader before starting an election"),
     _ms("--prefer-after-ms", "how long a group's preferred node must be healthy before it leads again; 0 disables "
         "this", 0),
-    _count("--slowdown-max", "training waits for a server that is at most this many times slower than the others, "
-           "and leaves a slower one behind; 1 never waits"),
+    Flag("--slowdown-max", "training waits for a server that is at most this many times slower than the others, "
+         "and leaves a slower one behind; 1 never waits", flags.number(1, 2**40), metavar="N"),
     _ms("--lease-ms", "how long an unresponsive worker keeps its rank"),
     _ms("--reader-timeout-ms", "disconnect a client that reads no pending response for this long"),
     _bytes("--segment-bytes", "size of a write-ahead log segment"),

@@ -32,6 +32,11 @@ def test_commands_wait_for_a_follower_and_keep_their_order(part):
     assert [command[0] for command in follower.machine.commands] == list(range(12))
 
 
+def test_the_slowdown_limit_may_be_a_fraction():
+    assert RuntimeOptions(slowdown_max=2.5).validate() == []
+    assert RuntimeOptions(slowdown_max=0.5).validate() == ["slowdown_max must be a number of at least 1, not 0.5"]
+
+
 def test_stuck_follower_is_left_behind():
     cluster, leader, follower, outcomes = lagging()
     cluster.run(Periods(cluster.options.judge_ms).stuck_ms)
