@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
+from typing import NamedTuple
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.runtime.policies.disk_budget import log_bytes_max, volume_bytes_min
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import BLOCK_BYTES_MAX
@@ -20,8 +22,18 @@ LOG_BYTES = 52 * MIB
 """The size of the recent log entries that one replica keeps in memory."""
 HEADERS = 1.07
 AMPLE_BYTES = 1 << 60
-SERVER_BYTES_PER_S = 1.2e9
-"""The rate at which one core of a server exchanges gradients and weights (docs/benchmarks/server-cpu.md)."""
+
+
+class Cost(NamedTuple):
+    """What a server spends on one kind of data, as measured on a 2 GHz Xeon (docs/benchmarks/server-cpu.md)."""
+
+    bytes_per_s: float
+    """The most that one process receives from workers and leaders, because Python runs one thread at a time."""
+    cores: float
+    """The cores that the process uses at that rate."""
+
+
+DENSE, ROWS = Cost(8e9 / 8, 2.8), Cost(2e9 / 8, 2.2)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,7 +41,7 @@ class Workload:
     """A model and its workers.
 
     `slots` is the number of optimizer values per parameter. `keys` is the number of distinct keys that one rank uses in
-    each table per step.
+    each table per step. The servers of one machine share its link, its disk and its cores.
     """
 
     parameters: int = 0
@@ -39,6 +51,8 @@ class Workload:
     keys: int = 4096
     link_bytes_per_s: float = 25e9 / 8
     disk_bytes_per_s: float = 125e6
+    cores: float = math.inf
+    servers_per_machine: int = 1
 
     def pushed_bytes(self, ranks: int = 1) -> int:
         """Return the size of the summed gradients of `ranks` ranks, assuming that they use different keys."""
@@ -51,7 +65,7 @@ class Estimate:
     """The resources that a cluster needs.
 
     Memory, disk and streams refer to the busiest server. Memory and disk cover a recovery, which accounts for
-    `recovery_memory_bytes` of the memory. `step_seconds` covers communication and disk writes only.
+    `recovery_memory_bytes` of the memory. `step_seconds` omits the workers' computation and all latencies.
     """
 
     servers: int
@@ -68,66 +82,89 @@ class Estimate:
     written_bytes_per_step: int
     written_bytes_per_day: int
     """The bytes that one disk writes if steps take `step_seconds`, but at least a millisecond."""
+    cpu_seconds: float
+    """The CPU time of one server per step."""
+    cores: float
+    """The cores that one server can keep busy."""
+    machines: int
+    advised_servers_per_machine: int
+    """How many servers a machine needs to make use of its link, disk and cores."""
 
 
 def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
     """Estimate a balanced cluster. If `groups` is 0, use the number of groups that the Helm chart would create."""
     groups = groups or groups_for(servers, GROWTH_SERVERS)
-    replicas = min(DATA_REPLICAS, servers)
-    hosted, led = math.ceil(groups * replicas / servers), math.ceil(groups / servers)
+    used = min(groups, servers) if workload.tables else groups  # Tables get one part per server.
+    replicas, sharing = min(DATA_REPLICAS, servers), min(workload.servers_per_machine, servers)
+    hosted, led = math.ceil(used * replicas / servers), math.ceil(used / servers)
     # Each rank has a stream to the leader of each group. After a server fails, the server that takes over its groups
     # may lead twice as many groups as usual.
     streams = workload.ranks * min(hosted, 2 * led)
-    weights = 4 * workload.parameters * hosted // groups
+    weights = 4 * workload.parameters * hosted // used
     rows = sum(
-        table.memory_bytes(range(min(table.buckets, hosted * math.ceil(table.buckets / groups))))
+        table.memory_bytes(range(min(table.buckets, hosted * math.ceil(table.buckets / used))))
         for table in workload.tables
     )
-    pushed, logged = workload.pushed_bytes() / groups, workload.pushed_bytes(workload.ranks) / groups
+    pushed, logged = workload.pushed_bytes() / used, workload.pushed_bytes(workload.ranks) / used
     # Dense gradients are summed as they arrive, and their incomplete sums take at most `WINDOW_BYTES`. Rows of
     # embedding tables take more memory, because a leader keeps the rows of all ranks until the last rank has pushed.
-    pushed_dense = 4 * workload.parameters / groups
+    pushed_dense = 4 * workload.parameters / used
     sums = min(defaults.WINDOW_BYTES, streams * pushed_dense) + streams * (pushed - pushed_dense)
     in_streams = streams * min(pushed, 2 * BLOCK_BYTES_MAX)
     state = weights * (WORKING_COPIES + workload.slots) + rows
     log = hosted * min(LOG_BYTES, 8 * state / hosted + 4 * logged)
-    # A server that resynchronizes from snapshots holds this state a second time until it has installed them.
     stored = weights * (2 + workload.slots) + rows
+    recovery = RuntimeOptions().recovery_bytes([stored // hosted] * hosted)
     log_files, smallest_volume = log_bytes_max(stored, AMPLE_BYTES), volume_bytes_min(stored)
     volume = bisect_left(range(AMPLE_BYTES), log_files, smallest_volume, key=lambda size: log_bytes_max(stored, size))
     written = hosted * logged * (1 + stored / log_files)
 
     exchanged = led * workload.ranks * pushed
+    received = exchanged + (hosted - led) * logged
+    received_dense = (led * workload.ranks + hosted - led) * pushed_dense
+    dense_s, rows_s = received_dense / DENSE.bytes_per_s, (received - received_dense) / ROWS.bytes_per_s
+    process_s, cpu_s = dense_s + rows_s, dense_s * DENSE.cores + rows_s * ROWS.cores
+    link_s = sharing * HEADERS * (exchanged + led * (replicas - 1) * logged) / workload.link_bytes_per_s
+    disk_s, cores_s = sharing * written / workload.disk_bytes_per_s, sharing * cpu_s / workload.cores
     seconds = {
         "the workers' links": HEADERS * workload.pushed_bytes() / workload.link_bytes_per_s,
-        "the servers' links": HEADERS * (exchanged + led * (replicas - 1) * logged) / workload.link_bytes_per_s,
-        "the servers' CPUs": 2 * exchanged / SERVER_BYTES_PER_S,
-        "the servers' disks": written / workload.disk_bytes_per_s,
+        "the servers' links": link_s,
+        "the servers' CPUs": max(process_s, cores_s),
+        "the servers' disks": disk_s,
     }
     limit = max(seconds, key=seconds.__getitem__)
+    # More servers on the same machines shorten only the time of each process.
+    others_s = max(seconds["the workers' links"], link_s, disk_s, cores_s)
+    machines = math.ceil(servers / sharing)
+    useful = min(round(sharing * process_s / others_s) if others_s else 0, NODES_MAX // machines)
     return Estimate(
         servers=servers,
         groups=groups,
-        memory_bytes=round(PROCESS_BYTES + SLACK * state + stored + log + sums + in_streams),
+        memory_bytes=round(PROCESS_BYTES + SLACK * state + recovery + log + sums + in_streams),
         disk_bytes=volume,
         streams=streams,
         step_bytes=2 * workload.ranks * workload.pushed_bytes(),
         step_seconds=seconds[limit],
         limited_by=limit,
-        recovery_memory_bytes=stored,
+        recovery_memory_bytes=recovery,
         disk_bytes_min=smallest_volume,
         written_bytes_per_step=round(written),
-        written_bytes_per_day=round(written * 86_400 / max(seconds[limit], 0.001)),
+        written_bytes_per_day=round(sharing * written * 86_400 / max(seconds[limit], 0.001)),
+        cpu_seconds=cpu_s,
+        cores=round(cpu_s / process_s, 1) if process_s else 0.0,
+        machines=machines,
+        advised_servers_per_machine=max(sharing, useful),
     )
 
 
 def smallest(workload: Workload, memory_bytes: float, step_seconds: float = math.inf, groups: int = 0) -> Estimate:
     """Return the smallest cluster that stays within `memory_bytes`, `step_seconds` and the default stream limit.
 
-    If no cluster does, return the largest possible one.
+    It has at least three machines. If no cluster does, return the largest possible one.
     """
     streams_max = defaults.STREAMS_MAX * defaults.IDENTITY_PERCENT // 100
-    for servers in range(DATA_REPLICAS, NODES_MAX + 1):
+    sharing = workload.servers_per_machine
+    for servers in range(min(DATA_REPLICAS * sharing, NODES_MAX), NODES_MAX + 1, sharing):
         found = estimate(workload, servers, groups)
         if found.memory_bytes <= memory_bytes and found.step_seconds <= step_seconds and found.streams <= streams_max:
             break

@@ -65,11 +65,7 @@ def capacity(root: Path = Path("/")) -> int:
 
 def recovery_bytes(config: NodeConfig, states: Sequence[int]) -> int:
     """Estimate the most memory that a server needs to restart and catch up. `states` are its replicas' sizes."""
-    runtime, state = config.runtime_options(), sum(states)
-    # A received snapshot replaces a group's state atomically, so both exist for a moment.
-    replaced = max(states, default=0)
-    unapplied = min(runtime.applying_bytes_max, runtime.snapshot_due_bytes(state))
-    return BASE_BYTES + state + replaced + unapplied
+    return BASE_BYTES + sum(states) + config.runtime_options().recovery_bytes(states)
 
 
 def recovery_alarms(config: NodeConfig, states: Sequence[int], capacity_bytes: int) -> list[str]:

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from paramserver.numerics.tables.spec import TableSpec
 
 DESCRIPTION = """\
-Estimate the servers, groups, memory and disk that a model needs. The figures are calculated, and no cluster is
-contacted. Counts may end in K, M or B. Exit with 1 if no cluster meets the limits."""
+Estimate the servers, groups, memory, disk and CPU time that a model needs. The figures are calculated, and no
+cluster is contacted. Counts may end in K, M or B. Exit with 1 if no cluster meets the limits."""
 EPILOG = """\
 examples:
   paramserver plan --parameters 1B --optimizer adam --ranks 8 --link-gbit 100 --disk-mb-per-s 2000
@@ -70,9 +70,12 @@ FLAGS = (
     Flag("--keys", "distinct keys per table, rank and step", count, 4096, "COUNT"),
     Flag("--ranks", "the number of workers; a DDP or FSDP2 group counts as one", flags.integer(1, 1024), 1, "N"),
     Flag("--link-gbit", "the rate of each machine's link, in Gbit/s", flags.number(0.001, 10_000), 25.0, "RATE"),
-    Flag("--disk-mb-per-s", "the write rate of each server's disk, in MB/s", flags.number(0.1, 1e6), 125.0, "RATE"),
+    Flag("--disk-mb-per-s", "the write rate of each machine's disk, in MB/s", flags.number(0.1, 1e6), 125.0, "RATE"),
+    Flag("--cores", "the CPU cores of each machine [enough]", flags.number(0.1, 10_000), metavar="N"),
+    Flag("--servers-per-machine", "the servers that share a machine's link, disk and cores", flags.integer(1, 21), 1,
+         "N"),
     Flag("--memory-gb", "the memory of each server, in GB", flags.number(0.1, 100_000), 16.0, "GB"),
-    Flag("--step-seconds", "add servers until a step's transfers and writes take at most this long",
+    Flag("--step-seconds", "add servers until their share of a step takes at most this long",
          flags.number(0.001, 86_400), metavar="SECONDS"),
     Flag("--nodes", "evaluate this number of servers [the smallest that suffices]", flags.integer(1, 64), metavar="N"),
     Flag("--groups", "the number of data groups [enough to grow to 12 servers]", flags.integer(1, 256), metavar="N"),
@@ -94,6 +97,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
         keys=values["keys"],
         link_bytes_per_s=values["link_gbit"] * 1e9 / 8,
         disk_bytes_per_s=values["disk_mb_per_s"] * 1e6,
+        cores=values["cores"] or math.inf,
+        servers_per_machine=values["servers_per_machine"],
     )
     memory, seconds, groups = values["memory_gb"] * 1e9, values["step_seconds"] or math.inf, values["groups"] or 0
     if values["nodes"]:
@@ -103,18 +108,21 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if values["json"]:
         print(json.dumps(asdict(found)))
     else:
-        print(f"servers  {found.servers}")
+        print(f"servers  {found.servers}" + f" on {found.machines} machines" * (found.machines < found.servers))
         print(f"groups   {found.groups} (pass --groups {found.groups} when you create the cluster)")
         recovery = size(found.recovery_memory_bytes)
         print(f"memory   {size(found.memory_bytes)} per server (including {recovery} for a recovery)")
         print(f"disk     {size(found.disk_bytes)} per server (at least {size(found.disk_bytes_min)})")
         per_step, per_day = size(found.written_bytes_per_step), size(found.written_bytes_per_day)
         print(f"writes   {per_step} per step and server; up to {per_day} per day at {values['disk_mb_per_s']:g} MB/s")
+        print(f"cpu      {found.cpu_seconds:.3g} s per step and server, on up to {found.cores:g} cores")
         print(f"streams  up to {found.streams:,} per server")
         print(
             f"step     {size(found.step_bytes)} of traffic in at least {found.step_seconds:.3g} s, "
             f"limited by {found.limited_by}"
         )
+        if (more := found.advised_servers_per_machine) > values["servers_per_machine"]:
+            print(f"advice   each machine could serve {more} servers; see the result with --servers-per-machine {more}")
     if found.memory_bytes > memory:
         cause = f"{found.servers} servers need {size(found.memory_bytes)} each, but --memory-gb is {memory / 1e9:g}"
         raise CommandError(cause, "use more or larger servers, or an optimizer with less state")
@@ -122,5 +130,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
         cause = f"with {found.servers} servers, a step takes {found.step_seconds:.3g} s, more than --step-seconds"
         if "disks" in found.limited_by:
             raise CommandError(cause, "use faster disks and pass their rate as --disk-mb-per-s, or use DiLoCo")
+        if found.advised_servers_per_machine > values["servers_per_machine"]:
+            raise CommandError(
+                cause, f"run {found.advised_servers_per_machine} servers per machine (--servers-per-machine)"
+            )
         raise CommandError(cause, "make each machine one rank, compress gradients, or use DiLoCo")
     return codes.OK

@@ -119,3 +119,26 @@ def test_plan_covers_the_disk_rate_and_a_recovery(capsys):
     assert slow["written_bytes_per_day"] == pytest.approx(8.64e12)
     assert 2 * 2e9 < slow["disk_bytes_min"] < slow["disk_bytes"] < 12 * 2e9
     assert slow["memory_bytes"] > 4.3e9
+
+
+RECOMMENDER = "--parameters 119K --table 2.7Mx16:adagrad --keys 24600 --ranks 2 --disk-mb-per-s 2000"
+
+
+def test_plan_counts_the_cpu_time_of_rows(capsys):
+    """The interpreter of each server was measured to work for 18 ms per step."""
+    plan = planned(capsys, RECOMMENDER)
+    assert plan["limited_by"] == "the servers' CPUs"
+    assert 0.018 / 2 < plan["step_seconds"] < 0.018 * 2
+
+
+def test_plan_recommends_several_servers_per_machine_until_something_that_they_share_is_the_limit(capsys):
+    one = planned(capsys, RECOMMENDER)
+    several = planned(capsys, f"{RECOMMENDER} --servers-per-machine {one['advised_servers_per_machine']}")
+    assert (several["machines"], several["servers"]) == (3, 3 * one["advised_servers_per_machine"])
+    assert several["step_seconds"] < one["step_seconds"] / 2
+    crowded = planned(capsys, f"{RECOMMENDER} --servers-per-machine 20")
+    assert crowded["limited_by"] == "the servers' disks"
+    assert crowded["written_bytes_per_day"] == pytest.approx(2000e6 * 86_400)
+    for limit in ("--cores 2", "--disk-mb-per-s 125"):
+        assert planned(capsys, f"{RECOMMENDER.rpartition(' --')[0]} {limit}")["advised_servers_per_machine"] == 1
+    assert planned(capsys, f"{RECOMMENDER} --cores 1")["step_seconds"] == pytest.approx(one["cpu_seconds"])
