@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections import Counter
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -19,6 +20,7 @@ from paramserver.server.catalogue.models.sharding import ShardingRule, place
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 from tests.unit.server.catalogue.shape import FakeCluster
 
+STORED = Path(__file__).parents[3] / "compat" / "catalogue-groups.command"
 TABLE = paramserver.table(16, paramserver.sgd(1.0), max_rows=20_000_000).named("ids")
 SPEC = ModelSpec(name="clicks", tensors=(), optimizer=paramserver.sgd(1.0), ranks=1, tables=(TABLE,))
 
@@ -81,6 +83,6 @@ def test_a_checkpoint_keeps_the_parts_that_it_needs_if_the_cluster_has_enough_gr
 
 def test_the_log_records_the_groups_and_a_command_without_them_takes_all():
     command, held = CreateModel(SPEC, groups=(2, 5, 9)), dict.fromkeys(range(1, 13), 0)
-    assert decode(encode(CommandEnvelope(command))).command == command
+    assert decode(STORED.read_bytes()).command == decode(encode(CommandEnvelope(command))).command == command
     assert {shard.group for shard in place(command.rule, SPEC, 1, held, command.groups)} == {2, 5, 9}
     assert len(place(command.rule, SPEC, 1, held)) == 12
