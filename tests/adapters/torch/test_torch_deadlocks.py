@@ -127,6 +127,13 @@ def guarded(net, optimizer, batch, rank):
         optimizer.step()
 
 
+def catching(net, optimizer, batch, rank):
+    optimizer.zero_grad()
+    (loss_of(net, batch, rank) * (torch.nan if rank == batch == 1 else 1)).backward()
+    with contextlib.suppress(NonFinite):
+        optimizer.step()
+
+
 @pytest.mark.parametrize("local_update", [False, True])
 def test_a_guard_that_skips_a_step_before_a_gather_is_named(one_server, local_update):
     job = Job(one_server, 2)
@@ -142,23 +149,19 @@ def test_a_guard_that_skips_a_step_before_a_gather_is_named(one_server, local_up
 
 
 def test_ranks_that_wait_for_different_optimizers_find_each_other(one_server):
+    """Rank 1 waits for the critic, whose two steps are a possible cause, but the other optimizer has the true one."""
     first, second = Job(one_server, 2), Job(one_server, 2)
 
     def train(rank):
         (net, optimizer), (critic, for_critic) = wrap(first, rank), wrap(second, rank)
         with optimizer, for_critic:
-            for batch in range(3):
-                guarded(net, optimizer, batch, rank)
-                step_once(critic, for_critic, batch, rank)
+            optimizer.track()
+            for batch in optimizer.model.steps(3):
+                for _ in range(2):
+                    step_once(critic, for_critic, batch, rank)
+                catching(net, optimizer, batch, rank)
 
-    both_fail(first, train, r"uses this rank's own \.grad")
-
-
-def catching(net, optimizer, batch, rank):
-    optimizer.zero_grad()
-    (loss_of(net, batch, rank) * (torch.nan if rank == batch == 1 else 1)).backward()
-    with contextlib.suppress(NonFinite):
-        optimizer.step()
+    both_fail(first, train, "raised NonFinite on rank 1 only")
 
 
 @pytest.mark.parametrize(("step", "cause"), [(guarded, r"own \.grad"), (catching, "raised NonFinite on rank 1 only")])

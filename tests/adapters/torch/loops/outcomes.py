@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import collections
 import gc
+import io
 import os
 import random
 import re
@@ -126,11 +127,11 @@ def judge(loop: Loop, name: str, directory: Path) -> str:
         return f"rejected: {named_by(calm.error, loop, ERRORS)}"
     assert "lost weights" not in causes
     assert "incomplete gather" not in causes or loop.decides_per_rank
-    ddp = ranks.run(loop, f"{name}-ddp", directory, kind=DdpRank)
-    assert not ddp.error, ddp.error
     weights = calm.results[0]["weights"]
     assert torch.equal(weights, calm.results[1]["weights"]), "the ranks end with different weights"
     if DDP not in differences_allowed(loop, causes):
+        ddp = ranks.run(loop, f"{name}-ddp", directory, kind=DdpRank)
+        assert not ddp.error, ddp.error
         torch.testing.assert_close(weights, ddp.results[0]["weights"], rtol=1e-4, atol=1e-5)
 
     rng = random.Random(name)
@@ -168,7 +169,9 @@ def report(loops: Iterable[tuple[str, Loop]]) -> int:
     """Print the outcome of each loop, and return the number of failures. PARAMSERVER_SERVERS names the servers."""
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")  # PyTorch warns about a scheduler whose first step was skipped.
-    torch.optim.SGD([torch.zeros(1)], 1.0).step()  # This imports what each fork would otherwise import again.
+    # These calls import what each fork would otherwise import again.
+    torch.optim.SGD([torch.zeros(1)], 1.0).step()
+    torch.save("host".encode("idna"), io.BytesIO())
     gc.freeze()
     counts = collections.Counter[str]()
     for name, loop in loops:
@@ -188,6 +191,8 @@ def report(loops: Iterable[tuple[str, Loop]]) -> int:
 
 if __name__ == "__main__":
     first, count = map(int, sys.argv[1:])
+    if os.path.isdir("/dev/shm"):
+        tempfile.tempdir = "/dev/shm"  # The server's writes then wait for no disk.
     with Cluster(1, options=ServerOptions(flags=("--groups", "2"))) as cluster:
         os.environ["PARAMSERVER_SERVERS"] = cluster.endpoints
         sys.exit(bool(report((f"seed{seed}", generate(seed)) for seed in range(first, first + count))))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import gc
 import itertools
 import logging
 import multiprocessing
@@ -181,6 +182,7 @@ class DdpRank(Rank):
 
 
 def _work(job: Rank, result: Path) -> None:
+    gc.disable()  # The process ends before a collection would pay off.
     session = job.log.with_name(f"{job.run}.{job.rank}.session")
     os.environ.update(RANK=str(job.rank), WORLD_SIZE="2", PARAMSERVER_SESSION=str(session))
     logging.getLogger("paramserver").addHandler(job)

@@ -68,9 +68,9 @@ class _Wait:
 class Deadlocks:
     """Watches the waits of one `DistributedOptimizer`. It does nothing until `attach`."""
 
-    def __init__(self, model: Model, cause: Callable[[], str]) -> None:
-        """`cause` returns why this rank may be out of phase and what to do about that, or ""."""
-        self._model, self._handle, self._own_cause = model, components(model).handle, cause
+    def __init__(self, model: Model, causes: Callable[[], list[str]]) -> None:
+        """`causes` returns the known reasons why this rank may be out of phase, each with its remedy."""
+        self._model, self._handle, self._own_causes = model, components(model).handle, causes
         self.counters: dict[str, Callable[[], float]] = {}
         """For each kind of exchange, a function that returns how many this rank has contributed to."""
         self._awaited: dict[str, float] = {}
@@ -109,8 +109,8 @@ class Deadlocks:
             self._optimizers.pop()._optimizers.remove(self)
 
     @property
-    def cause(self) -> str:
-        return next(filter(None, (one._own_cause() for one in self._optimizers)), "")
+    def causes(self) -> list[str]:
+        return list(dict.fromkeys(cause for one in self._optimizers for cause in one._own_causes()))
 
     # --- on the script's thread
 
@@ -157,7 +157,7 @@ class Deadlocks:
 
     def _finish(self) -> None:
         # A script that handles signals may have left its loop to be restarted.
-        if self._attached and self._pid == os.getpid() and self.cause and not handles_signals():
+        if self._attached and self._pid == os.getpid() and self.causes and not handles_signals():
             with contextlib.suppress(ParameterServerError):
                 self._store(self._status() | {"launch": os.environ.get(LAUNCH, "")}, last=True)
 
@@ -202,7 +202,7 @@ class Deadlocks:
             place = f"has finished after {other['finished at']} steps"
         else:
             return None
-        causes = dict.fromkeys(filter(None, (own["cause"], other["cause"])))
+        causes = dict.fromkeys(own["causes"] + other["causes"])
         return FailedPrecondition(
             f"the ranks are out of phase: rank {self._model.rank} waits {own['place']} at {own['line']}, but rank "
             f"{rank} {place}",
@@ -214,7 +214,7 @@ class Deadlocks:
         if other.get("launch") != os.environ.get(LAUNCH, "") or other["finished at"] < step:
             return False
         # Only a rank with a cause has stored where it finished.
-        earlier = self._finished_at if self.cause else self._opened_at
+        earlier = self._finished_at if self.causes else self._opened_at
         return (earlier or 0) < other["finished at"] and rank in self._call(self._handle.engine.absent_ranks())
 
     # --- records
@@ -231,7 +231,7 @@ class Deadlocks:
         for one in list(self._optimizers):
             for kind, counter in one.counters.items():
                 progress[one._name(kind)] = max(counter(), one._awaited.get(one._name(kind), 0))
-        return {"progress": progress, "cause": self.cause}
+        return {"progress": progress, "causes": self.causes}
 
     def _read(self, rank: int) -> dict[str, Any]:
         record, _ = self._call(self._handle.engine.values.get(RECORD_STEP, KEY, rank))

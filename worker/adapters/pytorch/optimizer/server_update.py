@@ -120,8 +120,8 @@ class ServerUpdate(SingleProcess):
                 raise
             gradients = self.gradients
             if not conflicts.settle(self._steps, gradients.plan(), lambda: gradients.send_again(timeout), timeout):
-                if cause := self.deadlocks.cause:
-                    error.hint = f"{error.hint}; {cause}"
+                if causes := self.deadlocks.causes:
+                    error.hint = "; ".join([error.hint, *causes])
                     error.args = (f"{error.cause}; {error.hint}",)
                 self._disagreement = error
                 raise
@@ -152,7 +152,7 @@ class ServerUpdate(SingleProcess):
         buffers = self._weights.values(self._before_step())
         return gradients.send(scaling, buffers, timeout)
 
-    def _phase_cause(self) -> str:
+    def _phase_causes(self) -> list[str]:
         causes = []
         if self._rejected:
             causes.append(f"{self._rejected} only; pass non_finite=paramserver.NonFinite.SKIP or update_on='workers'")
@@ -161,7 +161,7 @@ class ServerUpdate(SingleProcess):
                 f"{line} uses this rank's own .grad, so a check there can skip step() on only some ranks; pass "
                 "update_on='workers' to DistributedOptimizer"
             )
-        return "; ".join(filter(None, (*causes, super()._phase_cause())))
+        return causes + super()._phase_causes()
 
     def _check_wrappers(self) -> None:
         if not self.started and wrappers_around(self._weights.parameters.values()):

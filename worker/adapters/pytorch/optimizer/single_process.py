@@ -69,7 +69,7 @@ class SingleProcess(Participant):
             self.model = self._open_model(options.name, options.rank, options.ranks, **stored)
             undo.callback(self.model.close)
             self._steps = steps = steps_of(self.model)
-            self.deadlocks = Deadlocks(self.model, self._phase_cause)
+            self.deadlocks = Deadlocks(self.model, self._phase_causes)
             self.shared = SharedState(self.client, self.model, self.deadlocks, timeout)
             undo.callback(self.shared.close)
             self.transfer = WeightTransfer(self.model, self._weights, stored, timeout)
@@ -116,9 +116,9 @@ class SingleProcess(Participant):
                 self.deadlocks.join(other.deadlocks)
         super().join()
 
-    def _phase_cause(self) -> str:
-        """Return why this rank may be out of phase with the others and what to do about that, or ""."""
-        return "" if self.tracker is None else self.tracker.phase_cause
+    def _phase_causes(self) -> list[str]:
+        """Return the known reasons why this rank may be out of phase with the others, each with its remedy."""
+        return [cause] if self.tracker is not None and (cause := self.tracker.phase_cause) else []
 
     def close(self) -> None:
         self.gradients.close()

@@ -349,7 +349,7 @@ class AllReduce:
         except FailedPrecondition as error:
             if error.field != "the tracked objects":
                 raise
-            hint = "; ".join(filter(None, (ALL_RANKS, self._deadlocks.cause)))
+            hint = "; ".join([ALL_RANKS, *self._deadlocks.causes])
             raise FailedPrecondition(f"the ranks are at different steps ({error.cause})", hint) from None
         self._deliver()
         self._advance()

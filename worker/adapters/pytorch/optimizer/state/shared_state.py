@@ -258,7 +258,7 @@ class SharedState:
 
     def _diverged(self, found: str) -> FailedPrecondition:
         step = self._latest[0]
-        hint = "; ".join(filter(None, (_SAME, self._deadlocks.cause)))
+        hint = "; ".join([_SAME, *self._deadlocks.causes])
         return FailedPrecondition(
             f"the ranks have diverged before step {step}: {found}; that state was not stored", hint
         )
