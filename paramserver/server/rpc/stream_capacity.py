@@ -37,7 +37,8 @@ class StreamCapacity:
     def check_new(self, spec: ModelSpec, data_groups: Sequence[GroupId]) -> None:
         """Raise `Refusal` if the limits cannot support the minimum number of ranks that a step of the model needs."""
         if spec.mode is not Mode.PUBLISHED:
-            shards = len(data_groups) if spec.tables else min(len(data_groups), Layout(spec).blocks)
+            nodes = {node for group in data_groups for node in self._nodes_of(group)}
+            shards = min(len(data_groups), len(nodes) if spec.tables else Layout(spec).blocks)
             self._check(spec, _needed_ranks(spec), self._led(shards, data_groups))
 
     @contextlib.contextmanager

@@ -1,10 +1,12 @@
 """Models and ranks whose push streams cannot all be open at once are rejected."""
 
 import contextvars
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
+import paramserver
 from paramserver.common.errors import Refusal
 from paramserver.model.spec import Mode
 from paramserver.server.catalogue.state import Lease
@@ -32,6 +34,14 @@ def claim(checks, of, rank, identity):
             of.leases[rank] = Lease(epoch=1, session=1, held=True)
 
     contextvars.copy_context().run(run)
+
+
+def test_a_new_model_with_tables_needs_streams_for_one_group_per_node():
+    table = paramserver.table(2, paramserver.sgd(1.0), max_rows=100).named("ids")
+    spec = replace(model_spec(ranks=64, blocks=48), tables=(table,))
+    capacity(nodes=3, streams_max=64).check_new(spec, GROUPS)
+    with pytest.raises(Refusal, match="need 64 push streams"):
+        capacity(nodes=3, streams_max=63).check_new(spec, GROUPS)
 
 
 def test_new_model_is_rejected_if_its_streams_exceed_node_limits():
