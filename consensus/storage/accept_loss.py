@@ -64,8 +64,8 @@ def held(filesystem: FileSystem, folder: str, identity: Identity, group: GroupId
         )
     if Mark.FORGETFUL not in found.marks:
         raise LossRefused(
-            f"group {group}'s replica in this directory is not forgetful: it lost nothing and can vote; "
-            "if the other disks are lost, run paramserver backup rescue"
+            f"group {group}'s replica in this directory is not forgetful, so it can vote: it lost nothing, or its "
+            "loss was already accepted; if the other disks are lost, run paramserver backup rescue"
         )
     entries, snapshot = found.prefix(), found.snapshot
     if snapshot is not None:

@@ -8,8 +8,8 @@
     cluster.faults(2).lanes("cut", "to_server")
     cluster.faults(2).heal()
 
-Requests go to the server's `--fault-injection` socket. Each call returns when the fault is active. Restarting the
-server clears its faults.
+Requests go to the server's `--fault-injection` socket. Each call returns when the fault is active, except that a stall
+begins just after its call. Restarting the server clears its faults.
 """
 
 from __future__ import annotations

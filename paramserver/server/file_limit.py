@@ -27,7 +27,7 @@ RESERVED = 32
 """The descriptors that are reserved for the log, snapshots and other nodes."""
 OWN = 96
 """The descriptors that a node needs for itself, including the reserve. Clients can use the rest."""
-REPAIR = "raise the limit (ulimit -n, or LimitNOFILE= in a systemd unit), or connect fewer clients"
+REPAIR = "raise the limit (ulimit -n, or LimitNOFILE= in a systemd unit) and restart it, or connect fewer clients"
 
 
 def begin(connections_max: int) -> None:

@@ -75,7 +75,7 @@ def recovery_alarms(config: NodeConfig, states: Sequence[int], capacity_bytes: i
         return []
     alarm = (
         f"node {config.node} may use {gigabytes(capacity_bytes)} of memory, but needs up to {gigabytes(needed)} to "
-        "recover after a restart: raise its memory limit, or add nodes and run paramserver rebalance"
+        "recover after a restart: raise its memory limit and restart it, or add nodes and run paramserver rebalance"
     )
     return [alarm]
 
