@@ -13,4 +13,4 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     async def ignore(self, address, response):
         return None
 
-    monkeypatch.setattr(Standing, "_yield_if_younger", ignore)
+    monkeypatch.setattr(Standing, "_yield_if_led", ignore)

@@ -8,7 +8,7 @@ consults the peer, and acts only on what the metadata group has recorded:
 | a newer node list with this data directory | adopts the list |
 | a newer node list with another directory for this node | sets its directory aside, and waits to be rebuilt |
 | an older cluster that still has a leader | sets its directory aside, and waits for that cluster |
-| another cluster, as do all other members | exits, because its own cluster is gone |
+| a younger cluster, as do all other members | exits, because its own cluster is gone |
 | a leader that needs other arithmetic or features | exits |
 """
 
@@ -41,7 +41,7 @@ class Standing:
         self._introductions = introductions
         self._unary = unary
         self._foreign: set[str] = set()
-        """The addresses whose latest response came from a recreation of this cluster, or from its predecessor."""
+        """The addresses whose latest response came from a recreation of this cluster."""
 
     async def settle_disputes(self) -> None:
         """Consult each peer with which a handshake has failed. Raises `Excluded` or `CannotStart`."""
@@ -52,14 +52,17 @@ class Standing:
 
     async def consult(self, addresses: Iterable[str]) -> None:
         """Compare this server's records with those at the addresses. Raises `Excluded` or `CannotStart`."""
+        identity = self._disk.identity
         for address, response in (await self._ask_all(addresses)).items():
             theirs = ClusterIdentity(response.cluster, frozenset(response.folders), response.founding.id)
-            if theirs.begun_anew(self._disk.cluster()):
+            self._foreign.discard(address)
+            if not theirs.begun_anew(self._disk.cluster()):
+                if theirs.cluster == identity.cluster:
+                    await self._follow(address, response)
+            elif read(Founding, response.founding).is_older_than(Founding(identity.founding, identity.founded_ms)):
+                await self._yield_if_led(address, response)
+            else:
                 self._foreign.add(address)
-                await self._yield_if_younger(address, response)
-            elif theirs.cluster == self._disk.identity.cluster:
-                self._foreign.discard(address)
-                await self._follow(address, response)
         self._check_own_cluster_exists()
 
     async def _follow(self, address: str, response: pb.ConsultResponse) -> None:
@@ -79,11 +82,9 @@ class Standing:
         if response.leads and node in self._introductions.incompatible:
             raise CannotStart(self._introductions.refusals[node])
 
-    async def _yield_if_younger(self, address: str, response: pb.ConsultResponse) -> None:
+    async def _yield_if_led(self, address: str, response: pb.ConsultResponse) -> None:
         """A leftover directory of a deleted cluster must not stop its successor, so the older one needs a leader."""
         identity, theirs = self._disk.identity, read(Founding, response.founding)
-        if not theirs.is_older_than(Founding(identity.founding, identity.founded_ms)):
-            return
         members = await self._ask_all(
             node.address for node in response.directory.nodes if node.state != pb.NODE_REMOVED
         )

@@ -495,7 +495,10 @@ def the_founders_return_empty(fleet: Fleet) -> bool:
 
 @episode
 def the_founders_found_a_second_cluster(fleet: Fleet) -> bool:
-    """They return empty behind a partition. A worker that restarts meanwhile still has only their addresses."""
+    """They return empty behind a partition. A worker that restarts meanwhile still has only their addresses.
+
+    The partition ends last for one founder. Meanwhile, all its peers wait for the older cluster.
+    """
     if (founders := _lose_founders(fleet)) is None:
         return False
     world = fleet.world
@@ -514,7 +517,15 @@ def the_founders_found_a_second_cluster(fleet: Fleet) -> bool:
         fleet.wait(lambda: impostors() == founders, "the second founding")
         fleet.note("a second cluster", *founders)
         fleet.restart_worker()
-    fleet.wait(lambda: not impostors(), "stopping the younger cluster", within_s=3 * HEAL_AFTER_S)
+    last = founders[-1]
+    links = [pair for one in world.nodes.keys() - set(world.founders) for pair in ((one, last.node), (last.node, one))]
+    world.network.cut(links)
+    fleet.wait(lambda: impostors() in ([], [last]), "stopping the younger cluster", within_s=3 * HEAL_AFTER_S)
+    sleep(HEAL_AFTER_S / 2)
+    world.network.heal(links)
+    fleet.wait(lambda: not impostors(), "stopping the last server of the younger cluster", within_s=3 * HEAL_AFTER_S)
+    if exited := [one for one in founders if not one.running]:
+        raise Violated(f"the server on machine {exited[0].node} needs an operator: {exited[0].last_words}")
     fleet.harm.may_found_again = False
     return True
 
