@@ -2,6 +2,7 @@
 
 import json
 import sys
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -10,7 +11,8 @@ import pytest
 
 import paramserver
 from paramserver import errors
-from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.admin.requests import Admin
+from paramserver.lab.cluster import PARAMSERVER, Cluster, ServerOptions
 from paramserver.worker.cluster.catalogue import Catalogue
 from tests.compat.archives import unpack
 from tests.process import table_training
@@ -91,6 +93,58 @@ def test_workers_of_0_9_0_create_and_train_a_model_in_some_of_the_groups(expecte
     with Cluster(1, options=OPTIONS) as cluster, paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
         finish_with_release(cluster, tmp_path)
         assert (client.describe(NAME).parts, result(client)) == (1, expected)
+
+
+LARGE_ROWS, LARGE_DIM = 200_000, 64
+
+
+def train_large(client, steps):
+    """Train a table of 100 MB, including its optimizer state. Return a digest of its rows."""
+    keys, dense = np.arange(LARGE_ROWS), {"w": np.ones(1 << 20, np.float32)}
+    table = paramserver.table(LARGE_DIM, paramserver.adagrad(0.1), max_rows=LARGE_ROWS)
+    options = {"tables": {"ids": table}, "initial": dense, "rank": 0, "max_grad_norm": 1.0}
+    with client.model("large", dense, optimizer=paramserver.adam(0.01), **options) as model:
+        for step in model.steps(steps):
+            batch = keys[step % 2 :: 2]
+            rows = {"ids": (batch, np.sin(100 * model.tables["ids"].lookup(batch) + step))}
+            model.push({"w": np.cos(model.pull()["w"] + step)}, rows=rows).result()
+        return model.pull().digest(), zlib.crc32(model.tables["ids"].lookup(keys))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_a_large_model_follows_a_cluster_from_three_to_six_servers_through_kills(alone, tmp_path):
+    """The first `model divide` is killed while it loads the copy. A server is killed during the second."""
+    options = ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "12", "--lease-ms", "5000"))
+    with (
+        Cluster(3, folder=tmp_path, options=options) as cluster,
+        paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client,
+    ):
+        train_large(client, 3)
+        for node in (4, 5, 6):
+            run_command(cluster, "node", "add", f"{node}={cluster.join(node)}")
+        assert "model 'large' has 3 parts, but 6 servers can lead" in run_command(cluster, "rebalance")
+
+        def start_dividing(name):
+            child = cluster.start_child(
+                name, [*PARAMSERVER, "model", "divide", "large", "--servers", cluster.endpoints]
+            )
+            cluster.wait_for(lambda: client.describe("large").replacing, "the copy to begin", PATIENT_S)
+            return child
+
+        start_dividing("killed").kill()
+        cluster.wait_for(lambda: not client.describe("large").replacing, "the copy to be dropped", PATIENT_S)
+        assert client.describe("large").parts == 3
+        dividing = start_dividing("finished")
+        cluster.kill(2)
+        assert dividing.wait(PATIENT_S) == 0, dividing.output()
+        cluster.start_server(2)
+        preferred = {
+            group.group: group.members[0].node
+            for group in Admin(list(cluster.addresses.values()), timeout_s=PATIENT_S).members().groups
+        }
+        assert sorted(preferred[shard.group] for shard in client.describe("large").shards) == [1, 2, 3, 4, 5, 6]
+        assert train_large(client, 6) == train_large(alone, 6)
 
 
 def test_models_take_different_groups(alone):
