@@ -5,6 +5,7 @@ import sys
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -14,6 +15,8 @@ from paramserver import errors
 from paramserver.admin.requests import Admin
 from paramserver.lab.cluster import PARAMSERVER, Cluster, ServerOptions
 from paramserver.worker.cluster.catalogue import Catalogue
+from paramserver.worker.concurrency import within
+from paramserver.worker.transport.retry import TRANSFERRED
 from tests.compat.archives import unpack
 from tests.process import table_training
 from tests.process.membership_helpers import run_command
@@ -151,6 +154,19 @@ def test_models_take_different_groups(alone):
     for name in "abc":
         alone.model(name, tables=TABLES).close()
     assert len({alone.describe(name).shards[0].group for name in "abc"}) == 3
+
+
+def test_each_page_of_rows_counts_as_progress_so_that_a_large_table_does_not_time_out(alone, monkeypatch):
+    calls = []
+    monkeypatch.setattr(
+        within, "TRANSFERRED", SimpleNamespace(set=lambda one: (calls.append(one), TRANSFERRED.set(one)))
+    )
+    pages = [([key], np.ones((1, 2), np.float32)) for key in range(5)]
+    with alone.model("filled", tables=TABLES, initial_rows={"ids": lambda: iter(pages)}) as model:
+        assert max(map(len, calls)) >= 5
+        calls.clear()
+        model.tables["ids"].write(*pages[0])
+        assert max(map(len, calls)) == 1
 
 
 def test_a_model_that_is_in_use_or_has_no_tables_is_not_divided(alone):

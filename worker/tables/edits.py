@@ -23,6 +23,7 @@ from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import to_error
+from paramserver.worker.transport.retry import note_transfer
 
 POLL_S = 0.1
 KEYS_MAX = PAGE_BYTES // 8
@@ -71,6 +72,7 @@ class RowEditor:
             await self._edit(model, part, table=position, page=share.encode(), edit_id=edit_id, after=after)
 
         await all_of(map(send, range(model.parts)))
+        note_transfer(edit_id)
         # A change in progress may have copied the rows before this edit. If it succeeds, this raises an error.
         while (await self.catalogue.describe_again(model)).replacing:  # noqa: ASYNC110 (servers announce no loads)
             await asyncio.sleep(POLL_S)

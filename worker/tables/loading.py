@@ -7,6 +7,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -27,6 +28,7 @@ from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.tables.arrays import check_names, pair_of
 from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import LeaseGone, to_error
+from paramserver.worker.transport.retry import note_transfer
 
 InitialRows: TypeAlias = Mapping[str, tuple[Any, Any] | Callable[[], Iterable[Any]] | str | os.PathLike[str]]
 """Maps each table name to a (keys, rows) pair, a file path, or a function that returns an iterator of pairs or pages.
@@ -74,9 +76,10 @@ class RowLoader:
         """
         for position, table in enumerate(model.spec.tables):
             if table.name in self._rows:
-                pages = pages_of(table, self._rows[table.name])
+                pages, numbers = pages_of(table, self._rows[table.name]), count()
                 while (page := await self._aside(partial(next, pages, None))) is not None:
                     await all_of(self._send(model, epoch, position, page, part) for part in range(model.parts))
+                    note_transfer(("rows", position, next(numbers)))
 
     async def _send(self, model: Description, epoch: int, position: int, page: Page, part: int) -> None:
         table, group = model.spec.tables[position], model.shards[part].group
