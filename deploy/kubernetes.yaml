@@ -378,7 +378,7 @@ spec:
                 - -c
                 - >-
                   paramserver backup create /backups/$(date +%F) &&
-                  find /backups -maxdepth 1 -name '20*' -mtime +7 -exec rm -r {} +
+                  find /backups -maxdepth 1 -type d -name '20??-??-??' -mtime +7 -exec rm -r {} +
               env:
                 - {name: PARAMSERVER_SERVERS, value: "paramserver-1.paramserver:7101,paramserver-2.paramserver:7101,paramserver-3.paramserver:7101"}
                 - {name: PARAMSERVER_TLS_CA, value: /certs/ca.crt}

@@ -46,7 +46,7 @@ spec:
                 - -c
                 - >-
                   paramserver backup create /backups/$(date +%F){{ if .Values.backup.allowPartial }} --allow-partial{{ end }} &&
-                  find /backups -maxdepth 1 -name '20*' -mtime +{{ int .Values.backup.keepDays }} -exec rm -r {} +
+                  find /backups -maxdepth 1 -type d -name '20??-??-??' -mtime +{{ int .Values.backup.keepDays }} -exec rm -r {} +
               env:
                 - {name: PARAMSERVER_SERVERS, value: "{{ include "paramserver.servers" . }}"}
                 {{- if .Values.tls.clients }}
