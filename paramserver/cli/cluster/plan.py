@@ -118,7 +118,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         print(f"cpu      {found.cpu_seconds:.3g} s per step and server, on up to {found.cores:g} cores")
         print(f"streams  up to {found.streams:,} per server")
         print(
-            f"step     {size(found.step_bytes)} of traffic in at least {found.step_seconds:.3g} s, "
+            f"step     {size(found.step_bytes)} of traffic in about {found.step_seconds:.3g} s, "
             f"limited by {found.limited_by}"
         )
         if (more := found.advised_servers_per_machine) > values["servers_per_machine"]:
