@@ -403,7 +403,7 @@ class GroupHandle:
 
     def _was_removed(self) -> None:
         """Complete the pending requests of a replica that a committed configuration has removed from the group."""
-        self.problem = f"replica {self.replica} is no longer a member of group {self.group}; delete it from this node"
+        self.problem = f"replica {self.replica} is no longer a member of group {self.group}"
         _log.warning("%s", self.problem)
         self._end_requests(self.problem)
 

@@ -65,7 +65,7 @@ def tables(text: str) -> tuple[TableSpec, ...]:
 FLAGS = (
     Flag("--parameters", "the number of dense parameters", count, metavar="COUNT"),
     Flag("--optimizer", "the optimizer of the dense parameters [adam]", optimizer_slots, metavar="NAME"),
-    Flag("--table", "an embedding table; repeat the flag for each one [with adam]", tables,
+    Flag("--table", "an embedding table; repeat the flag for each one; its optimizer is adam unless named", tables,
          metavar="ROWSxDIM[:OPTIMIZER]", repeats=True),
     Flag("--keys", "distinct keys per table, rank and step", count, 4096, "COUNT"),
     Flag("--ranks", "the number of workers; a DDP or FSDP2 group counts as one", flags.integer(1, 1024), 1, "N"),
@@ -81,6 +81,12 @@ FLAGS = (
     Flag("--groups", "the number of data groups [enough to grow to 12 servers]", flags.integer(1, 256), metavar="N"),
     Flag("--json", "print one JSON object"),
 )  # fmt: skip
+
+
+def _machines(servers: int, machines: int) -> str:
+    if machines == servers:
+        return "one per machine"
+    return f"on {machines} machine{'s' * (machines > 1)}" + "; the loss of a machine would stop them" * (machines < 3)
 
 
 def run(values: flags.Values, problems: list[str]) -> int:
@@ -108,14 +114,16 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if values["json"]:
         print(json.dumps(asdict(found)))
     else:
-        print(f"servers  {found.servers}" + f" on {found.machines} machines" * (found.machines < found.servers))
+        print(f"servers  {found.servers}, {_machines(found.servers, found.machines)}")
         print(f"groups   {found.groups} (pass --groups {found.groups} when you create the cluster)")
         recovery = size(found.recovery_memory_bytes)
         print(f"memory   {size(found.memory_bytes)} per server (including {recovery} for a recovery)")
         print(f"disk     {size(found.disk_bytes)} per server (at least {size(found.disk_bytes_min)})")
         per_step, per_day = size(found.written_bytes_per_step), size(found.written_bytes_per_day)
-        print(f"writes   {per_step} per step and server; up to {per_day} per day at {values['disk_mb_per_s']:g} MB/s")
-        print(f"cpu      {found.cpu_seconds:.3g} s per step and server, on up to {found.cores:g} cores")
+        print(
+            f"writes   {per_step} per step and server; up to {per_day} per day and machine at {values['disk_mb_per_s']:g} MB/s"
+        )
+        print(f"cpu      {found.cpu_seconds:.3g} s per step and server, spread over up to {found.cores:g} cores")
         print(f"streams  up to {found.streams:,} per server")
         print(
             f"step     {size(found.step_bytes)} of traffic in about {found.step_seconds:.3g} s, "

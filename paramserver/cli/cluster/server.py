@@ -30,7 +30,7 @@ example, in three terminals (N = 1, 2, 3):
   paramserver server --node N --data-dir data/N \\
     --members 1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
 
-add a fourth node later, with the original member list:
+add a fourth node later, with the original --members (and --groups, --token and --protocol, if any):
   paramserver server --node 4 --join 127.0.0.1:7104 --data-dir data/4 \\
     --members 1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
   paramserver node add 4=127.0.0.1:7104 --servers 127.0.0.1:7101

@@ -247,7 +247,7 @@ def _described(model: Description) -> str:
             for table in spec.tables
             for one in table.separate
         ]
-        lines += ["", *listing(head, rows)]
+        lines += ["", *listing(head, rows), f"parts of the tables: {model.parts}, one in each of the groups above"]
     if spec.history:
         lines += ["", "changes:", *(f"  {escape(str(one), 2000)}" for one in spec.history)]
     return "\n".join(lines)
@@ -375,7 +375,9 @@ def _grow(values: flags.Values) -> int:
 def _divide(values: flags.Values) -> int:
     name = values["MODEL"]
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
-        before, after = client.describe(name), client.divide(name, timeout=values["timeout"])
+        if any(one.held for one in (before := client.describe(name)).ranks):
+            say(f"workers hold ranks of {escape(name)}; waiting to see whether their leases expire")
+        after = client.divide(name, timeout=values["timeout"])
     if values["json"]:
         parts = {"parts_before": before.parts, "parts": after.parts}
         print(json.dumps({"model": name, "generation": after.generation, **parts}))

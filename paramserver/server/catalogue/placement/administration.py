@@ -261,7 +261,7 @@ class Administration:
                 Reason.WRONG_CLUSTER,
                 f"the server at {address} belongs to cluster {found.cluster.hex()}, but this is cluster "
                 f"{self._cluster.hex()}",
-                hint="start it with this cluster's original --members, --token and --groups",
+                hint="start it with an empty directory and this cluster's original --members, --token and --groups",
             )
         if found.node != node:
             raise invalid("node", f"{found.node}, the node that responds at {address}", node)
