@@ -184,3 +184,22 @@ def test_a_large_copy_of_the_module_survives_a_restart_in_step_0(one_server, cap
     train(job := Job(one_server), True)
     assert torch.equal(train(job, False), train(Job(one_server), False)) == copied
     assert ("not bit-identical" in caplog.text) != copied
+
+
+@pytest.mark.parametrize("steps_before_kill", [1, 2])
+def test_a_large_copy_of_a_critic_survives_a_restart_in_step_0(one_server, caplog, steps_before_kill):
+    def train(jobs, dies):
+        (actor, for_actor), (critic, for_critic) = map(wrap, jobs)
+        with for_actor, for_critic:
+            target = {"bias": critic.first.bias.detach().clone(), "more": torch.zeros(270_000)}
+            for_actor.track(target=torch.nn.ParameterDict(target))
+            for step in for_actor.model.steps(2):
+                for made, pair in enumerate([(critic, for_critic), (actor, for_actor)], 1):
+                    step_once(*pair, step + made)
+                    if dies and made == steps_before_kill:
+                        raise Killed
+        return target["bias"]
+
+    jobs = Job(one_server), Job(one_server)
+    assert torch.equal(restarting(lambda dies: train(jobs, dies)), train((Job(one_server), Job(one_server)), False))
+    assert not caplog.messages

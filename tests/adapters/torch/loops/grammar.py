@@ -137,7 +137,9 @@ def _meaningful(loop: Loop) -> Loop:
     if loop.critic and loop.critic.zero in ("after", "never"):
         loop = loop._replace(crossing=loop.crossing and not loop.scaler and not loop.nan_at)
     if loop.critic and loop.crossing and loop.critic.zero in ("after", "never"):
-        loop = loop._replace(critic=loop.critic._replace(clip=""))
+        # The critic would keep the gradient of a pass that only rank 1 makes, and that DDP cannot make.
+        net = loop.net._replace(extra_pass=loop.net.extra_pass.removesuffix(" once on rank 1"))
+        loop = loop._replace(net=net, critic=loop.critic._replace(clip=""))
     if loop.gathers == "large" and all(one.repeats == 1 for one in loop.updates):
         loop = loop._replace(gathers="small")  # Only an iteration with several steps stores its gathers.
     return loop

@@ -60,6 +60,12 @@ def carries_gradients(loop: Loop) -> bool:
     return bool(crossed) or any(one.zero == "never" for one in loop.updates)
 
 
+def lacks_beginning(loop: Loop) -> bool:
+    """A fetch after a skipped step looks like the fetch of a critic that steps last."""
+    unclear = loop.net.works_after_step or (loop.net.skip and loop.critic_place == "after")
+    return bool(loop.critic and (loop.form == "unmarked" or (loop.form == "epochs" and unclear)))
+
+
 def loses_phase(loop: Loop) -> bool:
     return loop.may_lose_phase or loop.decides_per_rank
 
@@ -79,10 +85,7 @@ ERRORS = {
     "changed gradient": Cause(r"gradient was changed.*update_on=", lambda loop: changes_gradients(loop)),
     "NaN": Cause(r"^NonFinite: .* in tensor", lambda loop: loop.nan_at and not loop.scaler and not loop.net.skip),
     "no batch": Cause(r"fetched no batch", lambda loop: loop.form == "epochs" and loop.net.works_after_step),
-    "no beginning": Cause(
-        r"with several optimizers, a restart could not find",
-        lambda loop: loop.critic and (loop.form == "unmarked" or (loop.form == "epochs" and loop.net.works_after_step)),
-    ),
+    "no beginning": Cause(r"with several optimizers, a restart could not find", lacks_beginning),
     "two on the workers": Cause(r"pass a list of optimizers", lambda loop: loop.critic and loop.update_on == "workers"),
     "skipped on one rank": Cause(
         OUT_OF_PHASE + r"(uses this rank's own \.grad|raised NonFinite on rank 1 only)",

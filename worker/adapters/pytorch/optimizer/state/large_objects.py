@@ -27,7 +27,8 @@ from paramserver.model.spec import Mode
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer.state.continuation import FIRST_STEP
-from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import is_loader
+from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
+from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState, is_loader
 from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import SharedState
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.resume.nested import leaves, tensors_in
@@ -64,7 +65,6 @@ class SharingTracker(Tracker):
         """The large part of each large object in the record that is being restored."""
         self._within: tuple[int, Mapping[str, Any]] | None = None
         """The large parts that were stored in the middle of the resumed iteration, and their step."""
-        self._weights = weights
         self._copies: list[tuple[torch.Tensor, torch.Tensor]] = []
         """If step 0 is repeated, each tensor of a large object that is a copy of one of the module, and that one."""
         self.leaving = False
@@ -134,26 +134,35 @@ class SharingTracker(Tracker):
             if FIRST_STEP in plain_data.loads(record.value):
                 self._within = record.step, self._stored_objects
         elif record is not None and (record.step, self.model.step) == (0, 1):
-            self._copies = self._find_copies()
+            self._copies = self._find_copies(self.model, self.state)
         return record, own
 
     def _complete_objects(self) -> dict[str, Any]:
         """Return both parts of each large object, by name."""
         return {name: self._plain[name].get().values for name in self.large_objects()}
 
-    def _find_copies(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    def _find_copies(self, model: Model, state: OptimizerState) -> list[tuple[torch.Tensor, torch.Tensor]]:
         if not (found := list(tensors_in(self._complete_objects()).values())):
             return []
-        own = [self._weights.tensor(one.name).detach() for one in self.model.spec.tensors]
+        own = [state.weights.tensor(one.name).detach() for one in model.spec.tensors]
         originals = {(known, one.shape): one for known, one in zip(digests_of(own), own, strict=True)}
         keys = ((known, one.shape) for known, one in zip(digests_of(found), found, strict=True))
         return [(one, originals[key]) for one, key in zip(found, keys, strict=True) if key in originals]
 
-    def start(self, state: dict[str, Any] | None) -> None:
+    def _update_copies(self) -> None:
         while self._copies:
             duplicate, original = self._copies.pop()
             duplicate.detach().copy_(original)
+
+    def start(self, state: dict[str, Any] | None) -> None:
+        self._update_copies()
         super().start(state)
+
+    def add(self, follower: SecondaryOptimizer) -> None:
+        if self.resumes and not self.model.step and not self._stored_objects:
+            self._copies = self._find_copies(follower.model, follower.state)
+        super().add(follower)
+        self._update_copies()
 
     def _read_objects(self, step: int) -> Mapping[str, Any]:
         objects: Mapping[str, Any] = self._shared.read(step)[OBJECTS]

@@ -30,7 +30,7 @@ class OptimizerState:
     """The state that is tracked for one optimizer."""
 
     def __init__(self, weights: ModuleWeights, groups: list[dict[str, Any]]) -> None:
-        self._weights = weights
+        self.weights = weights
         self._groups = groups
         self.objects: dict[str, Stateful] = {}
         self.loaders: list[TrackedLoader] = []
@@ -81,13 +81,13 @@ class OptimizerState:
         return {name: one.get().values for name, one in self.objects.items() if one.is_source}
 
     def capture(self, *, buffers: bool) -> dict[str, Any]:
-        changed = self._weights.changed_buffers() if buffers else []
+        changed = self.weights.changed_buffers() if buffers else []
         states = {name: one.get() for name, one in self.objects.items()}
         return {
             "objects": {name: one.values for name, one in states.items()},
             "kept": {name: one.facts for name, one in states.items() if one.facts},
             "groups": [{key: group[key] for key in group if key not in _FIXED_KEYS} for group in self._groups],
-            "buffers": {name: self._weights.tensor(name) for name in changed},
+            "buffers": {name: self.weights.tensor(name) for name in changed},
         }
 
     def load(self, state: Mapping[str, Any], *, sources: bool, buffers: bool, resized: bool) -> None:
@@ -105,5 +105,5 @@ class OptimizerState:
         for group, values in zip(self._groups, groups, strict=False):
             group.update(values)
         for name, value in state.get("buffers", {}).items() if buffers else ():
-            if (buffer := self._weights.tensor(name)).shape == value.shape:  # A `Change` may have widened it.
+            if (buffer := self.weights.tensor(name)).shape == value.shape:  # A `Change` may have widened it.
                 buffer.data.copy_(value)
