@@ -120,9 +120,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
         print(f"memory   {size(found.memory_bytes)} per server (including {recovery} for a recovery)")
         print(f"disk     {size(found.disk_bytes)} per server (at least {size(found.disk_bytes_min)})")
         per_step, per_day = size(found.written_bytes_per_step), size(found.written_bytes_per_day)
-        print(
-            f"writes   {per_step} per step and server; up to {per_day} per day and machine at {values['disk_mb_per_s']:g} MB/s"
-        )
+        rate = f"{values['disk_mb_per_s']:g} MB/s"
+        print(f"writes   {per_step} per step and server; up to {per_day} per day and machine at {rate}")
         print(f"cpu      {found.cpu_seconds:.3g} s per step and server, spread over up to {found.cores:g} cores")
         print(f"streams  up to {found.streams:,} per server")
         print(

@@ -375,7 +375,8 @@ def _grow(values: flags.Values) -> int:
 def _divide(values: flags.Values) -> int:
     name = values["MODEL"]
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
-        if any(one.held for one in (before := client.describe(name)).ranks):
+        before = client.describe(name)
+        if any(one.held for one in before.ranks):
             say(f"workers hold ranks of {escape(name)}; waiting to see whether their leases expire")
         after = client.divide(name, timeout=values["timeout"])
     if values["json"]:
