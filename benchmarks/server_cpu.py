@@ -1,6 +1,6 @@
 """The servers' CPU time per step, compared with an earlier commit, with the floor and with torch RPC.
 
-    python -m benchmarks.server_cpu fcea335f --out server_cpu.json
+    python -m benchmarks.server_cpu 3beeab81 --out server_cpu.json
     python -m benchmarks.server_cpu main --only 160 --no-peers
 
 docs/benchmarks/server-cpu.md has the method. All workloads together take about 20 minutes. The largest needs 22 GB of
@@ -12,7 +12,9 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
@@ -26,12 +28,18 @@ from benchmarks.peers.processes import SystemFailed
 from benchmarks.push_pull.case import Case
 from benchmarks.push_pull.ours import OurOptions, Ours
 from benchmarks.push_pull.peers.known import PEERS
-from benchmarks.push_pull.system import System
-from benchmarks.push_pull.turns import Effort, Turns, interleaved
+from benchmarks.push_pull.system import FIRST_STEP_TIMEOUT_S, System
+from benchmarks.push_pull.turns import WARM_UP_STEPS_MIN, Effort, Turns, interleaved, resumed
+from paramserver.admin import sizing
+from paramserver.lab.usage import cpu_s
+from paramserver.numerics.tables.optimizers import row_optimizer
+from paramserver.numerics.tables.spec import described
 
 Result = dict[str, Any]
-PAIRS, WORKERS = 5, 2
-FLAGS = ("--groups", "12")
+PAIRS, WORKERS, SERVERS = 5, 2, 3
+IDLE = "idle"
+SETTLE_S, AWAKE_S, IDLE_PERIODS = 0.4, 1.4, 3
+"""A group stays awake for two seconds after a step. Each turn measures several such periods, after the step's work."""
 
 
 class Recommender(Ours):
@@ -51,6 +59,15 @@ class Workload(NamedTuple):
     rows: int = 0
     system: type[Ours] = Ours
     peers: tuple[str, ...] = ()
+    groups: int = 12
+    planned: sizing.Workload | None = None
+    """The workload as a user would describe it to `plan`."""
+
+
+def for_plan(parameters: int, keys: int = 0) -> sizing.Workload:
+    """`keys` is the number of distinct keys per worker and step. The table's size does not affect the CPU time."""
+    table = described(16, row_optimizer("adagrad", {"learning_rate": 0.01}), max_rows=4_000_000)
+    return sizing.Workload(parameters=parameters, tables=(table,) * bool(keys), keys=keys, ranks=WORKERS)
 
 
 WORKLOADS = {
@@ -58,10 +75,12 @@ WORKLOADS = {
     "160": Workload("160 MiB", 160, 7, peers=("floor", "torch-rpc")),
     # With our malloc settings, the heap of torch RPC's server would outgrow the memory.
     "475": Workload("475 MiB", 475, 3, peers=("floor", "torch-rpc-plain")),
-    "16": Workload("16 MiB", 16, 13),
-    "block": Workload("One block of 1 MiB", 1, 64),
-    "table": Workload("50,000 rows per worker", 1, 13, rows=50_000),
-    "recommender": Workload("The recommender", 1, 10, system=Recommender),
+    "16": Workload("16 MiB", 16, 32, planned=for_plan(4 << 20)),
+    "block": Workload("One block of 1 MiB", 1, 200, planned=for_plan(1 << 18)),
+    "table": Workload("50,000 rows per worker", 1, 30, rows=50_000, planned=for_plan(1 << 18, keys=33_000)),
+    # Turns must be long, because a leader announces the first 16 commits after a pause.
+    "recommender": Workload("The recommender", 1, 50, system=Recommender, planned=for_plan(119_000, keys=24_600)),
+    "recommender-3": Workload("The recommender, with three groups", 1, 50, system=Recommender, groups=3),
 }
 
 
@@ -89,12 +108,45 @@ def in_turns(systems: Sequence[System], workload: Workload) -> list[Result]:
         return [figures(one) for one in interleaved(systems, effort)]
 
 
-def measure(workload: Workload, earlier: Path, *, peers: bool) -> Result:
+def pair_of(workload: Workload, earlier: Path) -> list[Ours]:
     case = Case(model_mb=workload.model_mb, workers=WORKERS, optimizer="adamw", rows=workload.rows)
-    pair = [workload.system(case, OurOptions(server_flags=FLAGS, server_source=source)) for source in (None, earlier)]
+    flags = ("--groups", str(workload.groups))
+    return [workload.system(case, OurOptions(server_flags=flags, server_source=one)) for one in (None, earlier)]
+
+
+def idle_cpu_ms(system: System) -> float:
+    """Return the servers' CPU time per second while all groups are awake, but no step runs."""
+    used_s = 0.0
+    for _ in range(IDLE_PERIODS):
+        system.step(1, FIRST_STEP_TIMEOUT_S)
+        time.sleep(SETTLE_S)
+        before_s = cpu_s(system.server_pids())
+        time.sleep(AWAKE_S)
+        used_s += cpu_s(system.server_pids()) - before_s
+    return round(1e3 * used_s / (IDLE_PERIODS * AWAKE_S), 1)
+
+
+def measure_idle(earlier: Path) -> Result:
+    with contextlib.ExitStack() as running:
+        pair = [Turns(running.enter_context(system)) for system in pair_of(WORKLOADS["16"], earlier)]
+        found: list[list[float]] = [[], []]
+        for entry in pair:
+            with resumed(entry):
+                entry.system.step(WARM_UP_STEPS_MIN, FIRST_STEP_TIMEOUT_S)
+        for turn in range(PAIRS):
+            for side in (0, 1)[:: -1 if turn % 2 else 1]:
+                with resumed(pair[side]):
+                    found[side].append(idle_cpu_ms(pair[side].system))
+        if failure := pair[0].failure or pair[1].failure:
+            raise SystemFailed(failure)
+    return {"current": {"cpu_ms": found[0]}, "earlier": {"cpu_ms": found[1]}}
+
+
+def measure(workload: Workload, earlier: Path, *, peers: bool) -> Result:
+    pair = pair_of(workload, earlier)
     found = dict(zip(("current", "earlier"), in_turns(pair, workload), strict=True))
     for name in workload.peers if peers else ():  # They would not fit into memory together with the two clusters.
-        (found[name],) = in_turns([PEERS[name](case)], workload)
+        (found[name],) = in_turns([PEERS[name](pair[0].case)], workload)
     return found
 
 
@@ -102,29 +154,60 @@ def cpu_ratio(ours: Result, other: Result) -> float:
     return round(fmean(ours["cpu_ms"]) / fmean(other["cpu_ms"]), 2)
 
 
+def comparison(result: Result) -> str:
+    """Return the ratios to the earlier commit. The manual shows only the present cost."""
+    rows = []
+    for name, found in result["workloads"].items():
+        ours, earlier = found["current"], found["earlier"]
+        ratios = [new / old for new, old in zip(ours["cpu_ms"], earlier["cpu_ms"], strict=True)]
+        steps = f"{ours['step_ms']:,.0f} / {earlier['step_ms']:,.0f}" if name != IDLE else None
+        rows.append((name, cpu_ratio(ours, earlier), f"{min(ratios):.2f} to {max(ratios):.2f}", steps))
+    return "\n".join(grid(("Workload", "CPU ratio", "Range of the pairs", "Mean step, ms (now / earlier)"), rows))
+
+
 def table(result: Result) -> str:
-    against, limits = [], []
+    own, limits = [], []
     for name, workload in WORKLOADS.items():
         if found := result["workloads"].get(name):
-            ours, earlier = found["current"], found["earlier"]
-            worst = max(new / old for new, old in zip(ours["cpu_ms"], earlier["cpu_ms"], strict=True))
-            both = [f"{ours[key]:,.0f} / {earlier[key]:,.0f}" for key in ("step_ms", "step_ms_worst", "server_peak_mb")]
-            ratio = f"{cpu_ratio(ours, earlier):.2f} ({worst:.2f})"
-            against.append((workload.label, ours["steps"], round(fmean(ours["cpu_ms"])), ratio, *both))
+            ours = found["current"]
+            others = (round(ours[key]) for key in ("step_ms", "step_ms_worst", "server_peak_mb"))
+            own.append((workload.label, ours["steps"], round(fmean(ours["cpu_ms"])), *others))
             for peer in filter(found.__contains__, workload.peers):
                 step_ratio = round(ours["step_ms"] / found[peer]["step_ms"], 2)
                 limits.append((workload.label, peer, cpu_ratio(ours, found[peer]), step_ratio))
-    head = ("Workload", "Steps", "CPU time, ms", "CPU ratio (worst)", "Mean step, ms", "Worst step, ms", "Memory, MB")
-    limits_head = ("Workload", "Compared with", "Ratio of CPU time", "Ratio of the step")
-    lines = [*grid(head, against), "", *grid(limits_head, limits)]
+    lines = grid(("Workload", "Steps", "CPU time, ms", "Mean step, ms", "Worst step, ms", "Memory, MB"), own)
+    if limits:
+        lines += ["", *grid(("Workload", "Compared with", "Ratio of CPU time", "Ratio of the step"), limits)]
+    if idle := result["workloads"].get(IDLE):
+        used = idle["current"]["cpu_ms"]
+        lines += ["", f"Between steps, the servers use {fmean(used):.0f} ms per second (at most {max(used):.0f})."]
     # The manual names releases, and only the changelog has their commits.
     return sourced(lines, result | {"command": "python -m benchmarks.server_cpu COMMIT"})
+
+
+def planned_cpu_ms(workload: Workload) -> float:
+    assert workload.planned is not None
+    return 1e3 * sizing.estimate(workload.planned, SERVERS, workload.groups).cpu_seconds
+
+
+def predictions(result: Result) -> str:
+    """Compare `plan` with the measured CPU time of one server, which is a third of the total."""
+    rows = []
+    for name, workload in WORKLOADS.items():
+        if workload.planned is not None and name in result["workloads"]:
+            predicted, measured = (
+                planned_cpu_ms(workload),
+                fmean(result["workloads"][name]["current"]["cpu_ms"]) / SERVERS,
+            )
+            rows.append((workload.label, round(predicted, 1), round(measured, 1), round(predicted / measured, 2)))
+    return "\n".join(grid(("Workload", "Predicted, ms", "Measured, ms", "Ratio"), rows))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit", help="the commit whose servers to compare with")
-    parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="keep the rest in --out")
+    names = [*WORKLOADS, IDLE]
+    parser.add_argument("--only", nargs="+", choices=names, default=names, help="keep the rest in --out")
     parser.add_argument(
         "--peers", default=True, action=argparse.BooleanOptionalAction, help="floor and torch RPC [yes]"
     )
@@ -140,10 +223,12 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as directory:
         export(options.commit, earlier := Path(directory, "source"))
         for name in options.only:
-            result["workloads"][name] = measure(WORKLOADS[name], earlier, peers=options.peers)
+            found = measure_idle(earlier) if name == IDLE else measure(WORKLOADS[name], earlier, peers=options.peers)
+            result["workloads"][name] = found
             if options.out:
                 results.save(result, options.out)
     results.write(result, None)
+    print(comparison(result), file=sys.stderr)
 
 
 if __name__ == "__main__":

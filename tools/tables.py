@@ -25,7 +25,7 @@ from benchmarks.headline import headline
 from benchmarks.network import report as network
 from benchmarks.push_pull import report as push_pull
 from benchmarks.run import report as run
-from benchmarks.tables import dlrm
+from benchmarks.tables import dlrm, size
 from benchmarks.unattended import report as unattended
 from paramserver.cli.entry import COMMANDS
 from tests.mutations import catalogue
@@ -57,8 +57,10 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
     "real-size": lambda: real_size.table(stored("real_size")),
     "server-cpu": lambda: server_cpu.table(stored("server_cpu")),
+    "server-cpu-large": lambda: server_cpu.table(stored("server_cpu_large")),
+    "plan-cpu": lambda: server_cpu.predictions(stored("server_cpu")),
+    "table-size": lambda: size.table(stored("table_size")),
     "small-requests": lambda: small_requests.table(stored("small_requests")),
-    "exchange-rate": lambda: push_pull.exchange_rate(stored("exchange_rate")),
     "commit": lambda: commit.table(stored("commit")),
     "deployed": lambda: deployed.table(stored("deployed")),
     "long-job": lambda: long_job.table(stored("long_job")),

@@ -45,14 +45,3 @@ def figures(result: Result) -> list[str]:
     """Return one line per system and case."""
     rows = ([row["workers"], label(row), *speeds(row), servers_cpu_ms(row)] for row in result["rows"])
     return grid(("Workers", "System", *SPEEDS, "Servers' CPU time per step, ms"), rows)
-
-
-def bytes_per_cpu_s(result: Result) -> float:
-    """Return the gradients and weights that the first row's servers exchange per second of their CPU time."""
-    return 1e9 / sum(result["rows"][0]["server_cpu_s_per_gb"])
-
-
-def exchange_rate(result: Result) -> str:
-    row = result["rows"][0]
-    workload = f"{row['workers']} workers and {row['steps']} steps"
-    return sourced([f"With {workload}, the rate is {bytes_per_cpu_s(result) / 1e9:.1f} GB per CPU-second."], result)

@@ -29,6 +29,7 @@ SYSTEMS = {
     "collection": "`EmbeddingBagCollection`",
     "torchrec": "TorchRec",
     "prefetch": "The collection with `prefetch_rows`",
+    "prefetch-12": "The same with twelve data groups",
     "any_key": "The collection with `any_key=True`",
     "modules": "One `EmbeddingBag` per table",
 }
@@ -43,7 +44,9 @@ WARM_UP, STEPS = 10, 40
 
 
 @contextlib.contextmanager
-def started(system: str, *arguments: int) -> Iterator[Child]:
+def started(name: str, *arguments: int) -> Iterator[Child]:
+    system, _, groups = name.partition("-")
+    environment = {"PARAMSERVER_GROUPS": groups} if groups else {}
     with tempfile.TemporaryDirectory() as directory:
         if system in ("ddp", "torchrec"):
             launch = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
@@ -51,7 +54,7 @@ def started(system: str, *arguments: int) -> Iterator[Child]:
             launch = ["paramserver", "launch", "--local-servers", f"{directory}/state", "-n", "2"]
             launch += ["--", sys.executable]
         worker = ["-m", "benchmarks.tables.dlrm_worker", directory, system, *map(str, arguments)]
-        job = Child(system, [sys.executable, "-m", *launch, *worker], Path(directory, "log"))
+        job = Child(system, [sys.executable, "-m", *launch, *worker], Path(directory, "log"), environment=environment)
         os.sync()  # The previous job's files must not keep the disk busy.
         job.start()
         try:
