@@ -143,7 +143,7 @@ def test_a_move_is_given_up_while_a_call_to_its_vanished_target_still_hangs(capl
         (mover := cluster.mover(patience_s=0.01)).poke()
         try:
             async with asyncio.timeout(30):
-                while "cancelling the move to node 4: the node does not respond" not in caplog.text:
+                while "cancelling the move to node 4: the node does not respond" not in caplog.text:  # noqa: ASYNC110
                     await asyncio.sleep(0)
         finally:
             mover.end()
