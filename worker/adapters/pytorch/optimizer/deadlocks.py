@@ -20,23 +20,23 @@ import threading
 import time
 import uuid
 import weakref
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.model.spec import STEP_MAX
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer.state.boundary import handles_signals
 from paramserver.worker.adapters.pytorch.resume.stacks import script_line
-from paramserver.worker.api.model.gather import Gathered, Gathers
+from paramserver.worker.api.model.gather import Gathered
 from paramserver.worker.api.model.model import Model, components, steps_of
 from paramserver.worker.api.model.steps import ModelSteps
+from paramserver.worker.api.model.waits import Waits
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.environment import LAUNCH
 from paramserver.worker.errors import Cancelled, FailedPrecondition, ParameterServerError
 
-T = TypeVar("T")
 Lacks = Callable[[int, Mapping[str, float]], bool]
 """Returns whether a wait lacks the contribution of a rank whose counters have these values."""
 Interrupt = Callable[[FailedPrecondition], None]
@@ -47,7 +47,6 @@ RECORD_STEP = STEP_MAX - 1
 PAUSE_S = 1.0
 """The time before the first look at the neighbors. Later pauses are a quarter of the time that the rank has waited."""
 PAUSE_S_MAX = 10.0
-CALL_S = 5.0
 SAME_CALLS = "every rank must make the same steps, backward passes and gathers"
 
 _of_model: weakref.WeakValueDictionary[int, Deadlocks] = weakref.WeakValueDictionary()
@@ -71,6 +70,7 @@ class Deadlocks:
     def __init__(self, model: Model, causes: Callable[[], list[str]]) -> None:
         """`causes` returns the known reasons why this rank may be out of phase, each with its remedy."""
         self._model, self._handle, self._own_causes = model, components(model).handle, causes
+        self._waits = Waits(steps_of(model))
         self.counters: dict[str, Callable[[], float]] = {}
         """For each kind of exchange, a function that returns how many this rank has contributed to."""
         self._awaited: dict[str, float] = {}
@@ -117,20 +117,16 @@ class Deadlocks:
     @contextlib.contextmanager
     def waiting(self, model: Model, kind: str, count: float) -> Iterator[None]:
         """Surround a wait for `model`'s step in flight, which ends once every rank's counter `kind` reaches `count`."""
-        name, handle = self._name(kind), components(model).handle
+        name, interrupt = self._name(kind), Waits(steps_of(model)).fail_step
         self._awaited[name] = count
-
-        def interrupt(error: FailedPrecondition) -> None:
-            handle.calls.thread.call_soon(lambda: handle.engine._fail(error))
-
         with self._watching(kind, lambda _, progress: progress.get(name, count) < count, interrupt):
             yield
 
     def _gathered(self, future: Future[Gathered]) -> Gathered:
         if threading.get_ident() != self._thread:  # The script's own thread may still make progress.
             return self._handle.calls.result(future)
-        values = self._handle.engine.values
-        with self._watching("a gather", lambda rank, _: rank in values._missing, lambda _: future._job.stop()) as wait:
+        lacks = self._waits.gather_lacks
+        with self._watching("a gather", lambda rank, _: lacks(rank), lambda _: future._job.stop()) as wait:
             try:
                 return self._handle.calls.result(future)
             except Cancelled as error:
@@ -215,7 +211,7 @@ class Deadlocks:
             return False
         # Only a rank with a cause has stored where it finished.
         earlier = self._finished_at if self.causes else self._opened_at
-        return (earlier or 0) < other["finished at"] and rank in self._call(self._handle.engine.absent_ranks())
+        return (earlier or 0) < other["finished at"] and rank in self._waits.absent_ranks()
 
     # --- records
 
@@ -234,11 +230,11 @@ class Deadlocks:
         return {"progress": progress, "causes": self.causes}
 
     def _read(self, rank: int) -> dict[str, Any]:
-        record, _ = self._call(self._handle.engine.values.get(RECORD_STEP, KEY, rank))
+        record = self._waits.get_record(RECORD_STEP, KEY, rank)
         return {} if record is None else dict(plain_data.loads(record.value))
 
     def _store(self, status: dict[str, Any], *, last: bool = False) -> None:
-        engine, rank = self._handle.engine, self._model.rank or 0
+        rank = self._model.rank or 0
         with self._storing:
             if not self._attached:
                 return
@@ -248,18 +244,10 @@ class Deadlocks:
             elif self._finished_at is None:
                 self._finished_at = self._read(rank).get("finished at", -1)
             value = plain_data.dumps(status | {"finished at": self._finished_at}, KEY, STATE_BYTES_MAX)
-            self._call(engine.values.put(engine.lease, Record(KEY, rank, RECORD_STEP, value)))
-
-    def _call(self, work: Coroutine[Any, Any, T]) -> T:
-        try:
-            self._handle.check()
-        except ParameterServerError:
-            work.close()
-            raise
-        return self._handle.calls.result(self._handle.calls.start(work, CALL_S, "looking for a deadlock"))
+            self._waits.put_record(Record(KEY, rank, RECORD_STEP, value))
 
 
 def gather_once(steps: ModelSteps, value: Any, step: int, key: str, timeout: float | None) -> Gathered:
     """Like `Model.gather`, for a caller that never uses the same key twice in one step."""
-    future, own = Gathers(steps._handle, steps).start(value, step, key, timeout), _of_model.get(id(steps))
+    future, own = Waits(steps).start_gather(value, step, key, timeout), _of_model.get(id(steps))
     return steps.result(future) if own is None else own._gathered(future)
