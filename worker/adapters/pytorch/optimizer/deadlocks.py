@@ -1,4 +1,4 @@
-"""Ends a wait that can never succeed, because the ranks' loops are out of phase.
+"""Ends a wait that can never succeed, because the ranks' loops are out of phase (S25 deadlocks-are-certain).
 
 A rank that has waited for a while describes its wait in a record, and reads the records of its two neighbors in the
 order of the ranks. If the ranks wait in different places, so do two neighbors. The wait fails in two cases:
