@@ -73,6 +73,11 @@ class Gathers:
         )
 
 
+def start_once(steps: ModelSteps, value: Any, step: int, key: str, timeout: float | None) -> Future[Gathered]:
+    """Start a gather for a caller that never uses the same key twice in one step."""
+    return Gathers(steps._handle, steps).start(value, step, key, timeout)
+
+
 def gather_once(steps: ModelSteps, value: Any, step: int, key: str, timeout: float | None) -> Gathered:
-    """Like `Model.gather`, for a caller that never uses the same key twice in one step."""
-    return steps.result(Gathers(steps._handle, steps).start(value, step, key, timeout))
+    """Like `start_once`, but wait for the result."""
+    return steps.result(start_once(steps, value, step, key, timeout))

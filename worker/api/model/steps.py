@@ -31,6 +31,7 @@ from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.api.model.handover import Handover
 from paramserver.worker.api.model.loop import TrainingLoop
 from paramserver.worker.api.model.pull import Pulls
+from paramserver.worker.api.model.waits import Waits
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.concurrency.futures import Future
@@ -73,6 +74,7 @@ class ModelSteps(TrainingLoop):
     def __init__(self, handle: Handle, pulls: Pulls) -> None:
         super().__init__(handle)
         self._pulls = pulls
+        self.waits = Waits(handle)
         self._probe = StepProbe.if_rehearsing(handle.name)
         self.lock = threading.Lock()
         self.pushed = 0

@@ -6,9 +6,7 @@ from collections.abc import Collection, Coroutine
 from typing import Any, TypeVar
 
 from paramserver.wire.records import Record
-from paramserver.worker.api.model.gather import Gathered, Gathers
-from paramserver.worker.api.model.steps import ModelSteps
-from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.errors import ParameterServerError
 
 T = TypeVar("T")
@@ -18,12 +16,8 @@ CALL_S = 5.0
 class Waits:
     """The waits of one handle. Any thread may call the methods, also while a step or a gather is in flight."""
 
-    def __init__(self, steps: ModelSteps) -> None:
-        self._steps, self._handle = steps, steps._handle
-
-    def start_gather(self, value: Any, step: int, key: str, timeout: float | None) -> Future[Gathered]:
-        """Start a gather whose key the caller never uses twice in one step."""
-        return Gathers(self._handle, self._steps).start(value, step, key, timeout)
+    def __init__(self, handle: Handle) -> None:
+        self._handle = handle
 
     def gather_lacks(self, rank: int) -> bool:
         return rank in self._handle.engine.values._missing

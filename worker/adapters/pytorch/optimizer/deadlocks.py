@@ -29,10 +29,9 @@ from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer.state.boundary import handles_signals
 from paramserver.worker.adapters.pytorch.resume.stacks import script_line
-from paramserver.worker.api.model.gather import Gathered
+from paramserver.worker.api.model.gather import Gathered, start_once
 from paramserver.worker.api.model.model import Model, components, steps_of
 from paramserver.worker.api.model.steps import ModelSteps
-from paramserver.worker.api.model.waits import Waits
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.environment import LAUNCH
 from paramserver.worker.errors import Cancelled, FailedPrecondition, ParameterServerError
@@ -70,7 +69,7 @@ class Deadlocks:
     def __init__(self, model: Model, causes: Callable[[], list[str]]) -> None:
         """`causes` returns the known reasons why this rank may be out of phase, each with its remedy."""
         self._model, self._handle, self._own_causes = model, components(model).handle, causes
-        self._waits = Waits(steps_of(model))
+        self._waits = steps_of(model).waits
         self.counters: dict[str, Callable[[], float]] = {}
         """For each kind of exchange, a function that returns how many this rank has contributed to."""
         self._awaited: dict[str, float] = {}
@@ -117,7 +116,7 @@ class Deadlocks:
     @contextlib.contextmanager
     def waiting(self, model: Model, kind: str, count: float) -> Iterator[None]:
         """Surround a wait for `model`'s step in flight, which ends once every rank's counter `kind` reaches `count`."""
-        name, interrupt = self._name(kind), Waits(steps_of(model)).fail_step
+        name, interrupt = self._name(kind), steps_of(model).waits.fail_step
         self._awaited[name] = count
         with self._watching(kind, lambda _, progress: progress.get(name, count) < count, interrupt):
             yield
@@ -249,5 +248,5 @@ class Deadlocks:
 
 def gather_once(steps: ModelSteps, value: Any, step: int, key: str, timeout: float | None) -> Gathered:
     """Like `Model.gather`, for a caller that never uses the same key twice in one step."""
-    future, own = Waits(steps).start_gather(value, step, key, timeout), _of_model.get(id(steps))
+    future, own = start_once(steps, value, step, key, timeout), _of_model.get(id(steps))
     return steps.result(future) if own is None else own._gathered(future)
