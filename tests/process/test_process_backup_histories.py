@@ -18,10 +18,11 @@ from paramserver.admin import backup, backup_folder, status, survivors
 from paramserver.cli import entry
 from paramserver.consensus.storage.wal.recovery import read_log
 from paramserver.errors import DeadlineExceeded, Gone
-from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.cluster import ServerOptions
 from paramserver.lab.simulation.unattended.history import BLOCKS, DELETE, MODES, STEP, WITH_TABLES, WRITE, History, Job
 from paramserver.worker.checkpoint import files
 from paramserver.worker.push.row_step import RowStep
+from tests.process.every_group import EveryGroupCluster
 from tests.sampling import sample
 
 GROUPS, LOG_BYTES = (1, 2, 3), "6000000"
@@ -35,7 +36,10 @@ RESTORED_IN_CI = {0: ["half", "mixed"], 1: ["backup", "steps"]}
 
 @pytest.fixture(scope="module")
 def target():
-    with Cluster(1, options=OPTIONS) as cluster, paramserver.connect(cluster.endpoints, timeout=100) as client:
+    with (
+        EveryGroupCluster(1, options=OPTIONS) as cluster,
+        paramserver.connect(cluster.endpoints, timeout=100) as client,
+    ):
         yield cluster, client
 
 
@@ -87,7 +91,10 @@ def die_in_step(job, tick, cluster, monkeypatch):
 
 def live(history, root, copy_ticks, backup_tick, monkeypatch):
     """Run the history. At `DEATH_TICK`, the workers die in mid-step, and the server restarts from snapshots."""
-    with Cluster(1, options=OPTIONS) as cluster, paramserver.connect(cluster.endpoints, timeout=100) as client:
+    with (
+        EveryGroupCluster(1, options=OPTIONS) as cluster,
+        paramserver.connect(cluster.endpoints, timeout=100) as client,
+    ):
         jobs = {name: Job(client, name, history.seed) for name in MODES}
         for tick, kind in enumerate(history.kinds):
             for job in jobs.values():

@@ -37,7 +37,8 @@ def restart_rebuilt(cluster, node):
 def test_a_worker_restarts_after_every_server_was_rebuilt_and_a_late_volume_is_kept_aside(tmp_path):
     options = ServerOptions(flags=(*SMALL.flags, *CALM, "--heal-after", "2"))
     with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
-        cluster.wait_for(lambda: "random id" in "".join(one.output() for one in cluster.servers.values()), "the id")
+        identities = [cluster.data_folder(node) / "identity" for node in cluster.servers]
+        cluster.wait_for(lambda: all('"founding"' in one.read_text() for one in identities), "each node to have the id")
         assert step(cluster, tmp_path / "session") == -1
         for node in cluster.servers:
             cluster.kill(node)
