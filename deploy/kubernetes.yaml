@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: e2970a53d50b93a627952c88291441ea4d3403aa78dfd971eee766094cee3111
+# chart: 678213a80f2e9a9623ccf97e1d64a9f18315db555926cd8c8920984e843fa80d
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
