@@ -68,6 +68,7 @@ def test_every_call_in_a_forked_child_raises_forked() -> None:
             "Client.save": lambda: client.save("m", "m.npz"),
             "Client.load": lambda: client.load("m.npz"),
             "Client.grow": lambda: client.grow("m", {"t": 9}),
+            "Client.divide": lambda: client.divide("m"),
             "Client.delete": lambda: client.delete("m"),
             "Client.lock": lambda: client.lock("l"),
             "Client.barrier": lambda: client.barrier("b", parties=1, step=0),
