@@ -36,7 +36,7 @@ def test_ledger_simulation_detects_mutation(name: str, first: int, monkeypatch: 
     assert any_seed_fails(run_seed, first)
 
 
-@pytest.mark.parametrize(("name", "first"), [("weights_in_place", 1), ("judge_before_no_op", 15)])
+@pytest.mark.parametrize(("name", "first"), [("weights_in_place", 1), ("judge_before_no_op", 14)])
 def test_training_simulation_detects_mutation(name: str, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     catalogue.find(name).install(monkeypatch)
     assert any_seed_fails(train_seed, first)
