@@ -45,15 +45,15 @@ class NodeCapacity:
     """A node as the balancer sees it.
 
     `room` is how many bytes of state the node can hold in memory, and `disk_room` how many bytes of snapshots its
-    volume allows. A `full` node receives no replica. `leaving` means that all its replicas must move elsewhere. `leads`
-    means that the node may lead groups. `machine` is equal for the nodes of one machine, or empty.
+    volume allows. `receives` means that the node may get more replicas, and `leaving` that all its replicas must move
+    elsewhere. `leads` means that the node may lead groups. `machine` is equal for the nodes of one machine, or empty.
     """
 
     zone: str = ""
     machine: str = ""
     room: int = UNLIMITED
     disk_room: int = UNLIMITED
-    full: bool = False
+    receives: bool = True
     up: bool = True
     leaving: bool = False
     leads: bool = True
@@ -152,7 +152,7 @@ class Balance:
         host, size, stored = self._hosts[node], self._sizes[group], self._stored[group]
         in_memory = not size or self.used[node] + size <= host.room
         on_disk = not stored or self.on_disk[node] + stored <= host.disk_room
-        return in_memory and on_disk and not host.full
+        return in_memory and on_disk and host.receives
 
     def best_move(
         self, group: GroupId, sources: Sequence[NodeId], targets: Sequence[NodeId] | None = None

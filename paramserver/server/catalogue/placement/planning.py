@@ -298,10 +298,10 @@ def hosts_of(placement: Placement, survey: Survey, leaving: Collection[NodeId] =
             machine=survey.machines.get(number, ""),
             room=survey.memory[number] - PROCESS_BYTES if survey.memory.get(number) else UNLIMITED,
             disk_room=_disk_room(survey, number),
-            full=number in survey.full or number in survey.outdated,
+            receives=number not in survey.full | survey.unfit | survey.outdated,
             up=number in survey.up,
             leaving=number in leaving or node.state in (NodeState.DRAINING, NodeState.REMOVED),
-            leads=node.state is NodeState.ACTIVE and number not in leaving,
+            leads=node.state is NodeState.ACTIVE and number not in leaving and number not in survey.unfit,
         )
         for number, node in sorted(placement.nodes.items())
     }
@@ -363,6 +363,9 @@ def no_room(
         return Refusal(Reason.CONFLICT, message, group=group, hint="upgrade it first")
     memory = {node: _lacks_memory(survey, node, used.get(node, 0), group) for node in nodes}
     disk = {node: _lacks_disk(survey, node, on_disk.get(node, 0), group) for node in nodes}
+    if unfit := [node for node in nodes if node in survey.unfit and not memory[node] and not disk[node]]:
+        message = f"node {unfit[0]} is unfit, and no other node can take a replica of group {group}"
+        return Refusal(Reason.CONFLICT, message, group=group, hint="add a node, or fix the fault that status shows")
     causes = [cause for node in nodes if (cause := memory[node] or disk[node])]
     shown = causes[:3] + ["the other nodes are in the zones of its other replicas"] * (len(causes) < len(nodes))
     if any(disk.values()) and not any(memory.values()):

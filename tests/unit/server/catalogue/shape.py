@@ -69,6 +69,7 @@ class FakeCluster:
         self.memory: dict[int, int] = {}
         self.volumes: dict[int, int] = {}
         self.full: set[int] = set()
+        self.unfit: set[int] = set()
         self.older: set[int] = set()
         self.directory_versions: dict[bytes, int] = {}
         self.calls = 0
@@ -121,7 +122,7 @@ class FakeCluster:
             replicas={(group, node): replica for node in up for group, replica in self.replicas[self.folders[node]]},
             volumes=self.volumes,
             full=up & self.full,
-            unfit=up & self.full,
+            unfit=up & (self.full | self.unfit),
             successors={node.node: self._unregistered(node.node) for node in known if self._is_succeeded(node)},
             initial_sizes=self._initial_sizes,
             older=up & self.older,

@@ -255,6 +255,29 @@ def test_no_replica_moves_to_a_full_node():
     assert "the disk of node 4 is full" in rejected(cluster, MoveReplica(0, 3, 4))
 
 
+@pytest.mark.parametrize("wanted", [DrainNode(3), Rebalance(), Rebalance((3,), drain_only=True)])
+def test_planned_moves_avoid_an_unfit_node(wanted):
+    """Healing would move the replicas away from it again."""
+    cluster = cluster_of(3, groups=6, added=(4, 5, 6))
+    cluster.unfit = {4}
+    finish(cluster, wanted)
+    held = {node for group in cluster.groups for node in cluster.nodes_of(group)}
+    assert (4 in held, 5 in held) == (False, True)
+
+
+def test_a_drain_names_the_unfit_node_that_it_cannot_use():
+    cluster = cluster_of(3, added=(4,))
+    cluster.unfit = {4}
+    assert "node 4 is unfit" in rejected(cluster, DrainNode(3))
+
+
+def test_a_rebalance_gives_an_unfit_node_no_leadership():
+    cluster = cluster_of(3, groups=6)
+    cluster.unfit = {3}
+    finish(cluster, Rebalance())
+    assert {cluster.observed(group).leader_node for group in cluster.groups if group} == {1, 2}
+
+
 def test_move_is_cancelled_if_its_target_stays_full():
     """The learner never catches up. The move waits for longer than its patience, until the target's disk is full."""
     cluster = cluster_of(3, added=(4,))
