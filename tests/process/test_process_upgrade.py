@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,6 +12,7 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.admin.status import reached
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
 from paramserver.worker import Model
@@ -75,6 +77,44 @@ def test_fault_33_rolling_upgrade_with_old_and_new_workers(commit: str, tmp_path
         assert {server.code for server in cluster.servers.values()} == {None}
         cluster.wait_for(lambda: "recorded the cluster's random id" in logs_of(cluster), "the random id")
         assert "healing:" not in logs_of(cluster)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_a_rolling_upgrade_moves_nothing_in_a_well_placed_cluster(tmp_path: Path) -> None:
+    """Six servers in three zones leave room for moves. A server that then dies shows that healing was active."""
+    unpack(COMPAT / "release-3beeab81.tar.xz", tmp_path / "release")
+    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    flags = (*SMALL.flags, *CALM, "--groups", "6", "--heal-after", "20")
+    options = ServerOptions(flags=flags, environment=older, zones=dict(enumerate("abcabc", start=1)))
+    with (
+        Cluster(6, folder=tmp_path / "cluster", options=options) as cluster,
+        paramserver.connect(cluster.endpoints) as client,
+    ):
+        optimizer = paramserver.momentum(RATE, MOMENTUM)
+        model = client.model("upgraded", ZEROS, optimizer=optimizer, ranks=1, rank=0, initial=ZEROS)
+        before = replicas_of(cluster)
+        for node, replaced in tuple(cluster.servers.items()):
+            healthy = cluster.command("health", "--wait", "60", "--without", str(node))
+            assert healthy.returncode == 0, healthy.stdout + healthy.stderr
+            assert replaced.terminate(60) == 0
+            cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
+            cluster.start_server(node)
+            train(model, STAGE)
+        cluster.wait_for(lambda: "recorded the cluster's random id" in logs_of(cluster), "the random id")
+        train(model, STEPS - model.step)
+        assert digest(model.pull()["w"]) == reference_digest()
+        assert cluster.command("health", "--strict", "--wait", "60").returncode == 0
+        assert replicas_of(cluster) == before
+        assert "healing:" not in logs_of(cluster)
+
+        cluster.kill(6)
+        cluster.wait_for(lambda: "moving the replicas of node 6" in logs_of(cluster), "the repair", 120)
+        assert set(re.findall(r"healing: (moving .* node \d)", logs_of(cluster))) == {"moving the replicas of node 6"}
+
+
+def replicas_of(cluster: Cluster) -> dict[int, set[int]]:
+    return {node.node: {one.group for one in node.groups} for node in reached(cluster.statuses())}
 
 
 def logs_of(cluster: Cluster) -> str:
