@@ -26,7 +26,7 @@ from paramserver.admin.backup_folder import (
     WrongFolder,
 )
 from paramserver.admin.rescue_limits import CommonMoment, NoCommonMoment
-from paramserver.admin.rescue_replay import Limit, Push, ReplayedGroup
+from paramserver.admin.rescue_replay import Edit, Limit, Push, ReplayedGroup
 from paramserver.admin.rescued_model import RescuedModel
 from paramserver.admin.survivors import Survivors
 from paramserver.model.companions import Companion, companion
@@ -75,6 +75,7 @@ class Rescue:
         to, groups = self._to, tuple(range(1, self._survivors.data_groups + 1))
         if (catalogue := self._survivors.replay(0, partial(CatalogueMachine, groups))) is None:
             catalogue, to.omitted = CatalogueMachine(groups), ("tokens, rounds, runs and published weights",)
+            self._report("the metadata group did not survive, so fencing tokens may repeat after a restore")
         self._replay(groups, {})
         self._find_models(catalogue)
         to.begin(self._survivors.cluster, self._survivors.uuids, rescued=True)
@@ -190,6 +191,8 @@ class Rescue:
             drops_steps = highest > step
         if drops_steps:
             self._notes[model.model] = f"; parts of later steps, up to version {highest}, are incomplete"
+            if any(isinstance(change, Edit) for change in moment.dropped):
+                self._notes[model.model] += "; the last writes or deletions of rows are LEFT OUT"
         elif moment.dropped and self._mixed:
             self._problems[model.model] = "some groups may lack the last writes or deletions of rows"
         elif moment.dropped:

@@ -182,6 +182,7 @@ def test_every_backup_and_rescue_is_a_state_that_existed(seed, target, tmp_path,
     for number in range(RANDOM_RESCUES):
         first = draw.randrange(len(copies) - 1)
         cases[f"random {number}"] = draw.choices(copies[first : first + 3], k=4), [0, *draw.choices(range(20), k=3)]
+    cases["steps and a write"] = ages(2, write + 1), exact
     for case, (ticks, lags) in cases.items():
         capsys.readouterr()
         code = rescue(tmp_path, to := tmp_path / case, ticks, lags, monkeypatch)
@@ -200,7 +201,9 @@ def test_every_backup_and_rescue_is_a_state_that_existed(seed, target, tmp_path,
         outcomes[case, "saved"], outcomes[case, "writes left out"] = len(models), output.count("LEFT OUT")
         outcomes[case, "steps left out"] = output.count("are incomplete")
     assert outcomes["half a step", "saved"] == outcomes["a write", "saved"] == outcomes["steps", "saved"] == len(MODES)
-    assert outcomes["a write", "writes left out"] == len(WITH_TABLES)
+    assert (
+        outcomes["a write", "writes left out"] == outcomes["steps and a write", "writes left out"] == len(WITH_TABLES)
+    )
     assert outcomes["steps", "steps left out"] == len(MODES)
     assert outcomes["a snapshot", "saved"] == 0
 

@@ -187,9 +187,10 @@ def test_the_fragments_of_a_run_stop_at_the_same_turn(tmp_path):
     assert [(one.name, one.step) for one in backup_folder.read(tmp_path).models] == [("run.0", 2), ("run.1", 1)]
 
 
-def test_trained_models_survive_without_the_metadata_group(root, tmp_path, monkeypatch):
+def test_trained_models_survive_without_the_metadata_group(root, tmp_path, monkeypatch, capsys):
     change_logs(monkeypatch, lambda groups, _: groups.pop(0))
     assert rescue(tmp_path, root / "1") == 1
+    assert "fencing tokens may repeat" in capsys.readouterr().out
     assert everything(tmp_path) == (everything(root / "online")[0], set())
 
 
