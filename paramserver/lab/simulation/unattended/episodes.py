@@ -434,9 +434,10 @@ def a_stale_server_must_vote(fleet: Fleet) -> bool:
     voters = fleet.oracle.healthy_voters(CATALOGUE_GROUP)
     if len(voters) != 5 or fleet.stopped():
         return False
-    stale, rebuilt, *others = fleet.random.sample(voters, len(voters))
-    if not fleet.oracle.survives_loss_of([stale, rebuilt]):
+    voters = fleet.random.sample(voters, len(voters))
+    if not (pair := next(filter(fleet.oracle.survives_loss_of, map(list, combinations(voters, 2))), None)):
         return False
+    (stale, rebuilt), others = pair, [machine for machine in voters if machine not in pair]
     number = fleet.number_of(stale)
     fleet.note("a stale node list", stale, rebuilt)
     fleet.calm_down()
