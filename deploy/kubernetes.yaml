@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 678213a80f2e9a9623ccf97e1d64a9f18315db555926cd8c8920984e843fa80d
+# chart: 64bcbaa504ca4d6cc0bf27ef3ddbf8141803c1088d074d6a91ca19e212ea2370
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.

@@ -203,6 +203,14 @@ def test_growing_changes_neither_the_pods_nor_the_job(api: Daemons) -> None:
     assert ("3=paramserver-3." in rendered, "4=paramserver-4." in rendered) == (True, False)
 
 
+@pytest.mark.parametrize(("name", "value"), [("growTo", 6), ("protocol", "paxos")])
+def test_an_upgrade_must_repeat_the_values_that_founded_the_cluster(api: Daemons, name, value) -> None:
+    release = Release(api, f"fixed-{name.lower()}")
+    release.upgrade(**PLAIN, **{name: value})
+    assert f"founded with {name}={value}" in release.rejection(**PLAIN)
+    release.upgrade(**PLAIN, **{name: value})
+
+
 def test_shrinking_is_rejected_until_the_volumes_are_released(api: Daemons) -> None:
     release = Release(api, "shrink")
     release.upgrade(**PLAIN, replicas=5, founders=3)

@@ -52,3 +52,19 @@
 {{- end }}
 {{- end }}
 {{- end }}
+
+{{- /* Fails if an upgrade changes a value that the cluster's id or its servers' directories depend on. */}}
+{{- define "paramserver.checkFixedValues" -}}
+{{- range dig "spec" "template" "spec" "containers" list (lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name) }}
+{{- $installed := dict "PARAMSERVER_PROTOCOL" "raft" }}
+{{- range .env }}{{ $_ := set $installed .name .value }}{{ end }}
+{{- $wanted := dict "PARAMSERVER_PROTOCOL" ($.Values.protocol | default "raft") "PARAMSERVER_GROW_TO" ($.Values.growTo | default 12) }}
+{{- range $name, $variable := dict "protocol" "PARAMSERVER_PROTOCOL" "growTo" "PARAMSERVER_GROW_TO" }}
+{{- $old := get $installed $variable }}
+{{- $new := get ($.Values.environment | default dict) $variable | default (get $wanted $variable) | include "paramserver.text" }}
+{{- if and $old (ne $old $new) }}
+{{- fail (printf "%s is %s, but the cluster was founded with %s=%s, which cannot change; pass that value" $name $new $name $old) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}

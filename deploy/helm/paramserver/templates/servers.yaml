@@ -1,4 +1,5 @@
 {{- include "paramserver.checkReplicas" . -}}
+{{- include "paramserver.checkFixedValues" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
