@@ -201,9 +201,8 @@ def test_every_backup_and_rescue_is_a_state_that_existed(seed, target, tmp_path,
         outcomes[case, "saved"], outcomes[case, "writes left out"] = len(models), output.count("LEFT OUT")
         outcomes[case, "steps left out"] = output.count("are incomplete")
     assert outcomes["half a step", "saved"] == outcomes["a write", "saved"] == outcomes["steps", "saved"] == len(MODES)
-    assert (
-        outcomes["a write", "writes left out"] == outcomes["steps and a write", "writes left out"] == len(WITH_TABLES)
-    )
+    assert outcomes["a write", "writes left out"] == len(WITH_TABLES)
+    assert outcomes["steps and a write", "writes left out"] == len(WITH_TABLES)
     assert outcomes["steps", "steps left out"] == len(MODES)
     assert outcomes["a snapshot", "saved"] == 0
 
