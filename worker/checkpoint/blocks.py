@@ -126,11 +126,10 @@ class BlockReader:
         tables = [await self._read_table(one, partial(pages, at), arrived) for at, one in enumerate(layout.spec.tables)]
         updated = [block for block in updated if block < layout.blocks]
         weights, *slots = (self._new_flat() for _ in range(1 + self._slots))
-        scalars, tracked = initial_scalars(layout), not layout.blocks
+        scalars = initial_scalars(layout)
         ticks: dict[int, clocks.Clocks] = {}
 
         async def pinned(version: int, blocks: Collection[int], into: AnyFlat) -> None:
-            nonlocal tracked
             for part, array in enumerate((into, *slots)):
                 want = PullTarget(version=version, part=part, pinned=True, numbers=min(1, scalars.shape[1]))
                 if self._pin:
@@ -138,7 +137,6 @@ class BlockReader:
                 wanted = [block for block in blocks if not part or block < layout.trained_blocks]
                 for block, one in (await self._pull(puller, want, array, wanted)).items():
                     scalars[block, : len(one.scalars)] = one.scalars
-                    tracked |= one.records
                     ticks[block] = clocks.in_scalars(layout.spec, one.scalars)
 
         await pinned(step, set(range(layout.blocks)).difference(updated), weights)
@@ -151,7 +149,8 @@ class BlockReader:
         parts = await puller.part_states(PullTarget(pinned=True, pin=self._pin)) if self._pin else {}
         part_clocks = tuple(clocks.in_scalars(layout.spec, parts[block].scalars) for block in sorted(parts))
         steps = clocks.lowest((*ticks.values(), *part_clocks)) or (step,) * layout.spec.ranks
-        records = await self._values.all(steps) if tracked and not self._weights_only else ()
+        # A block's frame announces records only if its replica has applied the pin, so always ask the leader.
+        records = () if self._weights_only else await self._values.all(steps)
         if self._pin:
             step = min(map(sum, (*ticks.values(), *part_clocks)))
         return Blocks(step, weights, tuple(slots), scalars, records, unfinished, tuple(tables), part_clocks)

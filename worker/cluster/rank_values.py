@@ -26,6 +26,10 @@ GATHER_WAIT_MS = 1000
 """How long the leader waits for the values of all ranks in one gather request. It then reports the missing ranks."""
 
 
+class _OlderServer(FailedPrecondition):
+    """The group's leader runs a release without per-rank values."""
+
+
 class RankValueCalls:
     def __init__(
         self, network: Network, cluster: Cluster, routes: Routes, catalogue: Catalogue, model: Description
@@ -74,7 +78,10 @@ class RankValueCalls:
 
     async def all(self, steps: tuple[int, ...]) -> tuple[Record, ...]:
         """Return the newest record of every key and rank. The records of rank `r` are read as of step `steps[r]`."""
-        _, index = await self.get(max(steps))
+        try:
+            _, index = await self.get(max(steps))
+        except _OlderServer:
+            return ()
         found = [(await self.get(steps[one.rank], one.key, one.rank))[0] for one in index if one.key != RUN_KEY]
         return tuple(record for record in found if record is not None)
 
@@ -96,7 +103,7 @@ class RankValueCalls:
                     await lease.reclaim(command.lease_epoch)
                     continue
                 if refusal.code == "UNIMPLEMENTED":
-                    raise FailedPrecondition(
+                    raise _OlderServer(
                         "a server runs an older version that supports neither gather() nor track()",
                         "upgrade all servers",
                     ) from None

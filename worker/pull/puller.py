@@ -112,7 +112,6 @@ class PulledBlock(NamedTuple):
     age_ms: int = 0
     fresh: bool = True
     scalars: tuple[float, ...] = ()
-    records: bool = False
     clocks: tuple[int, ...] = ()
 
 
@@ -308,7 +307,7 @@ class Puller:
                         continue
                     fresh = self._take(frame, missing, want, order.target)
                     order.got[frame.block] = PulledBlock(
-                        frame.version, frame.age_ms, fresh, frame.scalars, frame.records, frame.clocks
+                        frame.version, frame.age_ms, fresh, frame.scalars, frame.clocks
                     )
                     arrived = self._layout.block_bytes(frame.block)
                     outstanding -= arrived
