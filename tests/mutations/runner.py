@@ -24,7 +24,6 @@ from tests.mutations.catalogue import Mutation
 
 ROOT = Path(__file__).resolve().parents[2]
 MUTATION_S_MAX = 180
-CLEAN_S_MAX = 480
 _FAILED = re.compile(r"^FAILED (\S+)", re.MULTILINE)
 
 
@@ -107,8 +106,9 @@ def main(args: Sequence[str] | None = None) -> int:
     options = parser.parse_args(args)
     mutations = [catalogue.find(name) for name in options.names] if options.names else catalogue.load_all()
     began = time.monotonic()
-    for _, tests in itertools.groupby(sorted(named_tests(mutations), key=python_for), python_for):
-        clean = pytest_run(list(tests), "-n", str(options.jobs), seconds=CLEAN_S_MAX)
+    for _, group in itertools.groupby(sorted(named_tests(mutations), key=python_for), python_for):
+        tests = list(group)
+        clean = pytest_run(tests, "-n", str(options.jobs), seconds=MUTATION_S_MAX * len(tests))
         if clean.returncode != 0:
             print(clean.stdout)
             print("these tests fail without a mutation; fix them before you test mutations")
