@@ -8,6 +8,7 @@ has recorded for it. `orders.py` is the receiving side.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 
@@ -96,6 +97,7 @@ class GrpcNodeClient:
             foundings={node: read(Founding, status.founding) for node, status in answers.items()},
             last_known={group: tuple(node for _, node in self._groups.places(group)) for group in self._groups.layout},
             initial_sizes={group: len(initial.voters) for group, initial in self._groups.layout.items()},
+            table_bytes=_table_bytes(answers.values()),
         )
 
     async def observe_group(self, group: GroupId) -> ObservedGroup:
@@ -265,6 +267,17 @@ def _newer(seen: ObservedGroup, known: ObservedGroup | None) -> bool:
         known.term if known.leader else 0,
         known.index,
     )
+
+
+def _table_bytes(statuses: Iterable[pb.NodeStatus]) -> Counter[tuple[ModelId, GroupId]]:
+    """Return the bytes of each model's rows in each group, according to its largest replica."""
+    largest = Counter[tuple[ModelId, GroupId]]()
+    for state in (state for status in statuses for state in status.groups):
+        in_replica = Counter[tuple[ModelId, GroupId]]()
+        for table in state.tables:
+            in_replica[table.model, state.group] += table.memory_bytes
+        largest |= in_replica
+    return largest
 
 
 def _is_unfit(status: pb.NodeStatus) -> bool:

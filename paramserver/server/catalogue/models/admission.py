@@ -11,11 +11,18 @@ from paramserver.consensus.core.interface import GroupId
 from paramserver.model.spec import ModelSpec
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models import table_groups
-from paramserver.server.catalogue.models.footprint import Footprint, Footprints, check_disk, check_memory, footprint
+from paramserver.server.catalogue.models.footprint import (
+    Footprint,
+    Footprints,
+    check_copy,
+    check_disk,
+    check_memory,
+    footprint,
+)
 from paramserver.server.catalogue.models.sharding import ShardingRule
 from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.placement.planning import hosted
-from paramserver.server.catalogue.state import ShardRecord
+from paramserver.server.catalogue.state import ModelId, ShardRecord
 
 UNCHECKED_BYTES = 16 * 10**6
 """Any server can hold this many bytes, so the checks are skipped while all models together are smaller."""
@@ -63,12 +70,19 @@ class MemoryAdmission:
         self._check(spec, new, survey, grows=grows)
 
     async def place_tables(
-        self, spec: ModelSpec, rule: ShardingRule, parts: int, shifted: Callable[[int], ModelSpec]
+        self,
+        spec: ModelSpec,
+        rule: ShardingRule,
+        parts: int,
+        shifted: Callable[[int], ModelSpec],
+        *,
+        copy_of: ModelId = 0,
     ) -> tuple[ModelSpec, tuple[GroupId, ...]]:
         """Return the spec and the groups of a new model with tables. Raises `Refusal` if it fits nowhere.
 
-        The model gets `parts` groups, or as few as it can use if that is 0. `shifted` returns the spec for a number of
-        parts. The groups are empty if the model takes them all, because every release understands that.
+        The model gets `parts` groups, or one per server if that is 0. It gets more if it does not fit otherwise.
+        `shifted` returns the spec for a number of parts. `copy_of` is the model whose rows the new one will receive.
+        The groups are empty if the model takes them all, because every release understands that.
         """
         machine, survey = self._machine, await self._survey()
         layout = table_groups.staying_voters(machine.nodes, table_groups.layout_in(survey, machine.groups))
@@ -76,10 +90,15 @@ class MemoryAdmission:
 
         def placed(count: int) -> tuple[ModelSpec, tuple[GroupId, ...]]:
             new, groups = shifted(count), table_groups.choose(layout, reserved, count) if count < len(layout) else ()
-            self._check(new, footprint(new, machine.shards_for(new, rule, groups)), survey)
+            needed = footprint(new, machine.shards_for(new, rule, groups))
+            self._check(new, needed, survey)
+            if copy_of:
+                rows = {group: survey.table_bytes.get((copy_of, group), 0) for group in layout}
+                check_copy(new, needed, rows, reserved, hosted(machine.placement, survey), survey.memory)
             return new, groups
 
-        *fewer, most = [parts] if 0 < parts <= len(layout) else table_groups.part_counts(layout)
+        counts = table_groups.part_counts(layout)
+        *fewer, most = [parts, *(count for count in counts if count > parts)] if 0 < parts <= len(layout) else counts
         for count in fewer:
             with contextlib.suppress(Refusal):
                 return placed(count)

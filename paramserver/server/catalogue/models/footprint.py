@@ -112,6 +112,34 @@ def check_memory(
         )
 
 
+def check_copy(
+    spec: ModelSpec,
+    new: Footprint,
+    rows: Mapping[GroupId, int],
+    others: Mapping[GroupId, int],
+    hosted: Mapping[NodeId, Iterable[GroupId]],
+    capacities: Mapping[NodeId, int],
+) -> None:
+    """Raise `Refusal` if a node cannot hold a model's present rows and their copy at the same time.
+
+    `rows` gives the bytes of those rows in each group. The other arguments are those of `check_memory`.
+    """
+    filled = sum(rows.values()) / new.tables.total()
+    for node, capacity in sorted(capacities.items()):
+        groups = hosted.get(node, ())
+        present, limit, dense, taken = (
+            sum(sizes.get(group, 0) for group in groups) for sizes in (rows, new.tables, new.dense, others)
+        )
+        needed = PROCESS_BYTES + taken + dense + present + round(filled * limit)
+        if limit and 0 < capacity < needed:
+            raise Refusal(
+                Reason.INVALID,
+                f"a copy of model {spec.name!r} does not fit in memory: with both copies of its rows, node {node} "
+                f"needs {gigabytes(needed)} and has {gigabytes(capacity)}",
+                hint="add memory or nodes, or else save a checkpoint, delete the model and load the checkpoint",
+            )
+
+
 def check_disk(
     spec: ModelSpec,
     new: Footprint,

@@ -178,7 +178,8 @@ class Lifecycle:
             spec = replace(await self._grow_existing(caller, spec), history=spec.history)
         spec = self._storable(spec)
         rule = self._rule(spec, stripes=stripes)
-        spec, groups = await self._place(with_shifts(spec, saved_shifts), rule, shifts=shifts, parts=parts)
+        spec, copy_of = with_shifts(spec, saved_shifts), self._with_same_tables(spec) if changes else 0
+        spec, groups = await self._place(spec, rule, shifts=shifts, parts=parts, copy_of=copy_of)
         try:
             answer = await self._commit_spec(caller, LoadModel(spec, loaded, rule, changes, groups))
         except NotApplied as refused:
@@ -258,6 +259,14 @@ class Lifecycle:
         """Omit a history that an older node would forget, so that all replicas agree. The model then has no record."""
         return replace(spec, history=None) if self._leader.lacking(HISTORY) and not spec.needs_history else spec
 
+    def _with_same_tables(self, spec: ModelSpec) -> ModelId:
+        """Return the model of this name if its tables differ from those of `spec` at most in their shifts, or 0."""
+        found = self._machine.named(spec.name)
+        if found is None or len(found.spec.tables) != len(spec.tables):
+            return 0
+        shifts = [table.shift for table in found.spec.tables]
+        return found.model if with_shifts(spec, shifts).tables == found.spec.tables else 0
+
     def _likely_parts(self, spec: ModelSpec) -> int:
         """Return `parts` for the load of an older client. The checkpoint probably has those of the present model."""
         if not spec.mode.asynchronous:
@@ -266,7 +275,7 @@ class Lifecycle:
         return len(self._machine.groups) - 1 if existing is None else len(existing.shards)
 
     async def _place(
-        self, spec: ModelSpec, rule: ShardingRule, *, shifts: bool, parts: int = 0
+        self, spec: ModelSpec, rule: ShardingRule, *, shifts: bool, parts: int = 0, copy_of: ModelId = 0
     ) -> tuple[ModelSpec, tuple[GroupId, ...]]:
         """Return the spec with its tables' shifts, and the groups for the command. `parts` keeps the spec's shifts."""
         if not spec.tables:
@@ -280,7 +289,7 @@ class Lifecycle:
             return with_shifts(spec, even_shifts(spec, count) if may_shift else [0] * len(spec.tables))
 
         wanted = len(self._machine.groups) - 1 if self._leader.lacking(CHOSEN_GROUPS) else parts
-        return await self._memory.place_tables(spec, rule, wanted, shifted)
+        return await self._memory.place_tables(spec, rule, wanted, shifted, copy_of=copy_of)
 
     def _rule(self, spec: ModelSpec, *, stripes: bool) -> ShardingRule:
         """Choose between striped shards, which assign blocks to groups round-robin, and contiguous shards.

@@ -131,6 +131,8 @@ class Survey:
     """The nodes of each group's members according to the surveying node, even for the groups in `silent`."""
     initial_sizes: Mapping[GroupId, int] = field(default_factory=dict)
     """The number of voters with which each group was founded."""
+    table_bytes: Mapping[tuple[ModelId, GroupId], int] = field(default_factory=dict)
+    """The memory that each model's present rows take in one replica of each group."""
 
     def is_sound(self, node: NodeId) -> bool:
         """Return whether the node responds, runs its replicas and has no lasting fault."""

@@ -81,6 +81,12 @@ def test_a_checkpoint_keeps_the_parts_that_it_needs_if_the_cluster_has_enough_gr
     assert [len(placed(cluster, parts)) for parts in (0, 5, 12, 13)] == [3, 5, 0, 3]
 
 
+def test_a_checkpoint_gets_more_parts_than_it_had_if_they_do_not_fit():
+    cluster = FakeCluster(12, 12)
+    cluster.memory = dict.fromkeys(range(1, 13), PROCESS_BYTES + TABLE.memory_bytes() * 3 // 10)
+    assert placed(cluster, parts=3) == ()
+
+
 def test_the_log_records_the_groups_and_a_command_without_them_takes_all():
     command, held = CreateModel(SPEC, groups=(2, 5, 9)), dict.fromkeys(range(1, 13), 0)
     assert decode(STORED.read_bytes()).command == decode(encode(CommandEnvelope(command))).command == command
