@@ -82,6 +82,9 @@ HEALING = {
     "four founders": Script(in_zones("aabcc"), ("a_server_dies", "stopped_servers_return"), founders=4),
     "many groups": Script(servers(4), ("a_server_dies", "stopped_servers_return"), groups=5),
     "small spare": Script(servers(3) + SMALL, ("a_server_dies",), reaches=("too few servers",)),
+    "small server outgrown": Script(
+        (Place(zone="c", machine="small", is_small=True), *in_zones("abb")), ("a_server_dies",)
+    ),
     "failing target": Script(servers(5), ("the_target_of_a_repair_fails",)),
     "operator's move": Script(servers(4), ("an_operator_moves_a_replica",)),
     "expiry": Script(servers(3, automatic=True), ("a_machine_expires_and_returns",), reaches=("nodes expired",)),

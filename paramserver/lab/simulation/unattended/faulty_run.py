@@ -14,7 +14,6 @@ import numpy as np
 import paramserver
 from paramserver.admin import backup, backup_folder
 from paramserver.common.checksum import digest
-from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import MS, stream
@@ -28,7 +27,7 @@ from paramserver.lab.simulation.unattended.fleet import HEALING_S
 from paramserver.lab.simulation.unattended.history import STEP, TABLE, WITH_TABLES, History, Job, State
 from paramserver.lab.simulation.unattended.load import ProgramLoad
 from paramserver.lab.simulation.unattended.machines import Machine
-from paramserver.lab.simulation.unattended.oracle import Safety, safety_of
+from paramserver.lab.simulation.unattended.oracle import safety_of
 from paramserver.lab.simulation.unattended.programs import SECOND_US, sleep, wait_until
 from paramserver.lab.simulation.unattended.rescues import Rescues
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S, Scenario
@@ -157,17 +156,14 @@ class FaultyRun(ProgramLoad):
     def _inject(self) -> None:
         fleet = self.fleet
         fleet.settle()
-        at_start = self._safety()
+        at_start = {group: fleet.oracle.healthy_voters(group) for group in self.world.groups}
         for name in self._scenario.episodes:
             if not episodes.play(fleet, name):
                 raise Violated(f"the cluster does not allow the episode {name}")
         if not self._scenario.episodes:
             episodes.play_at_random(fleet)
         # Some servers stay down while the cluster must take a backup, a lock and a table.
-        self._faults_ended, self._safety_at_start = True, at_start
-
-    def _safety(self) -> dict[GroupId, Safety]:
-        return {group: safety_of(self.fleet.oracle.healthy_voters(group)) for group in self.world.groups}
+        self._faults_ended, self._voters_at_start = True, at_start
 
     def _use_first_day_features(self, client: paramserver.Client) -> None:
         """No earlier call needs a lock, and a model in rounds has no table. So these test the nodes' features."""
@@ -190,9 +186,15 @@ class FaultyRun(ProgramLoad):
         fleet.wait(self._are_replicas_equal, "the last entries")
 
     def _is_as_safe_as_at_start(self) -> bool:
-        if not all(map(self.world.leader, self.world.groups)) or self.fleet.oracle.shortfall():
+        """Return whether each group is as safe as on its first servers, unless it has outgrown one of those."""
+        oracle = self.fleet.oracle
+        if not all(map(self.world.leader, self.world.groups)) or oracle.shortfall():
             return False
-        return all(safety.is_at_least(self._safety_at_start[group]) for group, safety in self._safety().items())
+        return all(
+            safety_of(oracle.healthy_voters(group)).is_at_least(safety_of(voters))
+            for group, voters in self._voters_at_start.items()
+            if all(oracle.has_room(machine, group) for machine in voters)
+        )
 
     def _are_replicas_equal(self) -> bool:
         for group in self.world.groups:

@@ -126,7 +126,7 @@ class Oracle:
         yield from (
             f"machine {one.node} keeps a former replica of group {group}" for one in free if group in one.handles
         )
-        free = [machine for machine in free if not (machine.memory and self._has_data(group))]
+        free = [machine for machine in free if self.has_room(machine, group)]
         where = f"group {group} is on machines {[machine.node for machine in healthy]}"
         if lagging := self.lagging_nodes(group):
             due = [node for node in lagging if node not in protected]
@@ -150,7 +150,8 @@ class Oracle:
         is_safe_with_four = any(safety_of([*voters, one]).is_at_least(safety_of(voters)) for one in free)
         return has_machines and (is_safe_with_four or len(self._world.founders) > REPLICAS)
 
-    def _has_data(self, group: GroupId) -> bool:
+    def has_room(self, machine: Machine, group: GroupId) -> bool:
+        """A small server can receive a replica only while the group holds no part of a model."""
         leader = self._world.leader(group)
-        machine = None if leader is None else leader.parts.groups.hosted[group].machine
-        return isinstance(machine, ShardMachine) and bool(machine.shards)
+        state = None if leader is None else leader.parts.groups.hosted[group].machine
+        return not (machine.memory and isinstance(state, ShardMachine) and state.shards)
