@@ -80,6 +80,10 @@ HEALING = {
         servers(5), ("a_server_dies", "stopped_servers_return"), founders=5, reaches=("voters added",)
     ),
     "four founders": Script(in_zones("aabcc"), ("a_server_dies", "stopped_servers_return"), founders=4),
+    "five would share a machine": Script(
+        tuple(Place(zone=machine[0], machine=machine) for machine in ("a1", "b1", "b2", "b2", "b2")),
+        ("a_worker_restarts",),
+    ),
     "many groups": Script(servers(4), ("a_server_dies", "stopped_servers_return"), groups=5),
     "small spare": Script(servers(3) + SMALL, ("a_server_dies",), reaches=("too few servers",)),
     "small server outgrown": Script(

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from copy import copy
 from functools import cache
 from itertools import combinations, permutations
 from typing import TypeAlias
@@ -135,8 +136,19 @@ class Balance:
         """Return whether this many voters can be placed on `targets` so that the group survives the loss of any one
         zone.
         """
-        zones = Counter(self._zones[node] for node in self.targets)
-        return sum(min(nodes, _per_zone(voters)) for nodes in zones.values()) >= voters
+        return _can_spread([self._zones[node] for node in self.targets], voters)
+
+    def _may_grow_to(self, sizes: Collection[int]) -> bool:
+        """Return whether a group of each size can survive the loss of any zone or machine if three voters can."""
+        levels = ([domains[node] for node in self.targets] for domains in (self._zones, self._machines))
+        separable = [domains for domains in levels if _can_spread(domains, DATA_REPLICAS)]
+        return len(self.targets) >= max(sizes) and all(_can_spread(one, size) for one in separable for size in sizes)
+
+    def among(self, targets: Iterable[NodeId]) -> Balance:
+        """Return a view in which only these nodes can receive replicas."""
+        view = copy(self)
+        view.targets = list(targets)
+        return view
 
     # --- one group
 
@@ -196,16 +208,15 @@ class Balance:
         staying = sum(not host.leaving for host in self._hosts.values())
         if group != CATALOGUE_GROUP or len(self.targets) < DATA_REPLICAS:
             return present if drain_only else max(present, min(DATA_REPLICAS, len(self.targets)))
-        zoned = self.can_spread(DATA_REPLICAS)
         if drain_only:
+            zoned = self.can_spread(DATA_REPLICAS)
             too_many = present > DATA_REPLICAS and (present > staying or (zoned and not self.can_spread(present)))
             return DATA_REPLICAS if too_many else present
         # Voters are added one at a time, so each intermediate size must survive the loss of a zone. With exactly three
         # zones, the group therefore stays at three voters. Five voters (2+2+1) would be safe, but four voters (2+1+1)
         # need a quorum of three, which the loss of the first zone would break.
         on_the_way = range(min(max(present, DATA_REPLICAS) + 1, CATALOGUE_VOTERS_MAX), CATALOGUE_VOTERS_MAX + 1)
-        five = all(map(self.can_spread, on_the_way)) if zoned else len(self.targets) >= CATALOGUE_VOTERS_MAX
-        return CATALOGUE_VOTERS_MAX if five else DATA_REPLICAS
+        return CATALOGUE_VOTERS_MAX if self._may_grow_to(on_the_way) else DATA_REPLICAS
 
     def restored_size(self, group: GroupId, initial_size: int) -> int:
         """Return the number of voters that the group should have without an operator's request.
@@ -215,8 +226,7 @@ class Balance:
         """
         has_domains = self._has_machines or len({host.zone for host in self._hosts.values()} - {""}) > 1
         was_large = initial_size > DATA_REPLICAS if has_domains else initial_size == CATALOGUE_VOTERS_MAX
-        fits_five = self.can_spread(CATALOGUE_VOTERS_MAX) or not self.can_spread(DATA_REPLICAS)
-        if was_large and fits_five and len(self.targets) >= CATALOGUE_VOTERS_MAX:
+        if was_large and self._may_grow_to([CATALOGUE_VOTERS_MAX]):
             return CATALOGUE_VOTERS_MAX
         size = self.size(group, drain_only=False)
         return size if has_domains and size >= DATA_REPLICAS else min(size, len(self._layout[group]))
@@ -370,6 +380,11 @@ class Balance:
 def _excess(domains: Sequence[str]) -> int:
     """Given the failure domain of each voter, return how many voters must move for no domain to hold a majority."""
     return sum(max(0, domains.count(domain) - _per_zone(len(domains))) for domain in set(domains))
+
+
+def _can_spread(domains: Sequence[str], voters: int) -> bool:
+    """Given the failure domain of each node, return whether this many voters can survive the loss of any domain."""
+    return sum(min(nodes, _per_zone(voters)) for nodes in Counter(domains).values()) >= voters
 
 
 def _per_zone(voters: int) -> int:

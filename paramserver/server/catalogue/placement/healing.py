@@ -166,7 +166,9 @@ class Planner:
         group, voters, balance = observed.group, observed.voter_nodes(), self._balance
         targets = self._targets(observed, steady=True)
         sources = [node for node in voters if not self._is_protected(node)]
-        size = balance.restored_size(group, self._survey.initial_sizes.get(group, 0))
+        # A spare that keeps crashing must not count while it runs, or the size would change with each crash.
+        lasting = [node for node in balance.targets if node in voters or self._is_steady(node)]
+        size = balance.among(lasting).restored_size(group, self._survey.initial_sizes.get(group, 0))
         if spreading := balance.spreading_move(group, sources, targets):
             self._move(Kind.SPREAD, observed, *spreading)
         elif len(voters) < size <= len(voters) + len(targets) and (best := balance.best_move(group, (0,), targets)):
@@ -180,9 +182,13 @@ class Planner:
         return is_usable and (self._survey.leader_reaches(observed, node) or bool(self._lost[node]))
 
     def _targets(self, observed: ObservedGroup, *, steady: bool) -> list[NodeId]:
-        """Return the nodes that may get a new replica of the group. A steady node has no recent absence."""
+        """Return the nodes that may get a new replica of the group."""
         free = [node for node in self._nodes if not observed.at(node) and self._may_receive(observed, node)]
-        return [node for node in free if not steady or not self._absences.of(node).lagging_ms]
+        return [node for node in free if not steady or self._is_steady(node)]
+
+    def _is_steady(self, node: NodeId) -> bool:
+        """Return whether the node has no recent absence."""
+        return not self._absences.of(node).lagging_ms
 
     def _kept(self, voters: Voters) -> Voters:
         return self._balance.shrunk(voters, keep=list(filter(self._is_protected, voters)))

@@ -26,6 +26,7 @@ class Situation:
     for_s: float
     dead: tuple = ()
     wiped: tuple = ()
+    just_returned: tuple = ()
     founders: int = 3
     spares: tuple = (4,)
     before: object = None
@@ -52,6 +53,7 @@ async def decided(situation):
     }
     survey = replace(survey, groups=groups, **situation.survey)
     delays, sample = Delays.of(HEAL_AFTER_S), absences.sample(placement, survey)
+    sample = replace(sample, failing=sample.failing | set(situation.just_returned))
     counted = absences.counted(placement, Absences(), sample, sample, situation.for_s * 1000, delays)
     return healing.decide(placement, survey, counted, delays)
 
@@ -99,6 +101,15 @@ def test_healing_waits(case):
     decision = asyncio.run(decided(situation))
     assert not decision.repairs
     assert reason in decision.waiting[0] if reason else not decision.waiting
+
+
+def test_a_spare_that_keeps_crashing_does_not_change_the_size_of_the_metadata_group():
+    """Node 6 is the only server of the third zone. Five voters suit two zones, and three voters suit three."""
+    down = Situation(600, dead=(6,), spares=(4, 5, 6), survey={"zones": dict(enumerate("abbbbc", start=1))})
+    up = replace(down, dead=(), just_returned=(6,))
+    for situation in (down, up):
+        repairs = asyncio.run(decided(situation)).repairs
+        assert [repair.description for repair in repairs] == ["adding a voter to group 0"]
 
 
 def healing_run(cluster, admin, scenario):
