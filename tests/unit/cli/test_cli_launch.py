@@ -265,8 +265,8 @@ def test_workers_that_ignore_sigterm_are_killed_after_the_grace_period() -> None
         process.send_signal(signal.SIGTERM)
         _, error = remaining_output(process)
     assert process.returncode == 128 + signal.SIGTERM
-    # Each worker has its own deadline, so a busy launcher may report them in two lines.
-    assert ", ".join(re.findall("SIGKILL for rank (.*)", error)) == "0, 1"
+    # Each worker has its own deadline, so a busy launcher may report them in two lines, in either order.
+    assert sorted(", ".join(re.findall("SIGKILL for rank (.*)", error)).split(", ")) == ["0", "1"]
     assert not any(is_running(pid) for pid in pids)
 
 
