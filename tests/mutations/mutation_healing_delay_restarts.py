@@ -7,7 +7,7 @@ from paramserver.server.catalogue.placement.facts import Absences
 
 NAME = "healing_delay_restarts"
 HAZARD = "22: a server that crashes in a loop is never replaced"
-CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_script[crash loop]"]
+CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_script[crash loop among five]"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -65,6 +65,7 @@ HEALING = {
     "full disk": Script(servers(4), ("a_disk_is_full",), reaches=("voters moved",)),
     "crash loop": Script(servers(4), ("a_server_crashes_in_a_loop",)),
     "crash loop among five": Script(servers(5), ("a_server_crashes_in_a_loop",), founders=5),
+    "crash loop in a zone": Script(in_zones("abcb"), ("a_server_crashes_in_a_loop",)),
     "unreachable spare": Script(servers(5), ("a_leader_cannot_reach_a_spare",)),
     "crowded founders": Script(in_zones("aaabc"), ("a_worker_restarts",), founders=5),
     "former voter": Script(
