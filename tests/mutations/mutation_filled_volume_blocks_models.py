@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from paramserver.server.catalogue.models import footprint, lifecycle
+from paramserver.server.catalogue.models import admission, footprint
 from paramserver.server.observe.resource_usage import ResourceUsage
 
 NAME = "filled_volume_blocks_models"
@@ -26,5 +26,5 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
 
     report = ResourceUsage.now
     monkeypatch.setattr(ResourceUsage, "now", with_volume)
-    monkeypatch.setattr(lifecycle, "check_disk", check_every_node)
+    monkeypatch.setattr(admission, "check_disk", check_every_node)
     monkeypatch.setattr(footprint, "_has_majority", lambda group, hosted, nodes: False)
