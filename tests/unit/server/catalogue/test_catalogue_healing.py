@@ -7,13 +7,12 @@ import pytest
 
 from paramserver.server.catalogue.placement import absences, healing
 from paramserver.server.catalogue.placement.absences import Delays
-from paramserver.server.catalogue.placement.administration import Administration, DrainNode, MoveReplica, ReplaceNode
+from paramserver.server.catalogue.placement.administration import DrainNode, MoveReplica, ReplaceNode
 from paramserver.server.catalogue.placement.facts import Absences
 from paramserver.server.catalogue.placement.healer import Healer
-from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.state import NodeState
 from tests.unit import skipping
-from tests.unit.server.catalogue.shape import FakeCluster
+from tests.unit.server.catalogue.healing_helpers import cluster_of
 
 HEAL_AFTER_S, SHORT_DELAY_S = 600, 45
 MOVES_AWAY, ADMITS = "moving the replicas of node 3 to other nodes", "admitting the empty data directory of node {}"
@@ -32,12 +31,6 @@ class Situation:
     before: object = None
     leaderless: int | None = None
     survey: dict = field(default_factory=dict)
-
-
-def cluster_of(founders, spares):
-    cluster = FakeCluster(founders)
-    cluster.reshape(Reshape("add", tuple(map(cluster.start, spares))))
-    return cluster, Administration(cluster.machine, cluster, cluster.mover(), b"c")
 
 
 async def decided(situation):

@@ -17,7 +17,7 @@ from paramserver.server.catalogue.placement import healing
 from paramserver.server.catalogue.placement.absences import Delays
 from paramserver.server.catalogue.placement.facts import Absence, Absences
 from tests.sampling import sample
-from tests.unit.server.catalogue.test_catalogue_healing import cluster_of
+from tests.unit.server.catalogue.healing_helpers import cluster_of
 
 DELAYS = Delays.of(600)
 ROUNDS_MAX, LAYOUTS = 20, 40
