@@ -63,6 +63,8 @@ def pytest_run(
     # The child must not inherit this process's pytest options or its pytest-xdist worker identity.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     environment["OMP_NUM_THREADS"] = "1"
+    # With one of these variables, pytest explains a failed comparison in full. For long values, that takes minutes.
+    environment["CI"] = environment["BUILD_NUMBER"] = ""
     if not python:
         (python,) = set(map(python_for, tests))
     command = [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "not long", *options, *tests]
