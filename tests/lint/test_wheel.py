@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -24,6 +25,9 @@ PAGES = (ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglo
 SOURCES = sorted(path for package in ("paramserver", "worker", "benchmarks") for path in (ROOT / package).rglob("*.py"))
 INSTALL = re.compile(r"pip install +(?:'([^'\n]+)'|\"([^\"\n]+)\"|([^\s`'\"]+))")
 
+QUICK_COMPILER = f"""sh -c 'exec {os.environ.get("CC") or "cc"} "$@" -O0' cc"""
+"""These tests never load the binary, and optimizing it would take most of their time."""
+
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[zipfile.ZipFile]:
@@ -31,6 +35,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[zipfile.ZipFile]
     subprocess.run(
         [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(directory)],
         cwd=ROOT,
+        env=os.environ | {"CC": QUICK_COMPILER},
         check=True,
         capture_output=True,
     )
