@@ -144,6 +144,7 @@ def test_each_invalid_heartbeat_row_is_dropped_and_counted(message: NodeHeartbea
     ids=["many", "a hash of none", "an empty list", "a long list", "one many times", "differs", "names", "no name"],
 )
 @pytest.mark.parametrize("source", [1, 3, 99], ids=["leader", "follower", "stranger"])
+@pytest.mark.each_value
 def test_invalid_quiescence_report_at_most_wakes_groups(message: Any, source: int) -> None:
     """A node heartbeat misreports the quiescent groups. No election follows, a command still commits, and the groups
     become quiescent again.

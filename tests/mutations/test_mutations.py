@@ -1,4 +1,4 @@
-"""Checks the mutation catalogue and runs a sixth of the mutations, ten of them in CI. `make mutants` runs all."""
+"""Checks the mutation catalogue and runs a sixth of the mutations, six of them in CI. `make mutants` runs all."""
 
 import sys
 
@@ -41,7 +41,7 @@ def test_named_tests_exist() -> None:
 
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("mutation", SLICE, ids=lambda mutation: mutation.name)
-@pytest.mark.rotating(10)
+@pytest.mark.rotating(6)
 def test_mutation_is_caught(mutation: Mutation) -> None:
     """With the bug installed, at least one test in the mutation's `CAUGHT_BY` list fails."""
     verdict = judge(mutation)

@@ -49,6 +49,7 @@ def script_of(block):
     "name",
     [pytest.param(name, marks=[pytest.mark.cupy] * bool(re.search("cupy|Link", EXAMPLES[name]))) for name in EXAMPLES],
 )
+@pytest.mark.rotating(6)
 def test_a_killed_block_of_the_manual_resumes(servers, name, tmp_path):
     (tmp_path / "train.py").write_text(script_of(EXAMPLES[name]))
     restarted, undisturbed = restarted_and_undisturbed(servers, tmp_path / "train.py")

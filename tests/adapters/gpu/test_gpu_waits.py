@@ -73,6 +73,7 @@ def cases():
 
 
 @pytest.mark.parametrize(("name", "api", "layout"), list(cases()))
+@pytest.mark.each_value
 def test_a_door_costs_the_same_for_more_tensors(clients, name, api, layout):
     arrays = Uncounted("float32", layout == "strided", 0)
     few, many = (cost(DOORS[name].run, Script(clients[api], arrays, copies)) for copies in (FEW, MANY))

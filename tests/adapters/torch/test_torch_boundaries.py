@@ -141,6 +141,7 @@ def skipping(net, optimizer, step, rank, reach):
         (skipping, (0, 0, "inside")),
     ],
 )
+@pytest.mark.rotating(3)
 def test_a_restart_sees_the_mean_of_every_backward_pass(one_server, body, stop):
     """A rank restarts in a loop with extra backward passes. The result is bit-identical, and no temporary model
     remains.

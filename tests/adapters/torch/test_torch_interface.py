@@ -92,6 +92,7 @@ def around(use, net, optimizer, target):
 
 @pytest.mark.parametrize("where", sorted(ALWAYS))
 @pytest.mark.parametrize("row", TABLE)
+@pytest.mark.each_value
 def test_a_member_works_or_raises(one_server, row, where):
     """Each use of the wrapper or the original optimizer matches PyTorch, or raises before another step is applied."""
     (use, raises), net, expected = TABLE[row], Net(), Net()

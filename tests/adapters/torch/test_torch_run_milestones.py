@@ -264,6 +264,7 @@ def parameters(storage, name):
         ("fsdp", [0, 1], "", True, False),
     ],
 )
+@pytest.mark.rotating(3)
 def test_all_ranks_or_rank_0_alone_keep_the_weights(two, tmp_path, wrap, ranks, barrier, crash, exact):
     place = {"storage": str(tmp_path), "wrap": wrap}
     outcomes = two.run(keep_on_ranks, **place, ranks=ranks, barrier=barrier, crash=crash)

@@ -168,6 +168,7 @@ def test_a_run_on_the_servers_rolls_back_and_moves_to_files(one_server, name, st
 
 
 @pytest.mark.parametrize("way", ["run", "saved.pt", "directory", "load saved.pt", "load directory"])
+@pytest.mark.rotating(2)
 def test_a_new_run_continues_a_version_within_its_epoch(one_server, name, store, command, monkeypatch, way):
     """The version or its file supplies the step, the data position and the random state."""
     monkeypatch.setenv("PARAMSERVER_STORAGE", str(store))
