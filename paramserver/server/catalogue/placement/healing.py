@@ -93,7 +93,8 @@ class Planner:
         for observed in degraded:
             self._restore(observed)
         for observed in groups:
-            if observed not in degraded:
+            # A voter that has missed the survey may keep up, but its zone and its machine are unknown.
+            if observed not in degraded and self._survey.up.issuperset(observed.voter_nodes()):
                 self._improve(observed)
         for (kind, subject), moves in self._moves.items():
             self._record(kind, subject, moves=tuple(moves))

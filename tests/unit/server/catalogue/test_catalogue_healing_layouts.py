@@ -46,6 +46,13 @@ def after_repairs(placement, survey, absences):
     return replace(survey, groups=groups)
 
 
+def without(survey, nodes):
+    """Return the survey if these nodes do not respond to it. Their zones and machines are then unknown."""
+    up = survey.up - set(nodes)
+    zones, machines = ({node: known[node] for node in up} for known in (survey.zones, survey.machines))
+    return replace(survey, up=up, zones=zones, machines=machines)
+
+
 def at_rest(placement, survey, absences):
     for _ in range(ROUNDS_MAX):
         before, survey = survey, after_repairs(placement, survey, absences)
@@ -78,9 +85,24 @@ def test_healing_rests_while_a_server_keeps_crashing(seed):
     source = random.Random(seed)
     for _ in range(LAYOUTS):
         placement, survey = draw_cluster(source)
-        everyone, victim = survey.up, source.choice(sorted(survey.up))
+        complete, victim = survey, source.choice(sorted(survey.up))
         absences, seen = Absences((Absence(victim, DELAYS.replace_ms, 0),)), []
-        for up in [everyone - {victim}, everyone] * 2:
-            survey = at_rest(placement, replace(survey, up=up), absences)
+        for down in [[victim], []] * 2:
+            survey = at_rest(placement, without(replace(complete, groups=survey.groups), down), absences)
             seen.append(layout(survey))
-        assert seen[-1] == seen[-2], (survey.machines, victim)
+        assert seen[-1] == seen[-2], (complete.machines, victim)
+
+
+@pytest.mark.parametrize("seed", sample(range(50), 2))
+def test_a_brief_absence_changes_nothing(seed):
+    """Some nodes miss one survey. They may still be down, or already be connected to the leaders again."""
+    source = random.Random(seed)
+    for _ in range(LAYOUTS):
+        placement, survey = draw_cluster(source)
+        survey = at_rest(placement, survey, Absences())
+        connected = dict.fromkeys({0, *survey.up}, survey.up)
+        for absent in [*combinations(survey.up, 1), source.sample(sorted(survey.up), 2)]:
+            silent = without(survey, absent)
+            for seen in (silent, replace(silent, connected=connected), survey):
+                for absences in (Absences(), Absences(tuple(Absence(node, 1000, 0) for node in absent))):
+                    assert layout(after_repairs(placement, seen, absences)) == layout(survey), (survey.machines, absent)
