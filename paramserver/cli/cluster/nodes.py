@@ -242,7 +242,7 @@ DRAIN = _Drain(
             flags.path,
             metavar="DIR",
         ),
-        Flag("--leaders-only", "move only leaderships, and keep the replicas"),
+        Flag("--leaders-only", "begin maintenance: move only leaderships; healing skips the node until --undo"),
         Flag("--undo", "let the node hold replicas and lead again, and cancel pending moves"),
         *CHANGING,
     ),

@@ -104,7 +104,7 @@ COMMON = _section(
          flags.name_value, metavar="LABEL"),
     Flag("--machine", "a name that the servers of one machine share, for sandboxes that hide the kernel's boot ID; "
          "healing puts a group's replicas on different machines [the boot ID]", flags.text_value, metavar="NAME"),
-    Flag("--heal-after", "move the replicas of a server that has not kept up for this long to other servers; 0 turns "
+    Flag("--heal-after", "move the replicas of a server that has been down, cut off or unfit for this long; 0 turns "
          "healing off, including the rebuilding of a server that returns empty; the same on every node",
          flags.integer(0, 10**9), metavar="SECONDS"),
     Flag("--start-closed", "make workers wait until `paramserver backup restore` or `cluster open`; affects only a new "
