@@ -6,6 +6,7 @@ never change.
 
 from __future__ import annotations
 
+from dataclasses import field
 from enum import IntEnum
 
 from paramserver.consensus.core.dataclass import dataclass
@@ -64,6 +65,8 @@ class Verdict:
     cause: Cause = Cause.UNKNOWN
     slowdown: float = 0.0
     """How many times slower than its peers the node is, or 0 if that has not been measured."""
+    too_slow: bool = field(default=False, compare=False)
+    """Whether the node is too slow to lead, which a state such as `CATCHING_UP` would hide. It is not sent to peers."""
 
     @property
     def awaited(self) -> bool:
@@ -77,7 +80,7 @@ class Verdict:
 
     @property
     def gives_up_leadership(self) -> bool:
-        return self.state in (State.FOLLOWING, State.UNFIT)
+        return self.too_slow or self.state in (State.FOLLOWING, State.UNFIT)
 
     def describe(self) -> str:
         """Return the cause of a slower, following or unfit node as a clause, such as "its disk is full"."""

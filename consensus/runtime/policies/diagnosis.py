@@ -66,4 +66,4 @@ class Diagnosis:
             return Verdict(decision.state, Cause.FULL_DISK)
         if decision.stalled:
             return Verdict(decision.state, Cause.STALLED_DISK)
-        return Verdict(decision.state, slowness, decision.slowdown)
+        return Verdict(decision.state, slowness, decision.slowdown, too_slow=decision.too_slow)

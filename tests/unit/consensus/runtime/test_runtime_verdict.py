@@ -345,3 +345,16 @@ def test_loading_snapshots_excuses_only_the_pauses_that_began_with_it(monkeypatc
     monkeypatch.setattr(GroupHandle, "loading", True)
     pause(30)
     assert fitness.verdict.state is state
+
+
+@pytest.mark.parametrize(
+    ("hiding", "state"), [({"far_behind": True}, State.CATCHING_UP), ({"measured": False}, State.UNKNOWN)]
+)
+def test_a_node_that_is_too_slow_gives_up_its_leadership_in_every_state(hiding, state):
+    """A slow link makes a node need a snapshot of one group while it still transfers the leadership of another."""
+    slow_link = slow(7, Cause.UNKNOWN)
+    too_slow = verdict_after([(10, slow_link), (1, replace(slow_link, **hiding))])
+    merely_behind = verdict_after([(10, GOOD), (1, replace(GOOD, **hiding))])
+    assert too_slow.state is merely_behind.state is state
+    assert too_slow.gives_up_leadership
+    assert not merely_behind.gives_up_leadership
