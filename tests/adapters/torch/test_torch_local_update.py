@@ -186,6 +186,7 @@ def test_irregular_step_is_bit_identical_to_a_run_without_overlap(servers, caplo
     with caplog.at_level(logging.WARNING):
         assert_as_without_overlap(servers, one_step)
     assert NOT_THE_MEAN in caplog.text
+    assert "a restart may change its result" in caplog.text
 
 
 def test_a_timeout_in_backward_names_a_gather_before_the_step_as_a_cause(servers):

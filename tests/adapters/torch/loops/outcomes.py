@@ -30,7 +30,7 @@ from tests.adapters.torch.loops.grammar import Loop, generate, source
 from tests.adapters.torch.loops.ranks import DdpRank, Kill, Run
 
 DDP, RESTART = "differs from DDP", "differs after a restart"
-AFTER_RESTART = "not bit-identical"
+AFTER_RESTART = "not bit-identical|a restart may change its result"
 OUT_OF_PHASE = r"^FailedPrecondition: .*(out of phase|diverged|disagree|different steps).*"
 
 
@@ -154,7 +154,7 @@ def judge(loop: Loop, name: str, directory: Path) -> str:
         if not torch.equal(before["weights"], after["weights"]):
             assert RESTART in allowed, f"the weights differ after {kill}, without a warning in the first run"
             said = "\n".join(killed.messages[2])
-            assert AFTER_RESTART in said or "repeated after a restart" in said, f"no warning after {kill}"
+            assert re.search(AFTER_RESTART, said), f"no warning after {kill}"
     # Without a use of `.grad`, it does not matter that it lacks the mean.
     causes -= set() if uses_own_gradients(loop) else {"no mean"}
     causes -= set() if loop.decides_per_rank else {"caught NaN"}

@@ -37,6 +37,10 @@ IRREGULAR = (
     "a step had several backward passes outside no_sync(), a non-finite or discarded gradient, or hyperparameters that "
     "changed after backward()"
 )
+NOT_THE_MEAN = (
+    "local_update=True: in step %d, .grad holds this rank's gradient instead of the mean, because %s. A script that "
+    'uses .grad then differs from DDP, and a restart may change its result; such a script needs update_on="workers"'
+)
 GATHER = (
     "with local_update=True, backward() waits for all ranks, but a rank with a non-finite or discarded gradient, or "
     "several backward passes outside no_sync(), sends only in step(); if that rank is blocked in gather(), call "
@@ -205,8 +209,8 @@ class MeanGradients(GradientCollector):
         future = super().send(scaling, buffers, timeout)
         if not self._averaged and self._seen and not self._warned:
             self._warned = not self.replaying
-            message = "local_update=True: in step %d, .grad holds this rank's gradient instead of the mean, because %s"
-            log.warning(message, self._steps.step, self._cause or f"{IRREGULAR}; later steps do not overlap either")
+            cause = self._cause or f"{IRREGULAR}; later steps do not overlap either"
+            log.warning(NOT_THE_MEAN, self._steps.step, cause)
         return future
 
     def _late(self, opened: Handover, names: set[str]) -> list[str]:
