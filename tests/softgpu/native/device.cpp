@@ -35,6 +35,8 @@ void softgpu_settle() {
     injections.clear();
     for (Stream &stream : streams) join(awaited, stream.clock);
     run_until(awaited);
+    // `awaited` now includes these clocks. If they stayed, each wait would compare all streams that have ever existed.
+    for (Stream &stream : streams) stream.clock = Clock();
     persistent_error = 0;
 }
 
