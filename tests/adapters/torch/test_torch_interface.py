@@ -1,6 +1,7 @@
 """Every public member of `torch.optim.Optimizer` works as in PyTorch or raises, through either object."""
 
 import copy
+import gc
 from collections import defaultdict
 
 import pytest
@@ -180,6 +181,16 @@ def test_optimizer_list_rejects_repeated_closure_calls(one_server):
             with_closure(net, optimizer, 0)
 
 
+@pytest.fixture
+def no_finalizers():
+    """Pause the garbage collector. Dynamo traces each finalizer that runs during a compiled call."""
+    gc.collect()
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("no_finalizers")
 @pytest.mark.parametrize("place", ["servers", "workers"])
 def test_torch_compile_does_not_trace_the_client(one_server, place):
     """A compiled function runs the backward pass and the optimizer step. Dynamo sees fewer than 15 frames in two
