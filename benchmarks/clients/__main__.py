@@ -1,0 +1,111 @@
+"""Measures lookups and asynchronous pushes of many small clients, in paramserver and in other systems.
+
+    python -m benchmarks.clients ours 72ae5b25 floor rpc redis ray
+    python -m benchmarks.clients ours --servers 3 6 12 --points lookup:16:100 rows:16:100
+
+A system is `ours`, a peer, a commit of paramserver, or SERVERS/CLIENTS for two different versions, as in
+`72ae5b25/ours`. The systems take turns in alternating order, and those that wait are paused.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from benchmarks import compare
+from benchmarks.clients import report
+from benchmarks.clients.systems import PEERS, Ours, Settings, System
+from benchmarks.clients.workload import WORKLOADS, Point
+from benchmarks.common import results
+from benchmarks.common.machine import command, machine, versions
+from benchmarks.peers.environment import Unavailable
+
+POINTS = "lookup:1:100 lookup:16:100 bounded:16:100 rows:16:100 dense:64"
+WARM_UP_S = 0.3
+
+
+def _parser() -> argparse.ArgumentParser:
+    workloads = "\n".join(f"  {name:8} {text}" for name, text in WORKLOADS.items())
+    parser = argparse.ArgumentParser(
+        description=__doc__, epilog=f"workloads:\n{workloads}", formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("systems", nargs="*", default=["ours", "floor"], help=f"ours, a commit, or {', '.join(PEERS)}")
+    points = [Point.parse(one) for one in POINTS.split()]
+    parser.add_argument("--points", nargs="+", type=Point.parse, default=points, metavar="WORKLOAD:CLIENTS[:KEYS]")
+    parser.add_argument("--servers", nargs="+", type=int, default=[3], help="each with as many data groups [3]")
+    parser.add_argument("--tls", action="store_true", help="use mutual TLS in paramserver")
+    parser.add_argument("--election-timeout-ms", type=int, default=2000, help="[2000]")
+    parser.add_argument("--turns", type=int, default=5, help="bursts per system and point [5]")
+    parser.add_argument("--seconds", type=float, default=2.0, help="the length of a burst [2]")
+    parser.add_argument("--out", help="also write the result to this file")
+    return parser
+
+
+def _systems(options: argparse.Namespace, exports: Path) -> Iterator[System]:
+    @cache
+    def tree(commit: str) -> Path:
+        if commit == "ours":
+            return results.ROOT
+        compare.export(commit, exports / commit)
+        return exports / commit
+
+    for name in options.systems:
+        if name in PEERS:
+            yield PEERS[name](name)
+            continue
+        trees = [tree(commit) for commit in name.split("/")]
+        for count in options.servers:
+            settings = Settings(count, options.tls, options.election_timeout_ms, trees[0], trees[-1])
+            yield Ours(name if len(options.servers) == 1 else f"{name}, {count} servers", settings)
+
+
+@contextlib.contextmanager
+def _running(system: System) -> Iterator[None]:
+    system.tree.thaw()
+    yield
+    system.tree.freeze()
+
+
+def _measure(systems: list[System], point: Point, options: argparse.Namespace) -> dict[str, list[dict[str, float]]]:
+    bursts: dict[str, list[dict[str, float]]] = {system.name: [] for system in systems}
+    for turn in range(options.turns):
+        for system in systems[:: -1 if turn % 2 else 1]:
+            with _running(system):
+                system.run(point, WARM_UP_S)
+                bursts[system.name].append(system.burst(point, options.seconds))
+    return bursts
+
+
+def main() -> None:
+    options = (parser := _parser()).parse_args()
+    result: dict[str, Any] = {"command": command("clients"), "machine": machine(), "versions": versions()}
+    result |= {"peers": {}, "missing": {}, "points": {}}
+    with contextlib.ExitStack() as stack:
+        systems = []
+        try:
+            wanted = list(_systems(options, Path(stack.enter_context(tempfile.TemporaryDirectory()))))
+        except subprocess.CalledProcessError as error:
+            parser.error(f"a system is neither a peer nor a commit: {error.stderr.decode().strip()}")
+        for system in wanted:
+            try:
+                systems.append(stack.enter_context(system))
+            except Unavailable as error:
+                result["missing"][system.name] = str(error)
+                continue
+            result["peers"] |= system.versions
+            system.tree.freeze()
+        for point in options.points:
+            result["points"][point.name] = bursts = _measure(systems, point, options)
+            print(*report.progress(point, bursts), sep="\n", file=sys.stderr, flush=True)
+    results.write(result, options.out)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,185 @@
+"""Opens the clients of each system, inside a client process (`driver.py`).
+
+Each system's library is imported only by its own opener, because the systems run in different environments.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+import numpy as np
+
+from benchmarks.clients import floor
+from benchmarks.clients.workload import (
+    BOUND_MS,
+    DIM,
+    RATE,
+    ROWS,
+    VALUES,
+    Operation,
+    Point,
+    Store,
+    initial_rows,
+    on_store,
+)
+
+TIMEOUT_S = 200
+
+
+class Opener(ABC):
+    """Opens clients of the servers at `address`. `server_pids` lists any servers that this process has started."""
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+        self.server_pids: list[int] = []
+
+    @abstractmethod
+    def prepare(self, point: Point) -> Callable[[int], Operation]:
+        """Close the earlier clients, and return a function that opens the client with a given number."""
+
+
+class Ours(Opener):
+    _client: Any = None
+    _models = 0
+
+    def prepare(self, point: Point) -> Callable[[int], Operation]:
+        import paramserver
+
+        if self._client is not None:
+            self._client.close(release=False)
+        self._client = client = paramserver.connect(self.address, timeout=TIMEOUT_S)
+        tables = {"t": paramserver.table(DIM, paramserver.adagrad(RATE), max_rows=2 * ROWS)}
+        if point.only_reads:
+            client.model("readers", tables=tables, initial_rows={"t": (np.arange(ROWS), initial_rows())})
+            consistency = paramserver.bounded(BOUND_MS) if point.workload == "bounded" else None
+            return lambda _: partial(_look_up, client.model("readers").tables["t"], consistency)
+        self._models += 1
+        model = partial(client.model, f"workers-{self._models}", ranks=point.clients, mode=paramserver.asp())
+        if point.workload == "dense":
+            zeros = {"w": np.zeros(VALUES, np.float32)}
+            return lambda rank: partial(
+                _push_pull, model(zeros, optimizer=paramserver.sgd(RATE), initial=zeros, rank=rank)
+            )
+        update = _update_rows if point.workload == "rows" else _update_rows_with_overlap
+        return lambda rank: partial(update, model(tables=tables, rank=rank))
+
+
+def _look_up(table: Any, consistency: Any, keys: np.ndarray, _: np.ndarray) -> Any:
+    return table.lookup(keys, consistency=consistency)
+
+
+def _push_pull(model: Any, _: np.ndarray, gradient: np.ndarray) -> None:
+    model.push_pull({"w": gradient}).result()
+
+
+def _update_rows(model: Any, keys: np.ndarray, gradients: np.ndarray) -> None:
+    model.tables["t"].lookup(keys)
+    model.push(rows={"t": (keys, gradients)}).result()
+
+
+def _update_rows_with_overlap(model: Any, keys: np.ndarray, gradients: np.ndarray) -> None:
+    pushed = model.push(rows={"t": (keys, gradients)})
+    model.tables["t"].lookup(keys)
+    pushed.result()
+
+
+class Floor(Opener):
+    def prepare(self, point: Point) -> Callable[[int], Operation]:
+        return lambda _: on_store(partial(floor.call, floor.connected(int(self.address))), point)
+
+
+class Redis(Opener):
+    """Redis has no optimizer, so a worker overwrites the rows that it has read, which can lose updates."""
+
+    def prepare(self, point: Point) -> Callable[[int], Operation]:
+        import redis
+
+        server = redis.Redis("127.0.0.1", int(self.address), max_connections=1024, socket_timeout=TIMEOUT_S)
+        first = 0 if point.only_reads else ROWS
+        if point.workload != "dense" and not server.exists(first + ROWS - 1):
+            server.mset({key: row.tobytes() for key, row in enumerate(initial_rows(), first)})
+
+        def look_up(keys: np.ndarray, _: Any = None) -> np.ndarray:
+            return np.frombuffer(b"".join(server.mget((first + keys).tolist())), np.float32).reshape(-1, DIM)
+
+        def durably(commands: Any) -> None:
+            # With `appendfsync always`, a server syncs its log before it sends a response or an acknowledgement.
+            commands.execute_command("WAIT", 1, 0).execute()
+
+        def update(keys: np.ndarray, gradients: np.ndarray) -> None:
+            rows = map(bytes, look_up(keys) - RATE * gradients)
+            durably(server.pipeline(transaction=False).mset(dict(zip((first + keys).tolist(), rows, strict=True))))
+
+        def dense(_: np.ndarray, gradient: np.ndarray) -> None:
+            durably(server.pipeline(transaction=False).set("w", gradient.tobytes()).get("w"))
+
+        return lambda _: look_up if point.only_reads else dense if point.workload == "dense" else update
+
+
+class Ray(Opener):
+    """One actor, without replicas or a disk. `address` is a directory for Ray's sockets."""
+
+    def __init__(self, address: str) -> None:
+        super().__init__(address)
+        import ray
+
+        from benchmarks.peers.ray import start
+
+        start(cpus=1, store_mb=100, directory=address)
+        actor = ray.remote(Store).remote()
+        self.server_pids = [ray.get(actor.__ray_call__.remote(lambda _: os.getpid()))]
+        self._call = lambda method, *arguments: ray.get(getattr(actor, method).remote(*arguments))
+
+    def prepare(self, point: Point) -> Callable[[int], Operation]:
+        return lambda _: on_store(self._call, point)
+
+
+class TorchRpc(Opener):
+    """One server over TCP, without replicas or a disk."""
+
+    def __init__(self, address: str) -> None:
+        super().__init__(address)
+        serve = f"from {__name__} import serve_rpc; serve_rpc({address!r})"
+        self.server_pids = [subprocess.Popen([sys.executable, "-c", serve], stdout=sys.stderr).pid]
+        self._rpc = _join_rpc(1, address)
+
+    def prepare(self, point: Point) -> Callable[[int], Operation]:
+        return lambda _: on_store(lambda *request: self._rpc.rpc_sync("0", _call_store, request), point)
+
+
+def _join_rpc(rank: int, port: str) -> Any:
+    from torch.distributed import rpc
+
+    os.environ.update(TP_SOCKET_IFNAME="lo", GLOO_SOCKET_IFNAME="lo")
+    options = rpc.TensorPipeRpcBackendOptions(
+        init_method=f"tcp://127.0.0.1:{port}", _transports=["uv"], _channels=["basic"]
+    )
+    rpc.init_rpc(str(rank), rank=rank, world_size=2, rpc_backend_options=options)
+    return rpc
+
+
+_store = cache(Store)
+
+
+def _call_store(method: str, *arguments: Any) -> Any:
+    return getattr(_store(), method)(*arguments)
+
+
+def serve_rpc(port: str) -> None:
+    """Serve torch RPC until the parent process exits."""
+    parent = os.getppid()
+    _store()
+    _join_rpc(0, port)
+    while os.getppid() == parent:
+        time.sleep(0.5)
+    os._exit(0)
+
+
+OPENERS: dict[str, type[Opener]] = {"ours": Ours, "floor": Floor, "redis": Redis, "ray": Ray, "rpc": TorchRpc}
