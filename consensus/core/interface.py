@@ -571,6 +571,9 @@ class Core(Protocol):
 
     def status(self) -> Status: ...
 
+    def readable_index(self) -> int | None:
+        """Return the applied index, or None while this replica is forgetful. This is much cheaper than `status`."""
+
     def positions(self) -> dict[ReplicaId, int]:
         """Return a leader's best estimate of the last index that each responsive peer has stored."""
 

@@ -111,7 +111,7 @@ def test_delayed_membership_change_keeps_enough_healthy_voters() -> None:
     assert {configuration.voters for configuration in cluster.roster.relevant(1)} == {(1, 2, 3)}
 
 
-RARE = {"read_rides_on_an_old_round": 103, "one_majority_of_a_joint_configuration": 8}
+RARE = {"read_rides_on_an_old_round": 9, "one_majority_of_a_joint_configuration": 8}
 """The first seed to try for mutations that few seeds expose."""
 
 

@@ -625,6 +625,9 @@ class ReplicaCore(ABC, Generic[E]):
             self._transfer.transferee,
         )
 
+    def readable_index(self) -> int | None:
+        return None if self._state.forgetful else self._commit.applied
+
     def status(self) -> Status:
         state, log, commit = self._state, self._log, self._commit
         leads = state.role is Role.LEADER

@@ -7,9 +7,13 @@ Example: A leads term 2 with commit index 10, and has sent round 7 when a read a
 nothing, because the peers may have elected B and committed entry 11 since they responded. A therefore sends round 8,
 and returns index 10 once a quorum responds to that round in term 2.
 
+A read that a follower forwards needs no round if the follower and the leader form a quorum, as they do among three
+voters. The follower sent its request in the leader's term after the read arrived, so the request proves as much as a
+response to a heartbeat.
+
 Invariants:
 
-* Only a round that starts after the read arrives can confirm the read (bug: read_rides_on_an_old_round).
+* Only a message that is sent after the read arrives can confirm the read (bug: read_rides_on_an_old_round).
 * The leader identifies a round by its own term and round number. It never uses the token that the caller passed with
   the read, because tokens can repeat (bug: read_confirmed_by_its_own_number).
 * The leader registers no read before it commits an entry of its own term, or during a leadership transfer (bug:
@@ -25,6 +29,7 @@ from __future__ import annotations
 from collections import deque
 
 from paramserver.consensus.core.interface import ReadRequest, ReadResponse, ReadResult, ReplicaId, Role
+from paramserver.consensus.core.quorum import has_quorum
 from paramserver.consensus.core.replica.commit import Commit
 from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.core.replica.replication import Replication
@@ -130,7 +135,16 @@ class Reads:
             self._refuse(read)
         else:
             self._replication.note_reader(request.sender)
-            self._take(read)
+            if self._may_register() and self._forms_quorum_with(request.sender):
+                self._replication.tell_commit(request.sender)
+                self._answer(read, self._commit.index, 0)
+            else:
+                self._take(read)
+
+    def _forms_quorum_with(self, peer: ReplicaId) -> bool:
+        progress = self._replication.progress.get(peer)
+        counts = progress is not None and not progress.forgetful
+        return counts and has_quorum(self._state.membership.configuration, (self._state.me, peer))
 
     def _take(self, read: _Read) -> None:
         if self._transfer.blocks_reads():

@@ -252,23 +252,30 @@ class Replication:
 
     def heartbeat(self, *, to_all: bool = True) -> None:
         """Send a new round of heartbeats. Without `to_all`, skip the peers that do not need one."""
-        state = self._state
         self.round += 1
         self._on_round(self.round)
         for peer, progress in self.progress.items():
-            if not progress.beat(self._commit.index) and not to_all:
-                continue
-            self._durability.send(
-                Heartbeat(
-                    sender=state.me,
-                    to=peer,
-                    term=state.term,
-                    incarnation=state.incarnation,
-                    commit=min(self._commit.index, progress.match_index),
-                    round=self.round,
-                    quiesce=self.quiesce,
-                )
+            if progress.beat(self._commit.index) or to_all:
+                self._send_heartbeat(peer, progress)
+
+    def tell_commit(self, peer: ReplicaId) -> None:
+        """Send the peer a heartbeat of the current round, if it may lack the commit index."""
+        if (progress := self.progress[peer]).commit_sent < self._commit.index:
+            self._send_heartbeat(peer, progress)
+
+    def _send_heartbeat(self, peer: ReplicaId, progress: Progress) -> None:
+        state = self._state
+        self._durability.send(
+            Heartbeat(
+                sender=state.me,
+                to=peer,
+                term=state.term,
+                incarnation=state.incarnation,
+                commit=min(self._commit.index, progress.match_index),
+                round=self.round,
+                quiesce=self.quiesce,
             )
+        )
 
     def _nudge(self, progress: Progress) -> None:
         """Send a silent peer an empty request that follows all entries in flight. The response reveals any loss."""

@@ -374,6 +374,10 @@ class GroupHandle:
         """The reason why this replica's state is considered incorrect, or an empty string."""
         return self._snapshots.rebuild.reason if self._snapshots is not None else ""
 
+    def readable_index(self) -> int | None:
+        """Return the applied index, or None if the state must not be read. `status` then shows the reason."""
+        return None if self._core is None or self.problem or self.distrusted else self._core.readable_index()
+
     def status(self) -> GroupStatus:
         return GroupStatus(
             core=self._core.status() if self._core is not None else None,

@@ -86,15 +86,15 @@ def test_response_from_earlier_term_does_not_confirm_read() -> None:
 
 
 def test_reused_read_token_needs_new_confirmation() -> None:
-    """A follower sends the same token twice. The first round does not confirm the second read, because the leader
+    """A learner sends the same token twice. The first round does not confirm the second read, because the leader
     may have changed in between (bug: read_confirmed_by_its_own_number, etcd 20418).
     """
-    host = serving_leader()
-    (number,) = rounds(host.step(host.message(ReadRequest, sender=3, token=1)))
+    host = serving_leader(configuration=LEARNING)
+    (number,) = rounds(host.step(host.message(ReadRequest, sender=4, token=1)))
     host.respond_to_round(2, number)
     assert only(ReadResponse, host.sent).index == 2
     host.sent.clear()
-    sent = host.step(host.message(ReadRequest, sender=3, token=1))
+    sent = host.step(host.message(ReadRequest, sender=4, token=1))
     assert of(ReadResponse, sent) == []
     assert of(ReadResponse, host.respond_to_round(2, number)) == []
 
@@ -259,8 +259,8 @@ def test_each_read_above_limit_is_rejected() -> None:
     """With three reads pending, every further local or forwarded read gets a rejection
     (bug: reads_dropped_in_silence).
     """
-    host = serving_leader(config=RaftConfig(reads_max=3))
-    host.step(host.message(ReadRequest, sender=3, token=9))
+    host = serving_leader(config=RaftConfig(reads_max=3), configuration=LEARNING)
+    host.step(host.message(ReadRequest, sender=4, token=9))
     for token in range(1, 6):
         host.core.read(token)
     sent = host.step(host.message(ReadRequest, sender=2, token=8))
@@ -282,6 +282,18 @@ def test_follower_forwards_read_to_leader() -> None:
     assert host.reads == [ReadResult(7, 5, 3)]
     host.step(host.message(ReadResponse, sender=1, token=request.token, index=9))
     assert len(host.reads) == 1
+
+
+@pytest.mark.parametrize(
+    ("configuration", "sender", "at_once"),
+    [(Configuration((1, 2, 3)), 2, True), (LEARNING, 4, False), (Configuration((1, 2, 3, 4, 5)), 2, False)],
+    ids=["three voters", "learner", "five voters"],
+)
+def test_forwarded_read_needs_no_round_only_if_its_sender_completes_a_quorum(configuration, sender, at_once) -> None:
+    host = serving_leader(configuration=configuration)
+    sent = host.step(host.message(ReadRequest, sender=sender, token=9))
+    assert [response.index for response in of(ReadResponse, sent)] == [host.core.status().commit_index] * at_once
+    assert bool(of(Heartbeat, sent, to=3)) != at_once
 
 
 def test_read_is_forwarded_only_once_term_is_durable() -> None:
