@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import field
+from dataclasses import field, replace
 from typing import Any, NamedTuple
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Entry
 from paramserver.model.clocks import Clocks
+from paramserver.server.shard.machine.batches import PushBatch, split_batch
 from paramserver.server.shard.machine.commands import ApplyStaged, Command, EditRows, Edits, SetRate, UpdateBlock
 from paramserver.server.shard.machine.errors import MalformedCommand
 from paramserver.server.shard.machine.kinds import decode
@@ -76,6 +77,8 @@ class ReplayedGroup(ShardMachine):
             command = decode(entry.payload)
         except MalformedCommand:
             return None
+        if isinstance(command, PushBatch):  # A limit can lie between two of its pushes.
+            return [self.apply(replace(entry, payload=push)) for push in split_batch(entry.payload)]
         if self._is_beyond_limit(command):
             return None
         edits_before = self._edits(command.model)

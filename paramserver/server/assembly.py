@@ -179,7 +179,7 @@ class Assembly:
             leaders=self.shards,
         )
         self._internal = InternalService(self.groups, cluster, self._orders.order)
-        freshness = Freshness(self.groups)
+        self.freshness = freshness = Freshness(self.groups, network.send_message)
         limits = options.limits or Limits()
         self._capacity = StreamCapacity(limits, lambda group: [node for _, node in self.groups.places(group)])
         self.catalogue_leader = CatalogueLeader(

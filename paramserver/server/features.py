@@ -83,6 +83,8 @@ JOINING = "joining"
 """Servers that join automatically. An older metadata leader would admit none, and remove none that has expired."""
 CHOSEN_GROUPS = "chosen groups"
 """Models with tables that use only some of the data groups."""
+BATCHES = "batched pushes"
+"""Log entries with several pushes to an asynchronous model."""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 
@@ -97,6 +99,7 @@ COMMAND_FEATURES = (
     CLUSTER_FACTS,
     JOINING,
     CHOSEN_GROUPS,
+    BATCHES,
     *ASYNCHRONOUS,
 )
 NEVER_REQUIRED = frozenset({VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING})

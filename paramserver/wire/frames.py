@@ -16,6 +16,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from enum import IntEnum
+from itertools import compress
+from operator import attrgetter
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -50,6 +52,9 @@ IDENTITY_BYTES = 16
 _HEADER_TAG = 0x0A  # field 1, length-delimited
 _PAYLOAD_TAG = 0x7A  # field 15, length-delimited
 _EMPTY = memoryview(b"")
+_SINGLE = ("view", "term", "age_ms", "holds", "identical", "records", "returns_sums", "divisor", "digest")
+_REPEATED = ("clocks", "warnings", "scalars")
+_single_fields, _repeated_fields = attrgetter(*_SINGLE), attrgetter(*_REPEATED)
 
 
 class PushKind(IntEnum):
@@ -122,7 +127,8 @@ class Hello:
     """
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+# A frame is never modified. The two classes are not frozen only because that makes them five times slower to create.
+@dataclass(slots=True, kw_only=True)
 class PushFrame:
     """One rank's contribution to a block in a step, or a frame with only a `hello`. `crc` covers `payload`."""
 
@@ -157,7 +163,7 @@ class PushFrame:
     """The preceding frames with `more` set, which this frame completes. Only the leader fills this in."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class BlockFrame:
     """A server's response about one block and step. The block is now at `version`.
 
@@ -285,35 +291,32 @@ def encode_block(frame: BlockFrame) -> bytes:
     if frame.encoded:
         return frame.encoded
     data = join_frame(block_header(frame), frame.payload)
-    object.__setattr__(frame, "encoded", data)  # This is only a cache, so the frame's value does not change.
+    frame.encoded = data  # This is only a cache, so the frame's value does not change.
     return data
 
 
 def block_header(frame: BlockFrame) -> bytes:
     """Serialize all fields of the frame except its payload."""
-    return pb.BlockHeader(
+    header = pb.BlockHeader(
         block=frame.block,
         step=frame.step,
         version=frame.version,
         status=int(frame.status),  # type: ignore[arg-type]
         codec=int(frame.codec),  # type: ignore[arg-type]
         crc=frame.crc,
-        view=frame.view,
-        term=frame.term,
-        age_ms=frame.age_ms,
-        norm=None if frame.norm == NO_NORM else frame.norm,
-        holds=frame.holds,
-        identical=frame.identical,
-        clocks=frame.clocks,
-        records=frame.records,
-        warnings=frame.warnings,
-        scalars=frame.scalars,
-        returns_sums=frame.returns_sums,
-        divisor=frame.divisor,
-        absent=mask_bytes(frame.absent),
-        digest=frame.digest,
-        learning_rate=frame.learning_rate,
-    ).SerializeToString()
+    )
+    if frame.norm != NO_NORM:
+        header.norm = frame.norm
+    if frame.learning_rate is not None:
+        header.learning_rate = frame.learning_rate
+    if frame.absent:
+        header.absent = mask_bytes(frame.absent)
+    # Most frames leave most fields empty, and setting a field costs much more than testing it.
+    for name in compress(_SINGLE, _single_fields(frame)):
+        setattr(header, name, getattr(frame, name))
+    for name in compress(_REPEATED, _repeated_fields(frame)):
+        getattr(header, name).extend(getattr(frame, name))
+    return header.SerializeToString()
 
 
 def decode_block(data: bytes) -> BlockFrame:

@@ -11,6 +11,7 @@ Lookup keys start with one u64 count per table. The key hashes of all tables fol
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, pairwise
@@ -42,6 +43,7 @@ step.
 
 _ABSENT = -1
 _WORD = 8
+_NO_HASHES: Hashes = np.empty(0, HASH)
 
 
 def pack(batches: Batches) -> list[Bytes]:
@@ -53,7 +55,7 @@ def pack(batches: Batches) -> list[Bytes]:
         size = sum(map(len, own))
         sizes.append(_ABSENT if batch is None else size)
         buffers += [*own, bytes(-size % _WORD)]
-    return [np.array(sizes, "<i8").tobytes(), *buffers]
+    return [struct.pack(f"<{len(sizes)}q", *sizes), *buffers]
 
 
 def unpack(tables: Sequence[TableSpec], buckets: Sequence[range], data: memoryview) -> list[RowGradients | None]:
@@ -72,6 +74,9 @@ def unpack_pieces(
 
     Each table's batch is returned as a list of consecutive parts. A gradient row is copied only if it spans two pieces.
     """
+    if len(pieces) == 1:
+        whole = unpack(tables, buckets, memoryview(pieces[0]))
+        return [None if batch is None else [batch] * bool(batch) for batch in whole]
     views, ends = [memoryview(piece) for piece in pieces], list(accumulate(map(len, pieces), initial=0))
 
     def read(start: int, stop: int) -> memoryview:
@@ -113,7 +118,7 @@ def _spans(tables: Sequence[TableSpec], head: memoryview, total: int) -> list[sl
     if total < at:
         raise ValueError(f"{total} bytes cannot hold the lengths of {len(tables)} tables")
     spans: list[slice | None] = []
-    for table, size in zip(tables, np.frombuffer(head, "<i8", len(tables)).tolist(), strict=True):
+    for table, size in zip(tables, struct.unpack_from(f"<{len(tables)}q", head), strict=True):
         if not _ABSENT <= size <= total - at:
             raise ValueError(f"table {table.name!r} has a length of {size} bytes, and {total - at} are left")
         spans.append(None if size == _ABSENT else slice(at, at + size))
@@ -157,14 +162,17 @@ def joined(pieces: Sequence[Bytes]) -> memoryview:
 
 def pack_keys(hashes: Sequence[Hashes]) -> bytes:
     """Encode lookup keys. `hashes` has one array per table of the model."""
-    return b"".join([np.array(list(map(len, hashes)), "<u8").data, *(one.data for one in filter(len, hashes))])
+    return b"".join([struct.pack(f"<{len(hashes)}Q", *map(len, hashes)), *map(memoryview, filter(len, hashes))])
 
 
 def unpack_keys(tables: int, data: bytes) -> list[Hashes]:
     """Decode lookup keys into one array of hashes per table. Raise ValueError if the data is malformed."""
-    words = np.frombuffer(data, "<u8")
-    counts = words[:tables].tolist()
-    if len(counts) != tables or tables + sum(counts) != len(words):
+    at = _WORD * tables
+    counts = struct.unpack_from(f"<{tables}Q", data) if len(data) >= at else ()
+    if len(counts) != tables or at + _WORD * sum(counts) != len(data):
         raise ValueError(f"{len(data)} bytes are not the keys of {tables} tables")
-    nothing = words[:0]
-    return [words[start:stop] if start < stop else nothing for start, stop in pairwise(accumulate([tables, *counts]))]
+    hashes = [_NO_HASHES] * tables
+    for position, count in enumerate(counts):
+        if count:
+            hashes[position], at = np.frombuffer(data, HASH, count, at), at + _WORD * count
+    return hashes

@@ -1,30 +1,190 @@
-"""Lookups on data connections (lanes) that stay open, against a real server."""
+"""Lookups on data connections (lanes) that stay open, against real servers."""
+
+import asyncio
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
 
 import paramserver
-from paramserver.lab.cluster import Cluster, wait_for
+import paramserver.aio
+from paramserver.admin import certificates
+from paramserver.admin.status import reached
+from paramserver.lab.chaos import asynchronous
+from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.worker.tables import lane_lookups
-from tests.process.tables_helpers import opened, table
+from paramserver.worker.tables.lookup import RowReader
+from paramserver.worker.transport.lane_lookup_client import LookupLane
+from tests.process import tls_helpers
+from tests.process.small import SMALL
+from tests.process.tables_helpers import ones, opened, table
+from tests.process.timeouts import CALM
 
-FEW_KEYS, MANY_KEYS = np.arange(10), np.arange(40_000)
+FEW_KEYS, MANY_KEYS = np.arange(100), np.arange(40_000)
+FLAGS = (*SMALL.flags, *CALM)
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(options=ServerOptions(flags=FLAGS)) as started:
+        yield started
+
+
+@pytest.fixture
+def client(cluster):
+    with paramserver.connect(cluster.endpoints, timeout=100) as connected:
+        yield connected
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The server of each request that this process sends on a lane, or "gRPC". No lane times out."""
+    requests, send, ask = [], LookupLane.send, RowReader._ask
+    monkeypatch.setattr(lane_lookups, "SILENCE_S", 60)
+    monkeypatch.setattr(LookupLane, "send", lambda lane, payload: requests.append(lane.address) or send(lane, payload))
+    monkeypatch.setattr(RowReader, "_ask", lambda *arguments: requests.append("gRPC") or ask(*arguments))
+    return requests
+
+
+def costs_one_request(sent, look_up):
+    """Wait until a lookup makes one request on a lane. Before that, the client may be unaware of some servers."""
+
+    def counted():
+        sent.clear()
+        look_up()
+        return len(sent) == 1 and sent != ["gRPC"]
+
+    wait_for(counted, "a lookup with one request", 60)
+
+
+def trained(client, name):
+    """Return a reader's table whose rows for FEW_KEYS are -1."""
+    opened(client, name, ranks=1).push({"w": np.zeros(3)}, rows=ones(FEW_KEYS)).result()
+    return client.model(name).tables["ids"]
 
 
 @pytest.mark.parametrize("first_keys", [FEW_KEYS, MANY_KEYS], ids=["event loop", "threads"])
-def test_lane_serves_every_size_whichever_lookup_opened_it(first_keys, monkeypatch):
+def test_lane_serves_every_size_whichever_lookup_opened_it(first_keys, cluster, client, sent):
     """The first lookup's size decides how the server serves the lane. Both ways return the same rows as a gRPC call."""
-    monkeypatch.setattr(lane_lookups, "SILENCE_S", 60)
-    grpc_reads, real_read = [], lane_lookups.LaneRowReader.read
-    monkeypatch.setattr(lane_lookups.LaneRowReader, "read", lambda *args: grpc_reads.append(1) or real_read(*args))
-    with Cluster(1) as cluster, paramserver.connect(cluster.endpoints, timeout=100) as client:
-        ids = opened(client, "lanes", tables={"ids": table(dim=32)}, ranks=1).tables["ids"]
+    ids = opened(client, name := f"sizes-{len(first_keys)}", tables={"ids": table(dim=32)}, ranks=1).tables["ids"]
+    with paramserver.connect(cluster.endpoints, timeout=100, transport="grpc") as plain:
+        expected = plain.model(name).tables["ids"].lookup(MANY_KEYS)
 
-        def served_on_lane(keys):
-            expected = ids.lookup(keys, version=0)  # A lookup that names its version always makes a gRPC call.
-            grpc_reads.clear()
-            np.testing.assert_array_equal(ids.lookup(keys), expected)
-            return not grpc_reads
+    def served_on_lanes(keys):
+        sent.clear()
+        np.testing.assert_array_equal(ids.lookup(keys), expected[keys])
+        return "gRPC" not in sent
 
-        wait_for(lambda: served_on_lane(first_keys), "the lane to open", 60)
-        assert all(served_on_lane(keys) for keys in (FEW_KEYS, MANY_KEYS, FEW_KEYS))
+    wait_for(lambda: all(map(served_on_lanes, (first_keys, FEW_KEYS, MANY_KEYS, FEW_KEYS))), "lanes", 60)
+
+
+def test_a_reader_asks_one_server_for_all_parts_at_every_consistency(client, sent):
+    ids = trained(client, "one-server")
+    for options in ({}, {"consistency": paramserver.bounded(1000)}, {"version": 1}, {"timeout": 3}):
+        costs_one_request(sent, lambda: np.testing.assert_array_equal(ids.lookup(FEW_KEYS, **options), -1))  # noqa: B023
+
+
+def test_readers_spread_over_the_replicas(cluster, client, sent):
+    trained(client, "spread")
+
+    def servers_of_new_readers():
+        sent.clear()
+        for _ in range(6):
+            client.model("spread").tables["ids"].lookup(FEW_KEYS)
+        return Counter(sent) == dict.fromkeys(cluster.addresses.values(), 2)
+
+    wait_for(servers_of_new_readers, "two readers per server", 60)
+
+
+def test_threads_and_tasks_that_share_a_handle_get_their_own_rows(cluster, client, sent):
+    keys = np.arange(40 * 30).reshape(40, 30)
+    rows = keys.astype(np.float32).reshape(-1, 1).repeat(4, axis=1)
+    opened(client, "shared", ranks=1, initial_rows={"ids": (keys.reshape(-1), rows)})
+
+    async def in_tasks():
+        async with await paramserver.aio.connect(cluster.endpoints, timeout=100) as connected:
+            ids = (await connected.model("shared")).tables["ids"]
+            return await asyncio.gather(*map(ids.lookup, keys))
+
+    def in_threads():
+        with ThreadPoolExecutor(len(keys)) as threads:
+            return list(threads.map(client.model("shared").tables["ids"].lookup, keys))
+
+    def served_on_lanes(look_up):
+        sent.clear()
+        np.testing.assert_array_equal(np.array(look_up())[:, :, 0], keys)
+        return "gRPC" not in sent
+
+    wait_for(lambda: served_on_lanes(in_threads) and served_on_lanes(lambda: asyncio.run(in_tasks())), "lanes", 60)
+
+
+def test_a_lookup_right_after_a_synchronous_push_contains_it(client):
+    """The lookup must wait for a push that the client's event loop has not begun yet."""
+    model = opened(client, "own-push", ranks=1)
+    for step in range(20):
+        model.push({"w": np.zeros(3)}, rows=ones(FEW_KEYS))
+        np.testing.assert_array_equal(model.tables["ids"].lookup(FEW_KEYS), -1 - step)
+        model.wait()
+
+
+def test_a_lookup_is_sent_while_its_workers_push_waits(client, sent):
+    """With staleness 0, rank 0's push is not acknowledged before rank 1 has pushed. The lookup then has both."""
+    first, second = (opened(client, "ahead", rank, ranks=2, mode=paramserver.ssp(0)) for rank in range(2))
+    first.tables["ids"].lookup(FEW_KEYS)
+
+    def sent_ahead():
+        step = first.step
+        pushed = first.push({"w": np.zeros(3)}, rows=ones(FEW_KEYS))
+        sent.clear()
+        rows = first.tables["ids"].lookup_later(FEW_KEYS)
+        client.models()  # The event loop begins calls in order.
+        ahead = bool(sent) and not pushed.done()
+        second.push({"w": np.zeros(3)}, rows=ones(FEW_KEYS)).result()
+        np.testing.assert_array_equal(rows.result(), -2 * (step + 1))
+        pushed.result()
+        return ahead
+
+    wait_for(sent_ahead, "a lookup that is sent ahead", 60)
+
+
+def test_asynchronous_workers_share_entries_and_count_exactly(cluster, client):
+    """Small pushes are followed by one so large that the servers move its lanes to threads, and by small ones again."""
+    ranks = 8
+
+    def work(rank):
+        model = asynchronous.open_model(client, "counted", ranks, rank)
+        problems = [asynchronous.step_of(model, rank) for _ in range(10)]
+        rows = np.zeros((20_000, 2 * ranks), np.float32)
+        rows[: len(asynchronous.KEYS)] = asynchronous.gradient(ranks, rank, model.step)
+        model.push(rows={asynchronous.TABLE: (np.arange(len(rows)), rows)}).result()
+        return problems + [asynchronous.step_of(model, rank) for _ in range(4)]
+
+    with ThreadPoolExecutor(ranks) as threads:
+        assert {one for problems in threads.map(work, range(ranks)) for one in problems} == {""}
+    assert sum(node.counters.get("push_batches", 0) for node in reached(cluster.statuses()))
+
+
+def test_lookups_use_lanes_with_tls(tmp_path, sent):
+    certificates.create(tmp_path, [tls_helpers.HOST], days=2)
+    options = ServerOptions(flags=(*FLAGS, *tls_helpers.flags(tls_helpers.files(tmp_path, tls_helpers.HOST))))
+    tls = tls_helpers.files(tmp_path, tls_helpers.CLIENT)
+    with Cluster(1, options=options) as secured, paramserver.connect(secured.endpoints, timeout=100, tls=tls) as client:
+        ids = trained(client, "secured")
+        costs_one_request(sent, lambda: np.testing.assert_array_equal(ids.lookup(FEW_KEYS), -1))
+        costs_one_request(sent, lambda: np.testing.assert_array_equal(ids.lookup(MANY_KEYS)[:100], -1))
+        costs_one_request(sent, lambda: np.testing.assert_array_equal(ids.lookup_later(MANY_KEYS).result()[:100], -1))
+
+
+def test_a_reader_leaves_a_paused_server_and_sees_the_newest_rows(cluster, client, sent, monkeypatch):
+    model = opened(client, "paused", ranks=1)
+    ids = client.model("paused").tables["ids"]
+    costs_one_request(sent, lambda: ids.lookup(FEW_KEYS))
+    (node,) = (node for node, address in cluster.addresses.items() if address in sent)
+    monkeypatch.setattr(lane_lookups, "SILENCE_S", 0.5)
+    cluster.pause(node)
+    try:
+        model.push({"w": np.zeros(3)}, rows=ones(FEW_KEYS)).result()
+        np.testing.assert_array_equal(ids.lookup(FEW_KEYS), -1)
+    finally:
+        cluster.resume(node)

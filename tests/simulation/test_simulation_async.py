@@ -1,6 +1,6 @@
 """ASP and SSP on simulated clusters under faults.
 
-Every run checks invariants Y1 to Y4 (docs/invariants.md) with pushes that add known amounts.
+Every run checks invariants Y1 to Y5 (docs/invariants.md) with pushes that add known amounts.
 """
 
 from collections import Counter
@@ -24,6 +24,10 @@ def run_until(first_seed: int, *cases: str) -> None:
 
 def test_asp_counts_every_push_once() -> None:
     run_until(2, "pushes duplicate", "half a push completed", "snapshots written")
+
+
+def test_pushes_that_share_an_entry_count_once() -> None:
+    run_until(5, "push batches")
 
 
 def test_ssp_reaches_its_limit_and_never_exceeds_it() -> None:

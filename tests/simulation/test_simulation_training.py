@@ -11,7 +11,8 @@ import pytest
 from paramserver.consensus.simulation.faults import Fault, FaultKind
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.schedule import MS
-from paramserver.lab.simulation import reference, run_seed
+from paramserver.lab.simulation import reader, reference, run_seed
+from tests.sampling import sample
 
 REQUIRED_EVENTS = (
     "kill",
@@ -81,6 +82,16 @@ def test_resent_step_is_applied_once() -> None:
         report.raise_if_failed()
         repeated += report.counts["pushes repeated"]
     assert repeated > 10
+
+
+@pytest.mark.parametrize("seed", sample(range(8), 1))
+def test_overlapping_reads_share_only_later_confirmations(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every read is a burst, on a network whose delays vary widely. A leader dies in between."""
+    monkeypatch.setattr(reader, "BURST_SHARE", 1)
+    kill = Fault(at_ms=2000, kind=FaultKind.KILL, leader_of=1, for_ms=300)
+    report = run_seed(seed, profile=Profile(delay_us=(200, 8 * MS)), plan=(kill,), nodes=3)
+    report.raise_if_failed()
+    assert report.counts["linearizable reads"] > 100
 
 
 def test_a_seed_replays_exactly() -> None:

@@ -118,6 +118,12 @@ class Calls:
             raise
         return self._submit(work, budget, what, why, ends=True, is_checkpoint=is_checkpoint)
 
+    def start_within(
+        self, work: Coroutine[Any, Any, T], budget: Budget, what: str, why: Callable[[], str]
+    ) -> Future[T]:
+        """Like `start`, for a call that has already used a part of its `budget`."""
+        return self._submit(work, budget, what, why, ends=True)
+
     def start_step(self, work: Coroutine[Any, Any, T], budget: Budget, what: str, why: Callable[[], str]) -> Future[T]:
         """Start a training step, which enforces `budget` itself. A step that times out is suspended, not cancelled."""
         return self._submit(work, budget, what, why, ends=False)

@@ -85,30 +85,30 @@ class ReplicaChooser:
 
         With `eager`, the leader wins among equally near servers, because it is the first to have a new version.
         """
-        now_s = self._now_s()
-        well = [one for one in candidates if self._of(one).rests_until_s <= now_s]
-        if not well:
-            chosen = min(candidates, key=lambda one: self._of(one).rests_until_s)
-        else:
-            chosen = self._by_policy(well, leader, eager)
+        options = self.preferred(candidates, leader=leader, eager=eager)
+        order = {one: (place + self._first) % len(options) for place, one in enumerate(options)}
+        busy = self.outstanding if self.policy is not PullPolicy.ROUND_ROBIN else lambda _: 0
+        chosen = min(options, key=lambda one: (busy(one), self._of(one).turn, order[one]))
         self._turns += 1
         self._of(chosen).turn = self._turns
         return chosen
 
-    def _by_policy(self, well: Sequence[str], leader: str, eager: bool) -> str:
-        order = {one: (place + self._first) % len(well) for place, one in enumerate(well)}
+    def preferred(self, candidates: Sequence[str], *, leader: str = "", eager: bool = False) -> Sequence[str]:
+        """Return the candidates among which `choose` decides by load alone."""
+        now_s = self._now_s()
+        well = [one for one in candidates if self._of(one).rests_until_s <= now_s]
+        if not well:
+            return [min(candidates, key=lambda one: self._of(one).rests_until_s)]
         match self.policy:
             case PullPolicy.ROUND_ROBIN:
-                return min(well, key=lambda one: (self._of(one).turn, order[one]))
+                return well
             case PullPolicy.LEADER if leader in well:
-                return leader
+                return [leader]
             case PullPolicy.NEAREST:
                 zones = self._zones()
                 well = [one for one in well if zones.get(one) == self._zone] or well
         well = [one for one in well if one in self.on_this_host] or well
-        if eager and leader in well:
-            return leader
-        return min(well, key=lambda one: (self._of(one).outstanding, self._of(one).turn, order[one]))
+        return [leader] if eager and leader in well else well
 
     def has_local_follower(self, candidates: Iterable[str], leader: str) -> bool:
         """Return whether a pull would use a healthy replica on this machine while the leader is elsewhere."""

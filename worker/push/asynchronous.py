@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from paramserver.common.listing import listed
@@ -143,12 +144,23 @@ class AsyncEngine(Engine):
             )
 
     async def read_rows(self, hashes: Sequence[Hashes], want: PullTarget | None) -> LookupResult:
-        if want is None and self._flight is not None and self.in_flight and self._flight.control.rows is not None:
-            await asyncio.wait([self._flight.done])
         self.check()
+        flight, found = self._flight, None
+        if want is None and flight is not None and self.in_flight and flight.control.rows is not None:
+            # The servers hold the lookup until they have applied the push, so both take one round trip.
+            found = await self.rows.read_ahead(hashes, self._want(flight.step + 1), partial(self._pushed, flight))
+        return self.note_rows(found or await self.rows.read(hashes, self.rows_target(want)))
+
+    async def _pushed(self, flight: StepInFlight) -> None:
+        await asyncio.wait([flight.done])
+        self.check()
+
+    def rows_target(self, want: PullTarget | None) -> PullTarget:
         want = want or PullTarget(consistency=NEWEST if self.rank is None else ANY)
         self._reject_version(want.version)
-        found = await self.rows.read(hashes, self._want(self.step, want.min_version, want.consistency))
+        return self._want(self.step, want.min_version, want.consistency)
+
+    def note_rows(self, found: LookupResult) -> LookupResult:
         if not self.layout.blocks:
             self._base_version = found.version
         return found

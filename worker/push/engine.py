@@ -589,7 +589,15 @@ class Engine:
         self.check()
         if want is None and self.rank is not None:
             return await self.at_own_step(lambda version: self.rows.read(hashes, PullTarget(version)))
-        return await self.rows.read(hashes, want or PullTarget(consistency=NEWEST))
+        return await self.rows.read(hashes, self.rows_target(want))
+
+    def rows_target(self, want: PullTarget | None) -> PullTarget:
+        """Return what `read_rows` requests while no step is in flight."""
+        return want or (PullTarget(consistency=NEWEST) if self.rank is None else PullTarget(self.step))
+
+    def note_rows(self, found: LookupResult) -> LookupResult:
+        """Record the result of a lookup, and return it."""
+        return found
 
     async def at_own_step(self, read: Callable[[int], Awaitable[T]]) -> T:
         """Wait for any submitted step, and then call `read` with the version that this rank's next step starts from.

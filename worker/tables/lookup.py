@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator, Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, cast
@@ -34,6 +35,7 @@ LANE_BYTES = 128 << 10
 """Responses of at least this size are faster over a data connection (lane) than over gRPC."""
 REQUESTS_MAX = 16
 """The maximum number of requests that one lookup has in flight."""
+_seen_lock = threading.Lock()
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,25 +73,40 @@ class RowReader(Puller):
 
         There is no timeout, so the caller must cancel the call.
         """
-        rows = self._empty_rows(hashes)
-        requests = list(self._requests(hashes, rows)) or [_Request(0, list(hashes))]
-        if want.version is not None:
-            await self._ask(requests, want)
-            return LookupResult(rows, want.version, 0)
-        if self._model().spec.mode.asynchronous:  # the parts share no version
-            await self._ask(requests, want)
-            return LookupResult(rows, min(one.version for one in requests), max(one.age_ms for one in requests))
-        least = max(self._seen, want.min_version)
+        (rows, requests), want = self._prepared(hashes), self._monotonic(want)
         while True:
-            # Read the newest rows of every part. If the parts return different versions, take the lowest version and
-            # reread the other parts at that version. Parts differ by at most one step, so they usually still have it.
+            await self._ask(requests, want)
+            if (found := self._result(rows, requests, want)) is not None:
+                return found
+            # The parts returned different versions, so reread the newer parts at the lowest version. Parts differ by at
+            # most one step, so they usually still have it.
+            lowest, age_ms = min(one.version for one in requests), max(one.age_ms for one in requests)
+            want = replace(want, min_version=max(want.min_version, *(one.version - 1 for one in requests)))
             with contextlib.suppress(Gone):
-                await self._ask(requests, replace(want, min_version=least))
-                lowest, age_ms = min(one.version for one in requests), max(one.age_ms for one in requests)
-                least = max(least, *(one.version - 1 for one in requests))
                 await self._ask([one for one in requests if one.version > lowest], PullTarget(lowest))
-                self._seen = max(self._seen, lowest)
+                self._note_version(lowest)
                 return LookupResult(rows, lowest, age_ms)
+
+    def _prepared(self, hashes: Sequence[Hashes]) -> tuple[list[Flat], list[_Request]]:
+        rows = self._empty_rows(hashes)
+        return rows, list(self._requests(hashes, rows)) or [_Request(0, list(hashes))]
+
+    def _monotonic(self, want: PullTarget) -> PullTarget:
+        """Return a target that excludes the versions before those that this reader has returned."""
+        return replace(want, min_version=self._seen) if want.version is None and want.min_version < self._seen else want
+
+    def _result(self, rows: Sequence[Flat], requests: Sequence[_Request], want: PullTarget) -> LookupResult | None:
+        """Return the result of answered requests, or None if they must have one version and differ."""
+        versions = [one.version for one in requests]
+        if want.version is None and not self._model().spec.mode.asynchronous:  # Asynchronous parts share no version.
+            if min(versions) < max(versions):
+                return None
+            self._note_version(versions[0])
+        return LookupResult(rows, min(versions), max(one.age_ms for one in requests))
+
+    def _note_version(self, version: int) -> None:
+        with _seen_lock:
+            self._seen = max(self._seen, version)
 
     def _empty_rows(self, hashes: Sequence[Hashes]) -> list[Flat]:
         pairs = zip(self._no_rows, hashes, strict=True)
@@ -155,9 +172,15 @@ class RowReader(Puller):
             self._replicas.count_arrived(address, request.size)
         request.version = version
 
-    def _message(self, shard: ShardLocation, request: _Request, want: PullTarget) -> pb.LookupRequest:
+    def _message(
+        self,
+        shard: ShardLocation,
+        request: _Request,
+        want: PullTarget,
+        create: Callable[..., pb.LookupRequest] = pb.LookupRequest,
+    ) -> pb.LookupRequest:
         model = self._model()
-        message = pb.LookupRequest(
+        message = create(
             cluster=self._cluster.identity,
             group=shard.group,
             model=model.model,

@@ -33,6 +33,7 @@ from paramserver.worker.transport.network import Network
 PAUSE_MS = (10, 150)
 BOUNDS_MS = (10, 100, 500, 3000)
 TIMEOUT_S = 2.0
+BURST_SHARE, BURST_READS, BURST_GAP_S = 0.25, 16, 0.002
 NEVER = frozenset({Reason.INVALID, Reason.GONE, Reason.STALE_EPOCH, Reason.WRONG_CLUSTER})
 """The rejection reasons that these reads must never get."""
 
@@ -66,7 +67,21 @@ class Reader:
             bounded_ms = self._random.choice((0, 0, *BOUNDS_MS))
             shard = self._random.choice(self._model.shards)
             address = self._random.choice(self._known.addresses(shard.group))
+            if self._random.random() < BURST_SHARE:
+                await self._burst(address, shard.group)
             await self._read(address, shard.group, bounded_ms)
+
+    async def _burst(self, address: str, group: int) -> None:
+        """Begin linearizable reads without waiting for the earlier ones, so that they share confirmations."""
+        reads = []
+        try:
+            for _ in range(BURST_READS):
+                reads.append(asyncio.create_task(self._read(address, group, 0)))
+                await asyncio.sleep(self._random.random() * BURST_GAP_S)
+            await asyncio.gather(*reads)
+        finally:
+            for read in reads:
+                read.cancel()
 
     async def _read(self, address: str, group: int, bounded_ms: int) -> None:
         counts = self._course.cluster.counts

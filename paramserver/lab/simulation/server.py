@@ -6,13 +6,15 @@ RPC or a group listener runs on that instance's event loop.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from google.protobuf.message import Message
 
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime.interface import Applied, GroupListener, StateMachine
+from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
 from paramserver.consensus.simulation.node import CLUSTER, DIRECTORY, SimulatedNode
 from paramserver.consensus.simulation.schedule import MS, stream
@@ -29,6 +31,7 @@ from paramserver.server.observe.fault_alarms import FaultAlarms
 from paramserver.server.observe.resource_usage import ResourceUsage
 from paramserver.server.rpc.admin import ServerInfo, StatusSources
 from paramserver.server.rpc.calls import MethodHandlers
+from paramserver.server.rpc.freshness import Confirmation
 from paramserver.server.rpc.groups import Hosted
 from paramserver.server.rpc.unary_client import Answer, UnaryClient
 from paramserver.server.security.clock import ClusterClock
@@ -255,8 +258,32 @@ class SimulatedServer:
             options=self._options(layout),
         )
         self.shards = self._parts.shards
+        self._check_confirmations()
         calls = MethodHandlers(counters, check=checker(lambda: identity, address_of(node)))
         self.service = Service(self.loop, self._parts.handlers(calls, calls))
+
+    def _check_confirmations(self) -> None:
+        """Check that each confirmation covers what any replica had applied when the read arrived.
+
+        A client could notice a violation (R9 shared-confirmations) only if its request overtook the confirmation.
+        """
+        confirm_all, hosts = self._parts.freshness.confirm_all, self._system.cluster.nodes
+
+        def applied(group: GroupId) -> int:
+            return max(
+                one.handles[group].readable_index() or 0 if group in one.handles else 0 for one in hosts.values()
+            )
+
+        async def checked(groups: Collection[GroupId]) -> dict[GroupId, Confirmation]:
+            least = {group: applied(group) for group in groups}
+            found = await confirm_all(groups)
+            for group, index in least.items():
+                if found[group].index < index:
+                    stale = f"node {self._node} confirmed index {found[group].index} of group {group} for a read"
+                    self._host.later(0, "", partial(_violated, f"{stale} that arrived after index {index} was applied"))
+            return found
+
+        vars(self._parts.freshness).update(confirm_all=checked)
 
     def _data_directory(self) -> HostedDirectory:
         return _Folder(uuid_of(self._node))
@@ -313,6 +340,11 @@ class SimulatedServer:
 
     def _save(self, told: pb.Directory) -> None:
         self._system.directories[self._node] = told
+
+
+def _violated(message: str) -> None:
+    """Fail the run from outside an RPC, whose handler would turn the exception into an error for the client."""
+    raise Violated(message)
 
 
 def uuid_of(node: NodeId) -> bytes:

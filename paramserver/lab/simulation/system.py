@@ -66,6 +66,7 @@ class SystemLoad:
     counted: tuple[str, ...] = (
         "pushes_repeated",
         "pushes_duplicate",
+        "push_batches",
         "sums_dropped",
         "streams_parked",
         "updates_refused",

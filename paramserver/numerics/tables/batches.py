@@ -64,13 +64,12 @@ class RowGradients:
         Raises ValueError if the data is malformed, or if a key belongs to none of `buckets`. A bucket is a range of key
         hashes.
         """
-        if not len(data := np.frombuffer(buffer, np.uint8)):
+        if not (size := memoryview(buffer).nbytes):
             return cls.empty(spec)
-        count = rows_in(spec, len(data))
-        hashes, end = data[: 8 * count].view(HASH), (8 + 4 * spec.dim) * count
-        check_hashes(spec, hashes, buckets)
-        gradients = data[8 * count : end].view(FLOAT).reshape(count, spec.dim)
-        return cls(hashes, gradients, data[end:] if spec.counted else None)
+        count = rows_in(spec, size)
+        check_hashes(spec, hashes := np.ndarray((count,), HASH, buffer), buckets)
+        counts = np.ndarray((count,), np.uint8, buffer, size - count) if spec.counted else None
+        return cls(hashes, np.ndarray((count, spec.dim), FLOAT, buffer, 8 * count), counts)
 
     def pieces(self, max_bytes: int) -> list[RowGradients]:
         """Split the batch into consecutive pieces of at most `max_bytes`.

@@ -80,7 +80,7 @@ def check_hashes(spec: TableSpec, hashes: Hashes, buckets: range | None = None) 
     if not (native.rows_ascending(hashes) if native else (hashes[1:] > hashes[:-1]).all()):
         raise ValueError(f"table {spec.name!r}: the keys are repeated or not in the order of their hashes")
     if buckets is not None and len(hashes):
-        if int(hashes[0]) < spec.first_hash(buckets.start) or int(hashes[-1]) >= spec.first_hash(buckets.stop):
+        if hashes.item(0) < spec.first_hash(buckets.start) or hashes.item(-1) >= spec.first_hash(buckets.stop):
             raise ValueError(f"table {spec.name!r}: a key belongs to another group")
 
 

@@ -13,6 +13,7 @@ from paramserver.consensus.transport.grpc.introduction import Introductions
 from paramserver.server.assembly import Assembly
 from paramserver.server.catalogue.state import NodeRecord
 from paramserver.server.features import (
+    BATCHES,
     CHOSEN_GROUPS,
     CLOSED_CLUSTERS,
     GROUPS,
@@ -49,9 +50,12 @@ class NodeFeatures:
         """Return the nodes that may lack a feature and that hold or are about to receive a replica."""
         if not (found := self.lacking_anywhere(name)):
             return []
-        moves = self._parts.catalogue.placement.moves.values()
-        holders = self._parts.groups.holders() | {move.to_node for move in moves}
+        holders = self._holders()
         return [node for node in found if node in holders]
+
+    def _holders(self) -> Set[NodeId]:
+        moves = self._parts.catalogue.placement.moves.values()
+        return self._parts.groups.holders() | {move.to_node for move in moves}
 
     def lacking_anywhere(self, name: str) -> list[NodeId]:
         """Return all nodes that may lack a feature.
@@ -105,4 +109,9 @@ class NodeFeatures:
             names.add(CHOSEN_GROUPS)
         if any(shard.info.create.stride for shard in shards):
             names.add(STRIPES)
+        if any(shard.info.create.spec.mode.asynchronous for shard in shards):
+            # The state does not show whether a log holds batches, so assume that they are used as soon as they may be.
+            known = self._of_peers()
+            if all(BATCHES in (known.get(node) or (BATCHES,)) for node in self._holders()):
+                names.add(BATCHES)
         return names | {GROUPS for shard in shards if shard.extended}

@@ -36,14 +36,16 @@ from paramserver.server.observe.load import Load, StreamLoad
 from paramserver.server.rpc.admission import OverloadPolicy, Quota
 from paramserver.server.rpc.calls import Context, MethodHandlers, parse
 from paramserver.server.rpc.groups import Groups
+from paramserver.server.rpc.lane_pool import SMALL_BYTES
 from paramserver.server.rpc.lane_pull_server import PullResponses, ServedPullLane, ServedPullLanes
 from paramserver.server.rpc.lane_server import LaneListener, PushLane
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.outbox import StreamOutbox
+from paramserver.server.rpc.pace import Pace
 from paramserver.server.rpc.pull import PullRequirement, PullService, checked
 from paramserver.server.rpc.rank_values import RankValuesService
 from paramserver.server.rpc.read_budget import NoRoom, RetainedBuffers, WritingRoom
-from paramserver.server.rpc.tables import Lookup, check_lookup_bytes, edit_rows, find_rows, load_rows
+from paramserver.server.rpc.tables import INLINE_BYTES_MAX, Lookup, check_lookup_bytes, edit_rows, find_rows, load_rows
 from paramserver.server.rpc.turns import Turns
 from paramserver.server.security.tokens import check_model, limited
 from paramserver.server.shard.leader.leader import ShardLeader
@@ -104,6 +106,7 @@ class DataService:
             patience_ms=self._limits.reader_patience_ms,
         )
         self._turns = Turns()
+        self._pace = Pace()
         self._load = load or Load()
         self._lanes = lanes
         self._post = post or Mailbox(lambda read: read()).post
@@ -207,6 +210,9 @@ class DataService:
 
     async def _serve_lane(self, lane: Lane, stream: Stream, outbox: StreamOutbox, load: StreamLoad) -> None:
         assert self._lanes is not None
+        replica, pool = self._leaders.get(stream.hello.group), self._lanes.threads
+        shard = None if replica is None else replica.shard(stream.hello.model)
+        small = shard is not None and shard.info.create.spec.mode.asynchronous and shard.weight_bytes() <= SMALL_BYTES
         self._lanes.open += 1
         try:
             await PushLane(
@@ -214,7 +220,7 @@ class DataService:
                 stream,
                 outbox,
                 load,
-                threads=self._lanes.threads,
+                carrier=pool.while_small if small else pool.carrier,
                 post=self._post,
                 stalled=lambda: self._busy.not_reading(self._limits.reader_timeout_ms),
             ).serve()
@@ -386,7 +392,7 @@ class DataService:
             ):
                 async for frame in frames:
                     await replies.begin()
-                    await self._write_rows(request, frame, replies)
+                    await self._write_rows(lookup, frame, replies)
         except TimeoutError:
             raise self._busy.not_reading(self._limits.reader_patience_ms) from None
         except NoRoom:
@@ -399,14 +405,18 @@ class DataService:
             return
         with contextlib.closing(lane):
             while (data := await lane.read()) is not None:
-                for request in parse(pb.LookupRequests, bytes(data)).requests:
-                    lookup = self._checked_lookup(request)
-                    if lane.idle and (rows := lookup.at_once()) is not None:
-                        await self._write_rows(request, rows, lane)
+                await self._pace.turn()
+                lookups = [self._checked_lookup(one) for one in parse(pb.LookupRequests, bytes(data)).requests]
+                if confirmed := await self._puller.confirm(one.wanted for one in lookups):
+                    await self._pace.turn()
+                for lookup in lookups:
+                    known = confirmed.get(lookup.wanted.group)
+                    if (rows := lookup.at_once(known, min(INLINE_BYTES_MAX, lane.room))) is not None:
+                        await self._write_rows(lookup, rows, lane)
                         continue
-                    async with contextlib.aclosing(lookup.frames(None)) as frames:
+                    async with contextlib.aclosing(lookup.frames(None, known)) as frames:
                         async for frame in frames:
-                            await self._write_rows(request, frame, lane)
+                            await self._write_rows(lookup, frame, lane)
 
     def _checked_lookup(self, request: pb.LookupRequest) -> Lookup:
         if request.cluster != self._cluster:
@@ -414,10 +424,8 @@ class DataService:
         self._check_model(request.group, request.model, Reason.NOT_FOUND)
         return Lookup(request, self._puller, self._leaders, self._writing)
 
-    async def _write_rows(
-        self, request: pb.LookupRequest, frame: BlockFrame, to: PullResponses | ServedPullLane
-    ) -> None:
-        self._load.stream(request.group, request.model).pulled(len(frame.payload))
+    async def _write_rows(self, lookup: Lookup, frame: BlockFrame, to: PullResponses | ServedPullLane) -> None:
+        self._load.stream(lookup.wanted.group, lookup.wanted.model).pulled(len(frame.payload))
         if not isinstance(to, ServedPullLane) or not to.write_nowait(frame):
             async with self._writing.write():
                 await to.write(frame)

@@ -5,9 +5,13 @@ every write that was acknowledged before that time. A confirmation always comes 
 from heartbeats. The response reports how old its index may be. The confirmation's time is the time of the request minus
 that age.
 
-A linearizable read always requests a new confirmation. A bounded read reuses the last confirmation if it is recent
-enough. For example, suppose that a replica was confirmed at 10.0 s and then loses its quorum. It serves reads with a
-staleness limit of 500 ms until 10.5 s, and rejects them afterwards.
+A linearizable read needs a confirmation that begins after the read has arrived. All reads that are waiting share the
+next *round*, which sends one request per group, so that the requests to each peer share a frame. A round begins when
+the previous one has ended (R9 shared-confirmations).
+
+A bounded read reuses the last confirmation if it is recent enough. For example, suppose that a replica was confirmed
+at 10.0 s and then loses its quorum. It serves reads with a staleness limit of 500 ms until 10.5 s, and rejects them
+afterwards.
 
 Times come from the event loop's clock, which is monotonic and keeps running while the process is suspended.
 """
@@ -16,15 +20,19 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable, Collection
+from dataclasses import field
+from functools import partial
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, ReplicaId
-from paramserver.consensus.runtime.interface import Refused
-from paramserver.server.rpc.futures import result_of
+from paramserver.consensus.runtime.interface import ReadOutcome, Refused
 from paramserver.server.rpc.groups import Groups
 
 RETRY_AFTER_MS = 50
+ROUND_S = 0.02
+"""The next round waits at most this long, so that a lost message or a group without a quorum delays no other read."""
 HINT = "a majority of the group's nodes must be running and able to reach each other"
 
 
@@ -42,34 +50,109 @@ class Confirmation:
         return max(0, math.ceil((_now_s() - self.as_of_s) * 1000))
 
 
+@dataclass(slots=True, eq=False)
+class _Read:
+    """A read that waits for the confirmations of `count` groups."""
+
+    count: int
+    done: asyncio.Future[None]
+    outcomes: dict[GroupId, Confirmation | Refusal] = field(default_factory=dict)
+
+
+@dataclass(slots=True, eq=False)
+class _Round:
+    """The reads of each group that the round has yet to confirm."""
+
+    loop: asyncio.AbstractEventLoop
+    reads: dict[GroupId, list[_Read]] = field(default_factory=dict)
+    began_s: float = 0.0
+    timer: asyncio.TimerHandle | None = None
+
+
 class Freshness:
-    def __init__(self, groups: Groups) -> None:
+    """`post` schedules a function on the event loop, and sends the messages that the function causes together."""
+
+    def __init__(self, groups: Groups, post: Callable[[Callable[[], None]], object] | None = None) -> None:
         self._groups = groups
+        self._post = post
         self._last: dict[GroupId, Confirmation] = {}
+        self._running: _Round | None = None
+        self._next: _Round | None = None
 
     async def confirm(self, group: GroupId) -> Confirmation:
         """Confirm that the local state includes every write acknowledged before this call, or raise `Refusal`.
 
         The caller must set a deadline.
         """
-        hosted = self._groups.hosted.get(group)
-        if hosted is None:
-            raise self._groups.elsewhere(group)
-        asked_s = _now_s()
-        outcome = await result_of(hosted.handle.read_index)
-        if isinstance(outcome, Refused):
-            raise self._refusal(group, outcome)
-        found = Confirmation(hosted.replica, outcome.index, asked_s - outcome.age_ms / 1000)
-        known = self._last.get(group)
-        if known is None or not self.holds(group, known) or known.as_of_s < found.as_of_s:
-            self._last[group] = found
+        return (await self.confirm_all((group,)))[group]
+
+    async def confirm_all(self, groups: Collection[GroupId]) -> dict[GroupId, Confirmation]:
+        """Like `confirm`, but for one or more distinct groups in the same round."""
+        joined = self._round_to_join()
+        read = _Read(len(groups), joined.loop.create_future())
+        for group in groups:
+            joined.reads.setdefault(group, []).append(read)
+        await read.done
+        found = {}
+        for group, outcome in read.outcomes.items():
+            if isinstance(outcome, Refusal):
+                raise outcome
+            found[group] = outcome
         return found
+
+    def _round_to_join(self) -> _Round:
+        """Return a round that has not begun. A round in progress may miss a write that precedes the read."""
+        if self._next is None:
+            self._next = waiting = _Round(loop := asyncio.get_running_loop())
+            if self._running is None:
+                self._schedule(waiting)
+            else:
+                waiting.timer = loop.call_at(self._running.began_s + ROUND_S, self._schedule, waiting)
+        return self._next
+
+    def _schedule(self, waiting: _Round) -> None:
+        self._running = None
+        if waiting.timer is not None:
+            waiting.timer.cancel()
+        (self._post or waiting.loop.call_soon)(partial(self._begin, waiting))
+
+    def _begin(self, begun: _Round) -> None:
+        self._running, self._next, begun.began_s = begun, None, begun.loop.time()
+        for group in tuple(begun.reads):
+            if (hosted := self._groups.hosted.get(group)) is None:
+                self._settle(begun, group, partial(self._groups.elsewhere, group))
+            else:
+                hosted.handle.read_index(partial(self._responded, begun, group, hosted.replica))
+
+    def _responded(self, begun: _Round, group: GroupId, replica: ReplicaId, outcome: ReadOutcome) -> None:
+        if isinstance(outcome, Refused):
+            self._settle(begun, group, partial(self._refusal, group, outcome))
+            return
+        found = Confirmation(replica, outcome.index, begun.began_s - outcome.age_ms / 1000)
+        known = self._last.get(group)
+        if known is None or known.as_of_s < found.as_of_s or not self.holds(group, known):
+            self._last[group] = found
+        self._settle(begun, group, lambda: found)
+
+    def _settle(self, begun: _Round, group: GroupId, outcome: Callable[[], Confirmation | Refusal]) -> None:
+        """Give each of the group's reads an outcome. Reads must not share an exception, because they raise it."""
+        for read in begun.reads.pop(group, ()):
+            read.outcomes[group] = outcome()
+            if len(read.outcomes) == read.count and not read.done.done():
+                read.done.set_result(None)
+        if begun is self._running and not begun.reads:
+            self._running = None
+            if self._next is not None:
+                self._schedule(self._next)
+
+    def last(self, group: GroupId) -> Confirmation | None:
+        """Return the group's newest confirmation if it is still valid."""
+        known = self._last.get(group)
+        return known if known is not None and self.holds(group, known) else None
 
     async def within(self, group: GroupId, bounded_ms: int) -> Confirmation:
         """Confirm that the local state is at most `bounded_ms` old, or raise a `Refusal` that reports its age."""
-        known = self._last.get(group)
-        if known is not None and not self.holds(group, known):
-            known = None
+        known = self.last(group)
         if known is not None and known.age_ms <= bounded_ms:
             return known
         try:
@@ -92,9 +175,8 @@ class Freshness:
         hosted = self._groups.hosted.get(group)
         if hosted is None or hosted.replica != known.replica:
             return False
-        status = hosted.handle.status()
-        core = status.core
-        return core is not None and not status.distrusted and core.applied_index >= known.index
+        applied = hosted.handle.readable_index()
+        return applied is not None and applied >= known.index
 
     def _refusal(self, group: GroupId, refused: Refused) -> Refusal:
         if refused.busy:

@@ -2,7 +2,8 @@
 
 The first DEDICATED_MAX lanes each get two blocking threads (`paramserver.net.lane_threads`), which is fastest. All
 other lanes share POLLERS threads that use non-blocking sockets. The number of threads is therefore limited however many
-workers connect, and a stalled client does not delay the others.
+workers connect, and a stalled client does not delay the others. Small frames cost less than the hand-over between two
+threads, so the server's event loop serves lanes for small lookups and small asynchronous pushes itself.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from itertools import cycle
 from typing import Protocol
@@ -29,6 +31,9 @@ overlap with processing. On a shared lane only one frame may wait, because there
 """
 BATCH_BYTES = 4 << 20
 """Smaller frames may wait up to this total, so that a busy event loop admits them together."""
+SMALL_BYTES = 256 << 10
+"""The largest frame of a push stream that the server's event loop should receive or send itself."""
+FRAMES_PER_SEND = 64
 
 
 class LaneTransport(Protocol):
@@ -63,6 +68,10 @@ class LaneThreadPool:
             self._pollers.append(_Poller())
         return _Shared(lane, callbacks, self._pollers[turn].loop, self._pollers[turn].post)
 
+    def while_small(self, lane: lanes.Lane, callbacks: LaneCallbacks) -> LaneTransport:
+        """Serve a lane on the running event loop, and move it to threads after its first large frame."""
+        return _WhileSmall(lane, callbacks, self.carrier)
+
     def _freed(self) -> None:
         self._dedicated -= 1
 
@@ -72,10 +81,43 @@ class LaneThreadPool:
             poller.post(poller.loop.stop)
 
 
-def on_this_loop(lane: lanes.Lane, callbacks: LaneCallbacks) -> LaneTransport:
+def on_this_loop(lane: lanes.Lane, callbacks: LaneCallbacks) -> _Shared:
     """Serve a lane on the running event loop. For small frames, this is faster than waking two threads."""
     loop = asyncio.get_running_loop()
     return _Shared(lane, callbacks, loop, partial(notify, loop.call_soon))
+
+
+class _WhileSmall:
+    def __init__(
+        self, lane: lanes.Lane, callbacks: LaneCallbacks, threads: Callable[[lanes.Lane, LaneCallbacks], LaneTransport]
+    ) -> None:
+        self._large = large = threading.Event()
+
+        def received(header: bytes, payload: memoryview) -> None:
+            if len(payload) > SMALL_BYTES:
+                large.set()
+            callbacks.received(header, payload)
+
+        self._on_loop = on_this_loop(lane, replace(callbacks, received=received))
+        self._carrier: LaneTransport = self._on_loop
+        self._on_threads: Callable[[], LaneTransport] | None = partial(threads, lane, callbacks)
+
+    def start(self) -> None:
+        self._carrier.start()
+
+    def send(self, header: bytes, payload: memoryview | bytes) -> None:
+        self._carrier.send(header, payload)
+
+    def taken(self) -> None:
+        if self._on_threads is not None and self._large.is_set() and self._on_loop.detach():
+            self._carrier, self._on_threads = self._on_threads(), None
+            self._carrier.start()
+        else:
+            self._carrier.taken()
+
+    def close(self) -> None:
+        self._on_threads = None
+        self._carrier.close()
 
 
 class _Poller:
@@ -145,7 +187,8 @@ class _Shared:
         self._post(self._resume)
 
     def send(self, header: bytes, payload: memoryview | bytes) -> None:
-        self._post(partial(self._enqueue, lanes.framed(header, payload)))
+        self._unsent.append(lanes.framed(header, payload))
+        self._post(self._flush)
 
     def taken(self) -> None:
         self._post(self._resume)
@@ -153,6 +196,19 @@ class _Shared:
     def close(self) -> None:
         self._lane.end()
         self._post(self._close)
+
+    def detach(self) -> bool:
+        """Leave the open lane to another carrier, and return True, unless a frame is unsent or the lane has ended.
+
+        Call this on `loop`, instead of `taken`.
+        """
+        if self._unsent or self._told:
+            return False
+        self._told = True
+        self._stop_reading()
+        self._socket.setblocking(True)
+        self._forget()
+        return True
 
     # --- Receiving
 
@@ -206,18 +262,23 @@ class _Shared:
 
     # --- Sending
 
-    def _enqueue(self, parts: list[memoryview]) -> None:
-        if not self._write_ended:
-            self._unsent.append(parts)
-            if not self._writing:
-                self._writable()
+    def _flush(self) -> None:
+        if self._write_ended:
+            self._unsent.clear()
+        elif self._unsent and not self._writing:
+            self._writable()
 
     def _writable(self) -> None:
+        """Send the queued frames together, so that the client wakes once for all parts of a lookup."""
         try:
-            while self._unsent:
-                lanes.advance(self._unsent[0], self._socket.sendmsg(self._unsent[0]))
+            while frames := tuple(self._unsent)[:FRAMES_PER_SEND]:  # Another thread may append to the queue.
+                sent = self._socket.sendmsg([part for parts in frames for part in parts])
                 self._write_stall.clear()
-                if not self._unsent[0]:
+                for parts in frames:
+                    if sent < (size := sum(map(len, parts))):
+                        lanes.advance(parts, sent)
+                        break
+                    sent -= size
                     self._unsent.popleft()
                     self._callbacks.sent()
         except BlockingIOError:
@@ -256,7 +317,10 @@ class _Shared:
     def _close(self) -> None:
         self._write_failed(None)
         self._lane.close()
-        # This frees a partial frame and breaks the reference cycles, because a server rarely collects garbage.
+        self._forget()
+
+    def _forget(self) -> None:
+        """Free a partial frame and break the reference cycles, because a server rarely collects garbage."""
         self._buffers, self._into = iter(()), memoryview(b"")
         self._callbacks = LaneCallbacks(received=lambda *_: None, ended=lambda _: None)
         self._read_stall = self._write_stall = _Stall(self._loop, 0, lambda: None)

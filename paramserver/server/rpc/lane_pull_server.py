@@ -24,7 +24,9 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, block_header, encode_block
 
 NOWAIT_BYTES_MAX = 256 << 10
-"""A lane may hold one unsent frame of this size that does not count toward `--pulls-bytes-max`."""
+"""A lane may hold unsent frames of this total size that do not count toward `--pulls-bytes-max`."""
+FRAME_BYTES = 1024
+"""The estimated memory of a queued frame in addition to its payload."""
 SHARE = 4
 """Pulls may use at most 1 / SHARE of a node's lanes."""
 
@@ -55,6 +57,8 @@ class ServedPullLane:
         self._written = asyncio.Event()
         self._queued = self._done = self._awaited = 0
         """The numbers of the last frame that was queued, that was sent, and that `_write` waits for."""
+        self._unsent_bytes = 0
+        """The size of the frames that `write_nowait` has queued since the lane last had no unsent frame."""
         carrier = on_this_loop if threads is None else threads.carrier
         self._threads = carrier(
             lane,
@@ -76,15 +80,18 @@ class ServedPullLane:
         await self._write(block_header(frame), frame.payload)
 
     @property
-    def idle(self) -> bool:
-        """Whether the lane is open and has no unsent frame."""
-        return not self._over and self._queued <= self._done
+    def room(self) -> int:
+        """The largest payload that `write_nowait` accepts now. It is negative if the lane accepts none."""
+        if self._queued <= self._done:
+            self._unsent_bytes = 0
+        return -1 if self._over else NOWAIT_BYTES_MAX - self._unsent_bytes
 
     def write_nowait(self, frame: BlockFrame) -> bool:
-        """Queue a small frame if no other frame is unsent, and return whether it was queued."""
-        if not self.idle or len(frame.payload) > NOWAIT_BYTES_MAX:
+        """Queue a frame if the lane has room for it, and return whether it was queued."""
+        if len(frame.payload) > self.room:
             return False
         self._queued += 1
+        self._unsent_bytes += len(frame.payload) + FRAME_BYTES
         self._threads.send(block_header(frame), frame.payload)
         return True
 

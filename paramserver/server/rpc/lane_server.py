@@ -31,7 +31,7 @@ from paramserver.net import lanes
 from paramserver.net.lane_threads import LaneCallbacks, notify
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import StreamLoad
-from paramserver.server.rpc.lane_pool import LaneThreadPool
+from paramserver.server.rpc.lane_pool import LaneThreadPool, LaneTransport
 from paramserver.server.rpc.outbox import StreamOutbox
 from paramserver.server.shard.leader.streams import ArrivedFrames, Stream
 from paramserver.wire.frames import PushFrame, block_header, join_push
@@ -224,7 +224,7 @@ class PushLane:
         outbox: StreamOutbox,
         load: StreamLoad,
         *,
-        threads: LaneThreadPool,
+        carrier: Callable[[lanes.Lane, LaneCallbacks], LaneTransport],
         post: PostLetter,
         stalled: Callable[[], Refusal],
     ) -> None:
@@ -237,9 +237,7 @@ class PushLane:
         """Whether the sending thread should wake the event loop after each reply that it has sent. If this is false,
         the loop learns of sent replies the next time that it wakes for another reason.
         """
-        self._threads = threads.carrier(
-            lane, LaneCallbacks(received=self._received, sent=self._sent, ended=self._ended)
-        )
+        self._threads = carrier(lane, LaneCallbacks(received=self._received, sent=self._sent, ended=self._ended))
         self._arrived = ArrivedFrames(
             stream,
             may=lambda: outbox.listener is not None and outbox.room.is_set(),

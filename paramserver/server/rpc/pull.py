@@ -15,8 +15,7 @@ are not sent.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from functools import partial
 
 from paramserver.common.errors import Reason, Refusal, invalid
@@ -109,15 +108,23 @@ class PullService:
         """The number of pulls in progress."""
         return self._places.taken
 
-    async def frames(self, wanted: PullRequirement, time_left_s: float | None) -> AsyncGenerator[BlockFrame, None]:
-        """Yield the requested blocks in order, each as soon as it is available. May raise `Refusal`."""
+    async def confirm(self, wanted: Iterable[PullRequirement]) -> dict[GroupId, Confirmation]:
+        """Confirm the groups of all linearizable pulls in one round. May raise `Refusal`, and has no deadline."""
+        groups = dict.fromkeys(one.group for one in wanted if one.linearizable)
+        return await self._freshness.confirm_all(groups) if groups else {}
+
+    async def frames(
+        self, wanted: PullRequirement, time_left_s: float | None, confirmed: Confirmation | None = None
+    ) -> AsyncGenerator[BlockFrame, None]:
+        """Yield the requested blocks in order, each as soon as it is available. May raise `Refusal`.
+
+        `confirmed` is the result of `confirm` for this pull, if the caller has one.
+        """
         cap_s = SERVER_DEADLINE_MS / 1000
         deadline = _now_s() + (cap_s if time_left_s is None else min(time_left_s, cap_s))
         with self._places.one():
             replica = self._replica(wanted.group)
-            confirmed: Confirmation | None = None
-            if wanted.linearizable:
-                confirmed = await self._confirmed(wanted, None, deadline)
+            confirmed = await self._confirmed(wanted, confirmed, deadline) if wanted.linearizable else None
             blocks = wanted.blocks or await self._all_blocks(replica, wanted, deadline)
             for block in blocks:
                 value, confirmed, age_ms = await self._value(replica, wanted, block, confirmed, deadline)
@@ -138,13 +145,25 @@ class PullService:
                     payload=b"" if encoded is None else encoded.payload,
                 )
 
-    def available(self, wanted: PullRequirement) -> bool:
-        """Return whether `frames` would yield the first block of an exact version without waiting."""
-        with contextlib.suppress(Refusal), self._places.one():
-            if isinstance(found := self._replica(wanted.group).read(wanted.of(wanted.blocks[0]), _nothing), Value):
-                return True
-            found.cancel()
-        return False
+    def available(self, wanted: PullRequirement, confirmed: Confirmation | None) -> tuple[int, int] | None:
+        """Return the version and the age of the first block, if `frames` would yield it without waiting."""
+        age_ms = 0
+        if wanted.linearizable or wanted.bounded_ms:
+            if wanted.bounded_ms:
+                confirmed = self._freshness.last(wanted.group)
+            if confirmed is None or (wanted.linearizable and not self._freshness.holds(wanted.group, confirmed)):
+                return None
+            age_ms = confirmed.age_ms
+            if 0 < wanted.bounded_ms < age_ms:
+                return None
+        try:
+            found = self._replica(wanted.group).read(wanted.of(wanted.blocks[0]), _nothing)
+        except Refusal:
+            return None
+        if isinstance(found, Value):
+            return found.version, age_ms
+        found.cancel()
+        return None
 
     def _replica(self, group: GroupId) -> ShardLeader:
         replica = self._leaders.get(group)
@@ -153,7 +172,9 @@ class PullService:
             if group not in self._groups.layout or group == 0:
                 raise Refusal(Reason.NOT_FOUND, f"data group {group} does not exist", field="group")
             raise self._groups.elsewhere(group)
-        status = self._groups.hosted[group].handle.status()
+        if (handle := self._groups.hosted[group].handle).readable_index() is not None:
+            return replica
+        status = handle.status()
         if status.problem:
             message = f"this node's replica of group {group} is not running: {status.problem}"
             raise Refusal(Reason.DAMAGED, message, group=group)

@@ -26,6 +26,7 @@ from paramserver.model.spec import TABLES_MAX
 from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes
 from paramserver.server.features import NAMED_TABLES, require
 from paramserver.server.rpc.calls import Context
+from paramserver.server.rpc.freshness import Confirmation
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.pull import PullRequirement, PullService, checked
 from paramserver.server.rpc.rank_values import commit
@@ -103,7 +104,7 @@ class Lookup:
             min_clocks=tuple(request.min_clocks),
             pin=request.pin,
         )
-        self._wanted = checked(wanted)
+        self.wanted = checked(wanted)
         self._keys = request.keys
         self._min_edits = request.min_edits
         self._page = request.page if request.HasField("page") else None
@@ -111,13 +112,15 @@ class Lookup:
         self._replicas = replicas
         self._room = room
 
-    async def frames(self, time_left_s: float | None) -> AsyncGenerator[BlockFrame, None]:
+    async def frames(
+        self, time_left_s: float | None, confirmed: Confirmation | None = None
+    ) -> AsyncGenerator[BlockFrame, None]:
         """Yield one or more frames with rows, all of the same version. May raise `Refusal` or `NoRoom`."""
         self._reject_if_behind()
-        async with contextlib.aclosing(self._puller.frames(self._wanted, time_left_s)) as pulled:
+        async with contextlib.aclosing(self._puller.frames(self.wanted, time_left_s, confirmed)) as pulled:
             head = await anext(pulled)
-            replica = self._replicas.get(self._wanted.group)
-            shard = None if replica is None else replica.shard(self._wanted.model)
+            replica = self._replicas.get(self.wanted.group)
+            shard = None if replica is None else replica.shard(self.wanted.model)
             if replica is None or shard is None:
                 raise Refusal(Reason.NOT_READY, "the replica or the model was removed during the lookup")
             if not isinstance(shard, TableShard) or head.block < shard.info.layout.blocks:
@@ -137,21 +140,24 @@ class Lookup:
                 for frame in frames:
                     yield frame
 
-    def at_once(self) -> BlockFrame | None:
-        """Return a few rows of an exact version without waiting, or None if the caller must use `frames`."""
-        wanted, replica = self._wanted, self._replicas.get(self._wanted.group)
+    def at_once(self, confirmed: Confirmation | None, bytes_max: int) -> BlockFrame | None:
+        """Return up to `bytes_max` bytes of rows without waiting, or None if the caller must use `frames`."""
+        wanted, replica = self.wanted, self._replicas.get(self.wanted.group)
         shard, block = None if replica is None else replica.shard(wanted.model), wanted.blocks[0]
-        if not wanted.exact or self._page is not None or not isinstance(shard, TableShard):
+        if wanted.pin or self._page is not None or not isinstance(shard, TableShard):
+            return None
+        if block < shard.info.layout.blocks or (found := self._puller.available(wanted, confirmed)) is None:
             return None
         hashes, size = self._checked_keys(shard)
-        if block < shard.info.layout.blocks or size > INLINE_BYTES_MAX or not self._puller.available(wanted):
+        if size > bytes_max:
             return None
-        head = BlockFrame(block=block, step=wanted.version, version=wanted.version, status=BlockStatus.VALUE)
+        version, age_ms = found
+        head = BlockFrame(block=block, step=version, version=version, status=BlockStatus.VALUE, age_ms=age_ms)
         frames = _read_if_free(shard, hashes, head)
         return frames[0] if isinstance(frames, list) else None
 
     def _reject_if_behind(self) -> None:
-        wanted, replica = self._wanted, self._replicas.get(self._wanted.group)
+        wanted, replica = self.wanted, self._replicas.get(self.wanted.group)
         shard = None if replica is None or replica.leading_now else replica.shard(wanted.model)
         if shard is not None and (version := shard.block_versions[-1].version) + BEHIND_STEPS_MAX < wanted.version:
             raise Refusal(Reason.NOT_READY, f"this replica is at version {version}, far behind {wanted.version}")
@@ -172,14 +178,18 @@ class Lookup:
 
 def _read_if_free(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[BlockFrame] | Refusal | None:
     """Read the current rows on the event loop. Return None if that would wait for an update or read older rows."""
-    with contextlib.ExitStack() as held:
+    held = []
+    try:
         for store in compress(shard.stores, map(len, hashes)):
             if not store.lock.acquire(blocking=False):
                 return None
-            held.callback(store.lock.release)
-            if store.step != head.version:
+            held.append(store.lock)
+            if store.step != head.version and not shard.asynchronous:
                 return None
         return _read(shard, hashes, head)
+    finally:
+        for lock in held:
+            lock.release()
 
 
 def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[BlockFrame] | Refusal:
@@ -188,17 +198,29 @@ def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[Blo
             check_hashes(store.spec, keys, store.buckets)
         except ValueError as error:
             return invalid("keys", "ascending hashes of this group's part", str(error))
-    # `head` is the placeholder block that the lookup pulled. It has clocks (each rank's number of applied pushes) only
-    # in asynchronous training. In that mode, more pushes may have been applied since the pull, so read the current rows
-    # instead of the rows at exactly `head.version`.
-    rows = shard.lookup(hashes, None if head.clocks else head.version)
+    # `head` is the placeholder block that the lookup pulled. In asynchronous training, more pushes may have been
+    # applied since the pull, so read the current rows instead of the rows at exactly `head.version`.
+    rows = shard.lookup(hashes, None if shard.asynchronous else head.version)
     if rows is None:
         now = shard.block_versions[-1].version
         message = f"the rows of version {head.version} are no longer kept; the current version is {now}"
         return Refusal(Reason.GONE, message, field="version", received=str(head.version), version=now)
-    data = rows.view("u1").data
-    payloads = [data[start : start + PAYLOAD_BYTES_MAX] for start in range(0, len(data), PAYLOAD_BYTES_MAX)]
-    return [replace(head, payload=payload, crc=crc32c(payload), scalars=()) for payload in payloads] or [head]
+    data, block, version = rows.view("u1").data, head.block, head.version
+    return [
+        BlockFrame(
+            block=block,
+            step=version,
+            version=version,
+            status=BlockStatus.VALUE,
+            term=head.term,
+            age_ms=head.age_ms,
+            records=head.records,
+            clocks=head.clocks,
+            payload=(payload := data[start : start + PAYLOAD_BYTES_MAX]),
+            crc=crc32c(payload),
+        )
+        for start in range(0, len(data), PAYLOAD_BYTES_MAX)
+    ] or [head]
 
 
 async def load_rows(

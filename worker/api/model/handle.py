@@ -67,6 +67,7 @@ class Handle:
         mode = described.spec.mode
         engine = MemberEngine if mode is Mode.ROUNDS else AsyncEngine if mode.asynchronous else Engine
         self.engine: Engine = engine(model=described, **parts)
+        self.engine.rows.use_lanes(self.calls.thread, eager=rank is not None and not mode.asynchronous)
         self.preparer = GradientPreparer(self.engine.layout, self.engine.codec, norms, frozen, self.staging)
         self.exact = mode in (Mode.FIXED, Mode.PUBLISHED) and not isinstance(self.engine.codec, GradientCodec)
         if not self.exact:

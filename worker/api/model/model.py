@@ -99,7 +99,7 @@ class Model:
     @property
     def tables(self) -> Tables:
         """The model's embedding tables, by name."""
-        return Tables(self._handle)
+        return Tables(self._handle, lambda: self._steps.in_flight)
 
     @property
     def codec(self) -> Codec | GradientCodec:

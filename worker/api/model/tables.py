@@ -28,17 +28,19 @@ from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.device.batches import copy_all_to_device, with_host_arrays
 from paramserver.worker.device.caller import Caller
 from paramserver.worker.errors import InvalidArgument
-from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, PullTarget
+from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.tables.arrays import check_names, keys_of, like, room_for_rows
 from paramserver.worker.tables.edits import KEYS_MAX
+from paramserver.worker.tables.lane_lookups import SILENCE_MOST_S
 from paramserver.worker.tables.loading import pages_of
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.tables.names import MergedKeys, Place, place_of, places
 from paramserver.worker.tables.recent_keys import distinct_again
-from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.consistency import ANY, Consistency
 
 T = TypeVar("T")
+INLINE_VALUES_MAX = 1 << 16
+"""Arranging up to this many values in host memory costs the event loop less than starting a thread."""
 
 
 class TableRows(dict[str, Any]):
@@ -252,8 +254,9 @@ class Tables(Mapping[str, Table]):
         ```
     """
 
-    def __init__(self, model: Handle) -> None:
+    def __init__(self, model: Handle, pushing: Callable[[], bool]) -> None:
         self._model = model
+        self._pushing = pushing
         self._specs = model.engine.model.spec.tables
         self._places = places(self._specs)
 
@@ -296,14 +299,14 @@ class Tables(Mapping[str, Table]):
         """
         call = _Lookup(self._model, keys, want := _want(version, min_version, consistency))
         calls, engine, found = self._model.calls, self._model.engine, None
-        budget = Budget(calls.timeout_s if timeout is None else timeout, call.what)
-        # A lane has its own time limit, so it cannot honor a short timeout.
-        if want is None and not engine.in_flight and budget.remaining_s > ATTEMPT_TIMEOUT_S:
-            with call.on_lanes(calls.thread, engine.step) as receive:
+        budget = calls.budget(timeout, call.what, engine.model.groups)
+        # A lane has its own time limit, so only the event loop can honor a short timeout.
+        if not (want is None and self._pushing()) and budget.remaining_s > SILENCE_MOST_S:
+            with call.on_lanes(calls.thread, engine.rows_target(want)) as receive:
                 found = receive()
-        if not found:
-            found = calls.result(calls.start(call.read(), timeout, call.what, engine.why, groups=engine.model.groups))
-        return call.expanded(found)
+        if found:
+            return call.expanded(engine.note_rows(found))
+        return call.expanded(calls.result(calls.start_within(call.read(), budget, call.what, engine.why)))
 
     @contextlib.contextmanager
     def _ahead(self, keys: Mapping[str, Any], version: int) -> Iterator[Callable[[], TableRows | None]]:
@@ -312,7 +315,10 @@ class Tables(Mapping[str, Table]):
         Call the yielded function after that step. It returns the rows, or None if they must be looked up as usual.
         """
         call = _Lookup(self._model, keys, None)
-        with call.on_lanes(self._model.calls.thread, version) as receive:
+        if self._model.engine.model.spec.mode.asynchronous:
+            yield lambda: None
+            return
+        with call.on_lanes(self._model.calls.thread, PullTarget(version)) as receive:
             yield lambda: call.expanded(found) if (found := receive()) else None
 
     def lookup_later(
@@ -340,9 +346,12 @@ class Tables(Mapping[str, Table]):
         call = _Lookup(self._model, keys, want)
         rooms = {name: room_for_rows(own, self._place(name).spec.dim) for name, own in keys.items()}
         caller = Caller(dict(keys))
+        few = all(isinstance(own, np.ndarray | list) for own in keys.values()) and call.values <= INLINE_VALUES_MAX
 
         async def work() -> T:
             found = await call.read()
+            if few:
+                return pick(call.expanded(found))
             return pick(await caller.in_thread(lambda: call.expanded(found, rooms)))
 
         return self._model.calls.start(work(), timeout, call.what, self._model.engine.why)
@@ -381,18 +390,21 @@ class _Lookup:
                 found, shape = distinct_again(table, array), (*array.shape, table.dim)
             self._hashes[position], self._asked[name] = found.hashes, (position, found, shape)
 
+    @property
+    def values(self) -> int:
+        """The number of values in the result."""
+        tables = self._engine.model.spec.tables
+        return sum(len(keys.inverse) * tables[at].dim for at, keys, _ in self._asked.values())
+
     async def read(self) -> LookupResult:
         return await self._engine.read_rows(self._hashes, self._want)
 
     def on_lanes(
-        self, thread: LoopThread, version: int
+        self, thread: LoopThread, want: PullTarget
     ) -> contextlib.AbstractContextManager[Callable[[], LookupResult | None]]:
-        """Start `LaneRowReader.exchange` if this handle trains synchronously and the calling thread may block."""
-        engine = self._engine
-        engine.check()
-        if engine.rank is None or engine.model.spec.mode.asynchronous or thread.inside:
-            return contextlib.nullcontext(lambda: None)
-        return engine.rows.exchange(thread, self._hashes, version)
+        """Start `LaneRowReader.exchange` if the calling thread may block."""
+        self._engine.check()
+        return contextlib.nullcontext(lambda: None) if thread.inside else self._engine.rows.exchange(self._hashes, want)
 
     def expanded(self, found: LookupResult, rooms: Mapping[str, Any] | None = None) -> TableRows:
         """Arrange the rows like the caller's keys. Keys that were passed as `Distinct` get one row per distinct key.

@@ -3,6 +3,9 @@
 Each block has one clock per rank, which counts that rank's applied pushes. The state machine uses the clocks to ignore
 duplicates (Y1 one-clock-per-rank). This module only avoids needless commands and limits memory.
 
+A small push is proposed at once, unless earlier small pushes to its block are still being committed. It then waits for
+them, and shares the next log entry with all other waiting pushes (Y5 batched-pushes).
+
 The staleness limit is the number of steps by which a rank may be ahead of the slowest rank. The leader acknowledges a
 push once the push is applied and this limit allows the rank to compute its next step (Y3 bounded-staleness). The
 response carries the block's newest weights.
@@ -10,23 +13,32 @@ response carries the block's newest weights.
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import replace
+from typing import TypeAlias
 
+from paramserver.common.checksum import crc32c
 from paramserver.common.errors import invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.interface import Outcome, Refused
 from paramserver.model import clocks
 from paramserver.model.plan import decode_plan
+from paramserver.server.features import BATCHES
 from paramserver.server.shard.leader.aggregation import GradientAggregator
 from paramserver.server.shard.leader.open_sum import HeaderlessSum, SumCommand, SumFailure
 from paramserver.server.shard.leader.proposer import SUM_THREAD, AggregatorHost
 from paramserver.server.shard.leader.streams import RankStream, StreamState
 from paramserver.server.shard.leader.sum_kinds import sum_of
+from paramserver.server.shard.machine.batches import encode_batch
 from paramserver.server.shard.machine.encodings import EncodedBlock
 from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.results import Duplicate, Rejected, Updated
 from paramserver.server.shard.machine.state import BlockVersion, Shard
 from paramserver.wire.frames import BlockStatus, PushFrame, PushKind
+
+SMALL_BYTES = 128 << 10
+"""Up to this size, the fixed costs of a thread and of a log entry exceed the cost of a push's bytes."""
+BATCH_BYTES = 1 << 20
 
 
 @dataclass(slots=True, eq=False)
@@ -38,6 +50,11 @@ class _Push:
     step: int
     base_version: int | None
     encoded: bool = False
+    shares: bool = False
+    """Whether the push is one small command, which may share a log entry."""
+
+
+_Logged: TypeAlias = tuple[_Push, SumCommand]
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,8 +78,12 @@ class AsyncPushes(GradientAggregator):
         """The pushes in progress, by rank and then by block index."""
         self._waiters: dict[int, dict[int, _Waiter]] = {}
         """The streams that wait for a response, by block index and then by rank."""
-        self._unlogged: list[tuple[_Push, SumCommand]] = []
+        self._unlogged: list[_Logged] = []
         """The commands that the log rejected as busy."""
+        self._queued: dict[int, deque[_Logged]] = {}
+        """The small pushes that wait for an entry, by block index."""
+        self._in_flight: dict[int, list[_Logged]] = {}
+        """The small pushes in each block's latest entry, until the proposal has an outcome."""
         self._alone: dict[int, ShardInfo] = {}
         self._window = window
         super().__init__(shard, leader, window=window)
@@ -73,6 +94,8 @@ class AsyncPushes(GradientAggregator):
                 self._forget(push)
         self._waiters.clear()
         self._unlogged.clear()
+        self._queued.clear()
+        self._in_flight.clear()
         self._alone.clear()
 
     def _enter_view(self, info: ShardInfo) -> set[RankStream]:
@@ -95,7 +118,7 @@ class AsyncPushes(GradientAggregator):
 
     def drained(self) -> bool:
         encoded = all(push.encoded for pushes in self._pushes.values() for push in pushes.values())
-        return encoded and not self._unlogged
+        return encoded and not self._unlogged and not any(self._queued.values())
 
     # --- admission
 
@@ -122,7 +145,7 @@ class AsyncPushes(GradientAggregator):
         status = BlockStatus.DUPLICATE if step < now[rank] else BlockStatus.APPLIED
         wants = frame.want_weights or stream.hello.want_weights
         self._waiters.setdefault(index, {})[rank] = _Waiter(stream, step, wants, status)
-        self._acknowledge(index)
+        self._acknowledge(index, only=rank)
         return True
 
     def _validate(self, frame: PushFrame) -> int:
@@ -147,6 +170,9 @@ class AsyncPushes(GradientAggregator):
         self._pushes[push.rank][push.index] = push
         self._leader.count("pushes_taken")
         alone = sum_of(self.info, push.index)(self._info_of(push.rank), frame.block, push.step, frame.plan)
+        if not frame.earlier and max(len(frame.payload), 4 * self.shard.elements(push.index)) <= SMALL_BYTES:
+            self._leader.effects.post(self._encoded, push, alone.take(push.rank, frame))
+            return
         self._leader.effects.post(
             self._leader.run,
             SUM_THREAD,
@@ -179,6 +205,7 @@ class AsyncPushes(GradientAggregator):
     def _encoded(self, push: _Push, outcome: HeaderlessSum | SumFailure | None) -> None:
         if self._is_open(push) and isinstance(outcome, HeaderlessSum):
             push.encoded, first = True, outcome.complete()
+            push.shares = not first.more and len(first.payload) <= SMALL_BYTES
             for command in (first, *first.more):
                 self._log(push, command)
         elif self._is_open(push) and isinstance(outcome, SumFailure):
@@ -191,16 +218,44 @@ class AsyncPushes(GradientAggregator):
         self._leader.effects.flush()
 
     def _log(self, push: _Push, command: SumCommand) -> None:
+        if self._is_open(push) and push.shares:
+            self._queued.setdefault(push.index, deque()).append((push, command))
+            self._propose_queued(push.index)
+        elif self._is_open(push):
+            self._propose([(push, command)])
+
+    def _propose_queued(self, index: int) -> None:
+        queued = self._queued.get(index)
+        if not queued or index in self._in_flight:
+            return
+        bytes_max = 0 if len(queued) == 1 or self._leader.lacking(BATCHES) else BATCH_BYTES
+        while queued:
+            batch = [queued.popleft()]
+            size = len(batch[0][1].payload)
+            while queued and (size := size + len(queued[0][1].payload)) <= bytes_max:
+                batch.append(queued.popleft())
+            self._in_flight[index] = batch
+            self._propose(batch)
+
+    def _propose(self, batch: list[_Logged]) -> None:
+        first, command = batch[0]
+
         def done(outcome: Outcome) -> None:
-            if self._is_open(push) and isinstance(outcome, Refused):
+            if isinstance(outcome, Refused) and (still_open := [one for one in batch if self._is_open(one[0])]):
                 if outcome.busy:
-                    self._unlogged.append((push, command))
+                    self._unlogged += still_open
                 else:
                     self._refused(outcome)
+            if self._in_flight.get(first.index) is batch:
+                del self._in_flight[first.index]
+                self._propose_queued(first.index)
             self._leader.effects.flush()
 
-        if self._is_open(push):
-            self._leader.effects.post(self._leader.propose, command.payload, command.crc, done)
+        if len(batch) > 1:
+            self._leader.count("push_batches")
+            payload = encode_batch([one.payload for _, one in batch])
+            command = SumCommand(memoryview(payload), crc32c(payload))
+        self._leader.effects.post(self._leader.propose, command.payload, command.crc, done)
 
     def propose_again(self) -> None:
         waiting, self._unlogged = self._unlogged, []
@@ -220,22 +275,23 @@ class AsyncPushes(GradientAggregator):
         self._order.versions[index] = max(self._order.versions[index], result.version)
         if isinstance(result, Duplicate):
             return  # The push was already handled when its first command was applied.
-        rank = result.contributors.bit_length() - 1
-        push = self._pushes.get(rank, {}).get(index)
-        if push is not None and push.step <= result.step:
-            self._forget(push)
-            if push.base_version is not None:
-                missed = max(0, result.version - 1 - push.base_version)
-                self._leader.step_metrics.applied_late(result.model, rank, missed)
+        for version, (rank, step) in enumerate(result.pushes, result.version - len(result.pushes)):
+            push = self._pushes.get(rank, {}).get(index)
+            if push is not None and push.step <= step:
+                self._forget(push)
+                if push.base_version is not None:
+                    self._leader.step_metrics.applied_late(result.model, rank, max(0, version - push.base_version))
         self._acknowledge(index)
 
-    def _acknowledge(self, index: int) -> None:
-        waiters, now = self._waiters.get(index), self.shard.block_versions[index]
+    def _acknowledge(self, index: int, only: int | None = None) -> None:
+        """Respond to the ranks that are due, or consider `only` that rank."""
+        if not (waiters := self._waiters.get(index)):
+            return
+        now = self.shard.block_versions[index]
         slowest = min(now.clocks)
-        for rank, waiter in tuple(waiters.items()) if waiters else ():
-            if self._is_due(waiter.step, now.clocks[rank], slowest):
-                del self._waiters[index][rank]
-                self._respond(index, waiter, now)
+        for rank in tuple(waiters) if only is None else (only,):
+            if self._is_due(waiters[rank].step, now.clocks[rank], slowest):
+                self._respond(index, waiters.pop(rank), now)
 
     def _is_due(self, step: int, clock: int, slowest: int) -> bool:
         return clock > step and slowest >= clocks.floor(self.info.create.spec, step + 1)
@@ -245,9 +301,10 @@ class AsyncPushes(GradientAggregator):
 
         def reply(encoded: EncodedBlock | None) -> None:
             if stream.state is StreamState.OPEN:
-                frame = self._frame(block, waiter.step, now.version, waiter.status, encoded)
-                crc = now.crc if encoded is None else encoded.crc
-                self._leader.effects.post(stream.sink.reply, replace(frame, clocks=now.clocks, crc=crc))
+                frame = self._frame(
+                    block, waiter.step, now.version, waiter.status, encoded, clocks=now.clocks, crc=now.crc
+                )
+                self._leader.effects.post(stream.sink.reply, frame)
 
         def made(encoded: EncodedBlock) -> None:
             reply(encoded)

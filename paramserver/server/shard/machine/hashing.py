@@ -26,9 +26,12 @@ class Coverage(IntEnum):
     WEIGHTS = 1
 
 
-def scheduled_coverage(block: int, version: int) -> Coverage:
-    """Return what replicas compare at this version. The blocks take turns, so that all steps cost the same."""
-    return Coverage.WEIGHTS if (block + version) % HASHED_EVERY else Coverage.STATE
+def scheduled_coverage(block: int, version: int, updates: int = 1) -> Coverage:
+    """Return what replicas compare at this version. The blocks take turns, so that all steps cost the same.
+
+    `updates` is the number of pushes in the batch that produced the version. It is hashed if any of them was due.
+    """
+    return Coverage.WEIGHTS if (block + version) % HASHED_EVERY >= updates else Coverage.STATE
 
 
 def crc_as_digest(crc: int) -> bytes:

@@ -8,12 +8,15 @@ what an update changes (`Shard`).
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from paramserver.server.shard.machine import commands
+from paramserver.server.shard.machine.batches import BATCH, PushBatch, split_batch
+from paramserver.server.shard.machine.errors import MalformedCommand
 from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.state import Shard
-from paramserver.server.shard.machine.tables.commands import ROWS, decode_rows
+from paramserver.server.shard.machine.tables.commands import ROWS, UpdateRows, decode_rows
 from paramserver.server.shard.machine.tables.shard import TableShard
 
 
@@ -21,6 +24,36 @@ def new_shard(info: ShardInfo, spill: Path | None = None) -> Shard:
     return TableShard(info, spill) if info.create.parts else Shard(info)
 
 
-def decode(payload: bytes | memoryview) -> commands.Command:
+def decode(payload: bytes | memoryview) -> commands.Command | PushBatch:
     """Decode any command of a data group. Raises `MalformedCommand`."""
+    if not _is_batch(payload):
+        return _decode_one(payload)
+    pushes = tuple(map(_decode_push, split_batch(payload)))
+    if len({(one.model, one.generation, one.block) for one in pushes}) > 1:
+        raise MalformedCommand("the pushes of a batch are for different blocks")
+    return PushBatch(pushes)
+
+
+def targets_of(payload: bytes | memoryview) -> list[commands.CommandTarget]:
+    """Return the blocks that any command changes. A batch replaces both versions of its block."""
+    if not _is_batch(payload):
+        return commands.targets_of(payload)
+    try:
+        return [replace(target, initial=True) for target in commands.targets_of(split_batch(payload)[0])]
+    except MalformedCommand:
+        return []
+
+
+def _is_batch(payload: bytes | memoryview) -> bool:
+    return len(payload) > 0 and payload[0] == BATCH
+
+
+def _decode_one(payload: bytes | memoryview) -> commands.Command:
     return decode_rows(payload) if len(payload) and payload[0] == ROWS else commands.decode(payload)
+
+
+def _decode_push(payload: memoryview) -> commands.UpdateBlock:
+    push = _decode_one(payload)
+    if not isinstance(push, commands.UpdateBlock) or push.staged or (isinstance(push, UpdateRows) and push.pieces > 1):
+        raise MalformedCommand("a batch holds only complete updates")
+    return push

@@ -14,7 +14,7 @@ An invalid command produces a result and never an exception. An entry with a wro
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum
 from pathlib import Path
@@ -30,6 +30,7 @@ from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.table_limits import limits_of
 from paramserver.numerics.norms import SKIPPED
 from paramserver.server.shard.machine import snapshots
+from paramserver.server.shard.machine.batches import PushBatch
 from paramserver.server.shard.machine.commands import (
     ApplyStaged,
     CreateShard,
@@ -46,13 +47,12 @@ from paramserver.server.shard.machine.commands import (
     Small,
     UnpinShard,
     UpdateBlock,
-    targets_of,
 )
 from paramserver.server.shard.machine.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.machine.deleted_models import NOTHING_DELETED, Deleted
 from paramserver.server.shard.machine.errors import MalformedCommand
 from paramserver.server.shard.machine.info import first_info
-from paramserver.server.shard.machine.kinds import decode, new_shard
+from paramserver.server.shard.machine.kinds import decode, new_shard, targets_of
 from paramserver.server.shard.machine.masks import as_logged
 from paramserver.server.shard.machine.rank_values import AddGathered, PutState, ValuesRejected
 from paramserver.server.shard.machine.results import (
@@ -65,7 +65,7 @@ from paramserver.server.shard.machine.results import (
     Stored,
     Updated,
 )
-from paramserver.server.shard.machine.state import Shard, Staged
+from paramserver.server.shard.machine.state import BlockVersion, Shard, Staged, Weights
 from paramserver.server.shard.machine.step_state import RATE_CHANGES_MAX, Pin, RateFrom, StepBarrier
 from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, PushKind
@@ -117,6 +117,8 @@ class ShardMachine:
             self._sized = command.model, self.size_bytes() - self._bytes_of(command.model)
         with np.errstate(all="ignore"):
             match command:
+                case PushBatch():
+                    return self._update_batch(command)
                 case UpdateBlock(staged=True):
                     return self._stage(Staged(command, memoryview(entry.payload)))
                 case ApplyStaged():
@@ -229,10 +231,11 @@ class ShardMachine:
         kind = PushKind.SKIP if command.norm == SKIPPED else update.kind
         return self._update(replace(update, staged=False, grouped=grouped, kind=kind))
 
-    def _check(self, command: UpdateBlock) -> tuple[Shard, int] | Duplicate | Rejected:
+    def _check(self, command: UpdateBlock, ticks: Sequence[int] = ()) -> tuple[Shard, int] | Duplicate | Rejected:
         """Check that the command is the block's next update.
 
-        If it is, return the shard and the block's index. Otherwise return the result to report.
+        If it is, return the shard and the block's index. Otherwise return the result to report. `ticks` has the
+        block's clocks if earlier pushes of the same batch have advanced them.
         """
         found = self._find(command.model, command.generation)
         if isinstance(found, RejectReason):
@@ -243,7 +246,7 @@ class ShardMachine:
             return _rejected(command, RejectReason.NOT_HERE)
         if not info.is_open:
             return _rejected(command, RejectReason.NOT_OPEN)
-        version, ticks = found.block_versions[index].version, found.block_versions[index].clocks
+        version, ticks = found.block_versions[index].version, ticks or found.block_versions[index].clocks
         # Only the blocks of asynchronous models have clocks (`ticks`), which count each rank's applied pushes. An
         # update of such a model must have exactly one contributor, which is `rank`.
         rank = command.contributors.bit_length() - 1
@@ -263,7 +266,7 @@ class ShardMachine:
         codec = info.codec_of(command.block, spec.log_codec)
         if command.elements != found.elements(index) or command.codec is not codec or not _fits(command, spec):
             return _rejected(command, RejectReason.MALFORMED, version)
-        if ticks and min(ticks) < clocks.floor(spec, command.step):
+        if (least := clocks.floor(spec, command.step)) and min(ticks) < least:
             return _rejected(command, RejectReason.AHEAD, version)
         return found, index
 
@@ -287,20 +290,35 @@ class ShardMachine:
             now = found.pass_over(
                 index, None if command.grouped is None else command.grouped.norm, command.contributors
             )
-        if now.encodings is None:
-            raise InvariantViolated("an updated block has no weights")
-        return Updated(
-            model=command.model,
-            block=command.block,
-            step=command.step,
-            version=now.version,
-            view=command.view,
-            digest=b"" if now.unhashed else now.digests[-1][1],
-            coverage=found.coverage(index, now.version),
-            contributors=command.contributors if now.clocks else found.info.contributors,
-            encodings=now.encodings,
-            norm=now.norm,
-        )
+        return _updated(found, index, now, [command])
+
+    def _update_batch(self, batch: PushBatch) -> BlockResults:
+        """Apply each push as `_update` would, but install only the last version (Y5 batched-pushes).
+
+        The results are an `Updated` for all pushes that were applied, and one result for each other push.
+        """
+        first, others = batch.pushes[0], list[Duplicate | Rejected]()
+        shard = self._find(first.model, first.generation)
+        if isinstance(shard, RejectReason):
+            return BlockResults((_rejected(first, shard),))
+        if (index := shard.info.index_of(first.block)) is None or not (before := shard.block_versions[index]).clocks:
+            return BlockResults((_rejected(first, RejectReason.MALFORMED),))
+        ticks, applied, states = list(before.clocks), list[UpdateBlock](), list[Weights]()
+        for push in batch.pushes:
+            if not isinstance(checked := self._check(push, ticks), tuple):
+                others.append(checked)
+                continue
+            try:
+                states.append(shard.apply_push(index, push, states[-1] if states else None))
+            except MalformedCommand:
+                others.append(_rejected(push, RejectReason.MALFORMED, before.version))
+                continue
+            ticks[push.contributors.bit_length() - 1] += 1
+            applied.append(push)
+        if not applied:
+            return BlockResults(tuple(others))
+        shard.compares_crcs = self._all_compare_crcs()
+        return BlockResults((_updated(shard, index, shard.install_pushes(index, states), applied), *others))
 
     def _step_order(self, version: int, step: int) -> StepOrder:
         """Compare an update's step with the block's version. This check alone prevents duplicates (S1 exactly-once)."""
@@ -633,6 +651,26 @@ def _fits(command: UpdateBlock, spec: ModelSpec) -> bool:
     except Refusal:
         return False
     return True
+
+
+def _updated(shard: Shard, index: int, now: BlockVersion, commands: Sequence[UpdateBlock]) -> Updated:
+    """Return the result of the commands that have produced the version `now`."""
+    if now.encodings is None:
+        raise InvariantViolated("an updated block has no weights")
+    last = commands[-1]
+    return Updated(
+        model=last.model,
+        block=last.block,
+        step=last.step,
+        version=now.version,
+        view=last.view,
+        digest=b"" if now.unhashed else now.digests[-1][1],
+        coverage=shard.coverage(index, now.version, len(commands)),
+        contributors=last.contributors if now.clocks else shard.info.contributors,
+        encodings=now.encodings,
+        norm=now.norm,
+        pushes=tuple((one.contributors.bit_length() - 1, one.step) for one in commands) if now.clocks else (),
+    )
 
 
 def _rejected(command: UpdateBlock | ApplyStaged, reason: RejectReason, version: int = 0, block: int = 0) -> Rejected:

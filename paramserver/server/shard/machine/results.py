@@ -75,6 +75,10 @@ class Updated:
     norm: float = NO_NORM
     coverage: Coverage = Coverage.STATE
     """What the replicas compare at this version."""
+    pushes: tuple[tuple[int, int], ...] = ()
+    """For an asynchronous model, the rank and step of each push that was applied, in order. `step` and `contributors`
+    describe the last one.
+    """
 
     @property
     def weights(self) -> Flat:
@@ -144,7 +148,7 @@ class StatusResult:
 
 @dataclass(frozen=True, slots=True)
 class BlockResults:
-    """The result of `ApplyStaged`, with one item per block."""
+    """The result of `ApplyStaged`, with one item per block, or of a `PushBatch`."""
 
     results: tuple[Updated | Duplicate | Rejected | Stored, ...]
 

@@ -15,8 +15,9 @@ one version for a checkpoint. A "view" records which worker holds each rank.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import field, replace
+from typing import TypeAlias
 
 import numpy as np
 
@@ -41,11 +42,13 @@ from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.rank_values import NO_VALUES, RankValues
 from paramserver.server.shard.machine.step_state import Pin, StepState
 from paramserver.wire.block_runs import Runs, below, runs_of
-from paramserver.wire.frames import NEXT_WEIGHTS_PART
+from paramserver.wire.frames import NEXT_WEIGHTS_PART, PushKind
 from paramserver.wire.protos import RankView
 
 DIGESTS_KEPT = 8
 """The number of digests kept per block."""
+Weights: TypeAlias = tuple[Flat, int]
+"""A block's weights and their CRC."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -369,15 +372,39 @@ class Shard:
         A subclass may leave the version unchanged until further commands arrive. It may also raise `MalformedCommand`,
         but only before any change.
         """
+        return self._install_version(index, *self._optimize(index, self.block_versions[index].weights, command))
+
+    def apply_push(self, index: int, command: UpdateBlock, latest: Weights | None) -> Weights:
+        """Apply one push of a batch, and return the new weights without installing them.
+
+        `latest` is the result for the batch's previous push. This may raise `MalformedCommand` like `update`.
+        """
+        latest = latest or self._current(index)
+        if command.kind is PushKind.GRADIENT and index < self.info.create.blocks:
+            return self._optimize(index, latest[0], command)
+        self._count_step(index, None if command.grouped is None else command.grouped.norm, command.contributors)
+        return latest
+
+    def install_pushes(self, index: int, results: Sequence[Weights]) -> BlockVersion:
+        """Install the version after a batch, given the results of `apply_push`."""
+        return self._install_version(index, *results[-1], between=results[:-1])
+
+    def _current(self, index: int) -> Weights:
+        block = self.block_versions[index]
+        if block.weights is None:
+            raise ValueError("a block without weights has no next version")
+        return block.weights, block.crc
+
+    def _optimize(self, index: int, weights: Flat | None, command: UpdateBlock) -> Weights:
         block, private = self.block_versions[index], self.private[index]
-        if block.weights is None or command.values is None:
+        if weights is None or command.values is None:
             raise ValueError("an update needs weights and values")
         out = self._fresh(block)
         slots_out = self._slots_out(index, private)
         own, grouped = command.learning_rate, command.grouped
         before, ticks = clocks.split(self.info.create.spec, private.scalars)
         update = Update(
-            weights=block.weights,
+            weights=weights,
             gradient=command.values,
             count=self.info.divisor,
             slots=private.slots,
@@ -398,17 +425,18 @@ class Shard:
             self._release(index, private.slots)
         self.private[index] = ApplyOnlyState(slots_out, (*scalars, *ticks), private.initial_epoch, private.parts)
         self._tick(index, command.contributors)
-        return self._install_version(index, out, crc32c(out.data.cast("B")) if checksum.crc is None else checksum.crc)
+        return out, crc32c(out.data.cast("B")) if checksum.crc is None else checksum.crc
 
     def pass_over(self, index: int, norm: float | None = None, contributors: int = 0) -> BlockVersion:
         """Advance the version for a skipped or empty step. Keep the weights, and store `norm` if given."""
-        block, private = self.block_versions[index], self.private[index]
+        current = self._current(index)
+        self._count_step(index, norm, contributors)
+        return self._install_version(index, *current, self.block_versions[index].encodings)
+
+    def _count_step(self, index: int, norm: float | None, contributors: int) -> None:
         if norm is not None:
-            self.private[index] = replace(private, scalars=(norm, *private.scalars[1:]))
-        if block.weights is None:
-            raise ValueError("a block without weights has no next version")
+            self.private[index] = replace(self.private[index], scalars=(norm, *self.private[index].scalars[1:]))
         self._tick(index, contributors)
-        return self._install_version(index, block.weights, block.crc, block.encodings)
 
     def _tick(self, index: int, contributors: int) -> None:
         """If the model is asynchronous, add one to the push count of the rank that sent this update."""
@@ -430,23 +458,24 @@ class Shard:
             return private.slots
         return tuple(np.empty_like(slot) for slot in private.slots)
 
-    def _install_version(self, index: int, weights: Flat, crc: int, encodings: Encodings | None = None) -> BlockVersion:
+    def _install_version(
+        self, index: int, weights: Flat, crc: int, encodings: Encodings | None = None, between: Sequence[Weights] = ()
+    ) -> BlockVersion:
+        """`between` has the versions that a batch passed through, which no reader has seen."""
         before = self.block_versions[index]
-        if before.previous is not None and before.previous is not before.weights:
-            self._release(index, (before.previous,))
+        previous, previous_crc = between[-1] if between else self._current(index)
+        self._release(index, tuple(one for one in _buffers(before) if one is not previous))
         if self.staged[index] is not None:
             self.stage(index, None)
-        weights.flags.writeable = False
-        version = before.version + 1
+        weights.flags.writeable = previous.flags.writeable = False
+        version = before.version + len(between) + 1
         known = before.digests
-        if self.returns_digests or self.coverage(index, version) is Coverage.STATE:
+        if self.returns_digests or self.coverage(index, version, len(between) + 1) is Coverage.STATE:
             known = (*known[1 - DIGESTS_KEPT :], (version, self.state_digest(index, version, weights)))
-        earlier_crcs = (before.crc, *before.earlier_crcs)[: DIGESTS_KEPT - 1]
+        earlier_crcs = (*(one for _, one in reversed(between)), before.crc, *before.earlier_crcs)[: DIGESTS_KEPT - 1]
         norm = self.norm_in(self.private[index].scalars)
         ticks = self.clocks_in(self.private[index].scalars) if before.clocks else ()
-        now = BlockVersion(
-            version, weights, crc, before.weights, before.crc, known, encodings, norm, ticks, earlier_crcs
-        )
+        now = BlockVersion(version, weights, crc, previous, previous_crc, known, encodings, norm, ticks, earlier_crcs)
         if now.encodings is not None and not self.info.layout.holds_buffers(self.info.block_at(index)):
             for codec in self.wanted:
                 now.encodings.make(codec)
@@ -459,10 +488,10 @@ class Shard:
         """Return the xxh3-128 digest of everything that this block's next update depends on."""
         return self.private[index].digest_with(version, weights)
 
-    def coverage(self, index: int, version: int) -> Coverage:
+    def coverage(self, index: int, version: int, updates: int = 1) -> Coverage:
         """Return what the replicas compare at this version. Tables keep their digest current at no extra cost."""
         if self.compares_crcs and index < self.info.create.blocks:
-            return scheduled_coverage(self.info.block_at(index), version)
+            return scheduled_coverage(self.info.block_at(index), version, updates)
         return Coverage.STATE
 
     def hashed(self, index: int) -> BlockVersion:

@@ -51,6 +51,10 @@ class Handle:
     def status(self) -> Status:
         return self.current
 
+    def readable_index(self) -> int | None:
+        core, damaged = self.current.core, self.current.problem or self.current.distrusted
+        return None if core is None or damaged or core.forgetful else core.applied_index
+
     def leader(self) -> tuple[int, int, int]:
         return 0, 0, 4
 

@@ -45,7 +45,7 @@ def pushing(server: Lane, stream: Parked, outbox: StreamOutbox) -> PushLane:
         stream,  # type: ignore[arg-type]
         outbox,
         Load().stream(1, 1),
-        threads=LaneThreadPool(),
+        carrier=LaneThreadPool().carrier,
         post=Mailbox(asyncio.get_running_loop().call_soon_threadsafe).post,
         stalled=lambda: Refusal(Reason.INTERNAL, "stalled"),
     )

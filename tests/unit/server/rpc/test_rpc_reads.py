@@ -294,7 +294,7 @@ def test_conditional_pull_sends_weights_only_if_they_are_newer() -> None:
             assert (frame.status, frame.version) == (status, 5)
             assert bool(len(frame.payload)) == (status is BlockStatus.VALUE)
         asking = asyncio.ensure_future(world.frame(if_newer_than=5, linearizable=True))
-        await asyncio.sleep(0)
+        await run_pending_tasks()
         assert len(world.handle.read_requests) == 1, "a conditional read also needs a quorum"
         asking.cancel()
 

@@ -35,12 +35,13 @@ from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.machine.commands import EditRows, Edits, LoadRows, UpdateBlock
 from paramserver.server.shard.machine.errors import MalformedCommand
 from paramserver.server.shard.machine.info import ShardInfo
-from paramserver.server.shard.machine.state import BlockVersion, Shard
+from paramserver.server.shard.machine.state import BlockVersion, Shard, Weights
 from paramserver.server.shard.machine.step_state import StepState
 from paramserver.server.shard.machine.tables.alarms import warnings_of
 from paramserver.server.shard.machine.tables.commands import UpdateRows, decode_rows, encode_rows
 from paramserver.server.shard.machine.tables.store import snapshots
 from paramserver.server.shard.machine.tables.store.row_store import PartView, RowStore, StepGone, ViewLost
+from paramserver.wire.frames import PushKind
 from paramserver.wire.protos import RankView
 from paramserver.wire.table_frames import Bytes, joined, unpack_pieces
 
@@ -175,19 +176,31 @@ class TableShard(Shard):
         self.apply_rows(command, [pieces[number].rows for number in range(command.pieces)])
         return self._next_version(None if command.grouped is None else command.norm, command.contributors)
 
+    def apply_push(self, index: int, command: UpdateBlock, latest: Weights | None) -> Weights:
+        if index == self._part:
+            if isinstance(command, UpdateRows):
+                self.apply_rows(command, [command.rows])
+            elif command.kind is PushKind.GRADIENT:
+                raise MalformedCommand("a gradient of a part without rows")
+            else:
+                for store in self.stores:
+                    store.skip()
+            self._pieces.pop(command.contributors, None)
+        return super().apply_push(index, command, latest)
+
     def _sender(self, contributors: int) -> int:
         """Return the key for pending pieces. In an asynchronous model, the pieces of different ranks may interleave."""
-        return contributors if self._asynchronous else 0
+        return contributors if self.asynchronous else 0
 
     @property
-    def _asynchronous(self) -> bool:
+    def asynchronous(self) -> bool:
         return self.info.create.spec.mode.asynchronous
 
     def _kept_pieces(self) -> list[UpdateRows]:
         return [piece for pieces in list(self._pieces.values()) for piece in list(pieces.values())]
 
     def set_view(self, view: RankView) -> None:
-        if self._asynchronous:
+        if self.asynchronous:
             # The workers have changed, so the pending updates can no longer be completed. Drop their pieces now,
             # because their ranks may never push again.
             self._pieces = {}
@@ -245,7 +258,7 @@ class TableShard(Shard):
     def _keep_pinned(self, steps: StepState) -> None:
         """Keep the views that the pin needs (R4 pinned-step), and close all others."""
         step, views = self.stores[0].step, self.pinned_views
-        if self._asynchronous:  # The pin captures the rows as they are when it arrives (Y4 one-moment).
+        if self.asynchronous:  # The pin captures the rows as they are when it arrives (Y4 one-moment).
             if steps.pin != self.info.steps.pin:
                 self.pinned_views = tuple(store.view(self._spill) for store in self.stores if steps.pin is not None)
                 for view in views:

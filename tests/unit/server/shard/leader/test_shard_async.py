@@ -114,14 +114,14 @@ def test_interleaved_row_pieces_of_two_ranks_are_applied_once():
 
 
 def test_rank_with_a_full_window_does_not_block_another():
-    """Two ranks each push three blocks into a tiny window, and two entries are proposed before both must wait. All
+    """Two ranks each push three blocks into a tiny window, and one of each is admitted before both must wait. All
     six pushes are eventually applied.
     """
     node, spec = kit.started(mode=Mode.ASP, options=LeaderOptions(window_blocks=2, window_bytes=1))
     first, second = (kit.Rank(node, spec, rank) for rank in (0, 1))
     for rank in (first, second):
         rank.push(0, 0, 1, 2)
-    assert (len(node.log.pending), first.held, second.held) == (2, True, True)
+    assert (node.leader.counters["pushes_taken"], first.held, second.held) == (2, True, True)
     node.settle()
     assert node.versions() == [2, 2, 2]
     assert node.leader.sum_window.bytes == 0

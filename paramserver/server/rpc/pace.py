@@ -1,0 +1,40 @@
+"""Spreads a burst of lookups over several iterations of the event loop.
+
+asyncio runs all ready tasks before it polls its sockets again. The lookups of a thousand readers would therefore delay
+heartbeats and votes for longer than an election timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+TURNS_PER_ITERATION = 16
+
+
+class Pace:
+    """Lets a limited number of tasks continue per iteration of the event loop, in the order of their arrival."""
+
+    def __init__(self) -> None:
+        self._taken = 0
+        self._waiting: deque[asyncio.Future[None]] = deque()
+
+    async def turn(self) -> None:
+        """Return at once, unless this iteration has had all its turns."""
+        if self._taken < TURNS_PER_ITERATION:
+            self._take()
+        else:
+            self._waiting.append(turn := asyncio.get_running_loop().create_future())
+            await turn
+
+    def _take(self) -> None:
+        if not self._taken:
+            asyncio.get_running_loop().call_soon(self._next_iteration)
+        self._taken += 1
+
+    def _next_iteration(self) -> None:
+        self._taken = 0
+        while self._waiting and self._taken < TURNS_PER_ITERATION:
+            if not (turn := self._waiting.popleft()).done():
+                turn.set_result(None)
+                self._take()
