@@ -54,6 +54,8 @@ SIZES = (
     Flag("--model-mb", "also train a model with this many MB of weights, with AdamW and without a pause",
          flags.integer(0, 100_000), None, "MB"),
     Flag("--table-mb", "also train a full embedding table of this size", flags.integer(0, 100_000), None, "MB"),
+    Flag("--async-workers", "also run this many asynchronous workers on a table, and count their pushes",
+         flags.integer(0, 256), None, "N"),
     Flag("--groups", "number of data groups (default one per server)", flags.integer(1, 256), None, "N"),
     Flag("--disk-mb-per-s", "write rate of each server's disk; further servers get the last rate, and 0 is unlimited",
          lambda text: tuple(map(flags.number(0, 100_000), text.split(","))), None, "RATE,..."),
@@ -134,7 +136,7 @@ def _check(values: flags.Values, problems: list[str]) -> None:
     if out is not None:
         problems += paths.not_empty(out, "--out")
     wrong, why = (
-        (SIZES[:2], "does not apply to a script") if values.command else ((*SCRIPT_FLAGS, STRICT), "needs a script")
+        (SIZES[:3], "does not apply to a script") if values.command else ((*SCRIPT_FLAGS, STRICT), "needs a script")
     )
     problems += [f"{flag.name} {why} after --" for flag in wrong if flag.key in values.given]
     if not values.command and find_spec("sklearn") is None:

@@ -19,7 +19,7 @@ from paramserver.lab import stalls
 from paramserver.lab.chaos import figures
 from paramserver.lab.chaos.fault_clock import FaultClock
 from paramserver.lab.chaos.kinds import During
-from paramserver.lab.chaos.observed import LARGE, SCRIPT, Digests, Observed
+from paramserver.lab.chaos.observed import SCRIPT, SLOW, Digests, Observed
 from paramserver.lab.chaos.overview import total
 from paramserver.lab.chaos.result import NO_ERROR, Around, Distribution, FaultResult, Growth, Stage, Summary
 from paramserver.lab.scripts.script import hang
@@ -329,7 +329,7 @@ def _invalid(one: InjectedFault, steps: Around, *, reads: int, samples: int, mar
 
 
 def _slowest(observed: Observed, start_s: float, end_s: float) -> int:
-    return min((worker.count(start_s, end_s) for worker in observed.workers if worker.load != LARGE), default=0)
+    return min((worker.count(start_s, end_s) for worker in observed.workers if worker.load not in SLOW), default=0)
 
 
 def _slower(

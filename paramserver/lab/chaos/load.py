@@ -1,8 +1,8 @@
 """Runs the workloads of a chaos stage, and collects what they record.
 
 There are three workloads: training on handwritten digits, the counting model (see `counting`), and a process that
-checks linearizable reads (see `reader`). A plan can add a large model (see `large`). All observations come from the
-records that these processes write.
+checks linearizable reads (see `reader`). A plan can add a large model (see `large`) and asynchronous workers
+(see `asynchronous`). All observations come from the records that these processes write.
 """
 
 from __future__ import annotations
@@ -16,7 +16,17 @@ from pathlib import Path
 
 from paramserver.lab.chaos import counting
 from paramserver.lab.chaos.lines import LineTail
-from paramserver.lab.chaos.observed import LARGE, Digests, ErrorSeen, Observed, Read, Refusal, Worker
+from paramserver.lab.chaos.observed import (
+    ASYNCHRONOUS,
+    LARGE,
+    SLOW,
+    Digests,
+    ErrorSeen,
+    Observed,
+    Read,
+    Refusal,
+    Worker,
+)
 from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.cluster import Cluster, WorkerOptions, record_file
 from paramserver.processes.child import Child
@@ -62,7 +72,9 @@ class Load:
         for rank in range(counting.RANKS):
             self._add(COUNTING, rank, self._start_counting(rank), self._counted(rank))
         if self.plan.large:
-            self._add(LARGE, 0, self._start_large(0), self._large_record)
+            self._add(LARGE, 0, self._start_large(0), self._record_of(LARGE))
+        if self.plan.async_workers:
+            self._add(ASYNCHRONOUS, 0, self._start_asynchronous(0), self._record_of(ASYNCHRONOUS))
         self.tell_nodes()
         self.reader = self.cluster.start_child(
             "reader",
@@ -78,10 +90,8 @@ class Load:
 
     def restart(self, load: str, rank: int) -> None:
         """Restart a killed worker with its previous session and record files, and the current server addresses."""
-        found = self.find(load, rank)
-        found.process = {DIGITS: self._start_digits, COUNTING: self._start_counting, LARGE: self._start_large}[load](
-            rank
-        )
+        slow = {LARGE: self._start_large, ASYNCHRONOUS: self._start_asynchronous}
+        self.find(load, rank).process = {DIGITS: self._start_digits, COUNTING: self._start_counting, **slow}[load](rank)
 
     def next_to_kill(self) -> tuple[str, int] | None:
         """Return the workload and the rank that `kill_worker` must choose, or None for a random one."""
@@ -118,12 +128,16 @@ class Load:
         return self.cluster.start_child(f"counting {rank}", line, ONE_THREAD)
 
     def _start_large(self, rank: int) -> Child:
-        arguments = self.cluster.endpoints, LARGE, self._large_record, self.plan.model_mb, self.plan.table_mb
+        arguments = self.cluster.endpoints, LARGE, self._record_of(LARGE), self.plan.model_mb, self.plan.table_mb
         return self.cluster.start_child(f"{LARGE} {rank}", [*_module("large"), *map(str, arguments)], ONE_THREAD)
 
-    @property
-    def _large_record(self) -> Path:
-        return self.cluster.folder / f"{LARGE}-0.record"
+    def _start_asynchronous(self, rank: int) -> Child:
+        arguments = self.cluster.endpoints, ASYNCHRONOUS, self._record_of(ASYNCHRONOUS), self.plan.async_workers
+        command = [*_module("asynchronous"), *map(str, arguments)]
+        return self.cluster.start_child(f"{ASYNCHRONOUS} {rank}", command, ONE_THREAD)
+
+    def _record_of(self, load: str) -> Path:
+        return self.cluster.folder / f"{load}-0.record"
 
     def _add(self, load: str, rank: int, process: Child, record: Path) -> None:
         self.ranks.append(_Rank(load, rank, process, LineTail(record), self.seen.worker(load, rank)))
@@ -169,12 +183,12 @@ class Load:
         return self.seen
 
     def await_steps(self, count: int, since_s: float, timeout_s: float, *, large: int = 1) -> bool:
-        """Wait until every rank has completed `count` steps since `since_s`, or `large` steps for the large model.
+        """Wait until every rank has completed `count` steps since `since_s`, or `large` steps for a slow workload.
 
         Returns False on timeout. Raises ProcessError if a workload process exits unexpectedly.
         """
         return self._await(
-            lambda: all(one.seen.count(since_s) >= (large if one.load == LARGE else count) for one in self.ranks),
+            lambda: all(one.seen.count(since_s) >= (large if one.load in SLOW else count) for one in self.ranks),
             timeout_s,
         )
 

@@ -19,7 +19,7 @@ from paramserver.lab.chaos.growth import Sampler
 from paramserver.lab.chaos.impact import DURING_STEPS_MIN, InjectedFault
 from paramserver.lab.chaos.kinds import During, Need
 from paramserver.lab.chaos.load import COUNTING, DIGITS, Load
-from paramserver.lab.chaos.observed import LARGE, SCRIPT, Observed, Worker
+from paramserver.lab.chaos.observed import SCRIPT, SLOW, Observed, Worker
 from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.replicas import Replicas
 from paramserver.lab.chaos.replication import Position, Replication
@@ -308,7 +308,7 @@ class _Nemesis:
         answers = self._cluster.statuses(blocks=True)
         nodes = status.reached(answers)
         names = {model.model: model.name for node in nodes for model in node.models}
-        models = [model for model, name in names.items() if self._script or name in (DIGITS, COUNTING, LARGE)]
+        models = [model for model, name in names.items() if self._script or name in (DIGITS, COUNTING, *SLOW)]
         for model in models:
             for copies in status.block_states(answers, model).values():
                 if len({copy.version for copy in copies.values()}) > 1:

@@ -9,7 +9,9 @@ from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 
 LARGE = "large"
-"""The workload whose steps can take seconds. A fault waits for fewer of its steps."""
+ASYNCHRONOUS = "asynchronous"
+SLOW = (LARGE, ASYNCHRONOUS)
+"""The workloads whose steps can take seconds. A fault waits for fewer of their steps."""
 SCRIPT = "script"
 """A user's script, which replaces all other workloads."""
 
@@ -115,7 +117,7 @@ class Observed:
     replicas: list[Counted] = field(default_factory=list)
     """The checks of the counting model on individual replicas, or the steps that a script has lost at a restart."""
     differences: list[tuple[float, str]] = field(default_factory=list)
-    """The time and description of each wrong result of the large model or the script."""
+    """The time and description of each wrong result of a slow workload or the script."""
     compared_until_s: float = float("inf")
     """Later weights were not compared, or follow from weights that already differed."""
     pauses: list[tuple[float, float]] = field(default_factory=list)

@@ -30,6 +30,7 @@ class FaultPlan:
         links: True puts proxies between the servers in every stage. By default, only network faults use them.
         model_mb: The size of the dense weights of an additional model, which trains without a pause (see `large`).
         table_mb: The size of that model's embedding table.
+        async_workers: The number of asynchronous workers on an additional table (see `asynchronous`).
         groups: The number of data groups, or 0 for the servers' default.
         disk_mb_per_s: The write rate of each server's disk, or 0 for no limit. Further servers get the last rate.
         disk_mb: The capacity of each server's disk, or 0 for no limit.
@@ -55,6 +56,7 @@ class FaultPlan:
     """
     model_mb: int = 0
     table_mb: int = 0
+    async_workers: int = 0
     groups: int = 0
     disk_mb_per_s: tuple[float, ...] = ()
     disk_mb: int = 0

@@ -193,6 +193,7 @@ _FIELDS: Mapping[str, Any] = {
     "together": _Truth(),
     "model_mb": _Whole(0, 100_000),
     "table_mb": _Whole(0, 100_000),
+    "async_workers": _Whole(0, 256),
     "groups": _Whole(0, 256),
     "disk_mb_per_s": _rates,
     "disk_mb": _Whole(0, 10**7),

@@ -23,7 +23,7 @@ from paramserver.lab.chaos.growth import unwatched
 from paramserver.lab.chaos.impact import Conditions, InjectedFault
 from paramserver.lab.chaos.load import COUNTING, DIGITS, READS
 from paramserver.lab.chaos.nemesis import StageRun, flags_of, run_stage
-from paramserver.lab.chaos.observed import LARGE, SCRIPT, Observed
+from paramserver.lab.chaos.observed import ASYNCHRONOUS, LARGE, SCRIPT, Observed
 from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.result import (
     BIN_MS,
@@ -262,6 +262,7 @@ def _loads(
     plan: FaultPlan, server_flags: Sequence[str], script: Script | None, *, slowed: bool
 ) -> dict[str, dict[str, object]]:
     large = {"model_mb": plan.model_mb, "table_mb": plan.table_mb, "checked": "all weights and updated rows, per step"}
+    asynchronous = {"ranks": plan.async_workers, "mode": "ASP", "checked": "each push of each rank, in every lookup"}
     built_in: dict[str, dict[str, object]] = {
         DIGITS: {
             "ranks": plan.digits_ranks, "mode": "BSP", "model": "64-128-64-10 perceptron on handwritten digits, adam",
@@ -276,6 +277,7 @@ def _loads(
             "checked": "linearizable reads against what was acknowledged or read before each began",
         },
         **({LARGE: large} if plan.large else {}),
+        **({ASYNCHRONOUS: asynchronous} if plan.async_workers else {}),
     }  # fmt: skip
     own: dict[str, dict[str, object]] = {}
     if script:
