@@ -98,6 +98,7 @@ nav:
           - benchmarks.md
           - benchmarks/faults.md
           - benchmarks/unattended.md
+          - benchmarks/clients.md
           - benchmarks/push-pull.md
           - benchmarks/server-cpu.md
           - benchmarks/real-size.md

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks import export, gallery, real_size, report, server_cpu, small_requests
+from benchmarks.clients import report as clients
 from benchmarks.commit import report as commit
 from benchmarks.common.results import stored
 from benchmarks.deployed import long_job
@@ -59,6 +60,12 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "server-cpu": lambda: server_cpu.table(stored("server_cpu")),
     "server-cpu-large": lambda: server_cpu.table(stored("server_cpu_large")),
     "plan-cpu": lambda: server_cpu.predictions(stored("server_cpu")),
+    "clients": lambda: clients.table(stored("clients")),
+    "clients-ratios": lambda: clients.ratios(stored("clients")),
+    "clients-range": lambda: clients.rates(stored("clients_range")),
+    "clients-servers": lambda: clients.table(stored("clients_servers")),
+    "clients-overload": lambda: clients.table(stored("clients_overload")),
+    "plan-clients": clients.predictions,
     "table-size": lambda: size.table(stored("table_size")),
     "small-requests": lambda: small_requests.table(stored("small_requests")),
     "commit": lambda: commit.table(stored("commit")),

@@ -4,11 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from statistics import median
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
-from benchmarks.clients.workload import Point
+import paramserver
+from benchmarks.clients.workload import DIM, RATE, ROWS, VALUES, Point
+from benchmarks.common.markdown import grid, sourced
+from benchmarks.common.results import stored
+from paramserver.admin import sizing
 
 Bursts: TypeAlias = list[dict[str, float]]
+Result: TypeAlias = dict[str, Any]
+RELEASED = "72ae5b25"
+LABELS = {
+    "ours": "paramserver",
+    RELEASED: "0.10.0",
+    "floor": "floor",
+    "rpc": "torch RPC",
+    "redis": "Redis",
+    "ray": "Ray",
+}
+SERVER_CORES = 1.25
+"""The servers' usual share of the benchmark's two cores. The clients use the rest."""
 
 
 def _median(bursts: Bursts, key: str) -> float:
@@ -28,3 +44,79 @@ def progress(point: Point, systems: dict[str, Bursts]) -> Iterator[str]:
             f"worst {max(one['worst_ms'] for one in bursts):.0f} ms; CPU ms: clients {clients:.2f}, "
             f"servers {servers:.2f}, busiest {busiest:.2f}; {sum(one['elections'] for one in bursts):.0f} elections"
         )
+
+
+def _label(name: str) -> str:
+    workload, clients, keys = Point.parse(name)
+    who = f"{clients:,} {'reader' if workload in ('lookup', 'bounded') else 'worker'}{'s' * (clients > 1)}"
+    what = "16 KiB" if workload == "dense" else f"{keys:,} key{'s' * (keys > 1)}"
+    return f"{who}, {what}" + {"bounded": ", `bounded`", "overlap": ", overlapped"}.get(workload, "")
+
+
+def _short(value: float) -> str:
+    return f"{value:,.0f}" if value >= 20 else f"{value:.1f}" if value >= 2 else f"{value:.2f}"
+
+
+def _row(bursts: Bursts) -> list[str]:
+    keys = ("per_s", "median_ms", "p99_ms", "clients_cpu_ms", "servers_cpu_ms", "busiest_cpu_ms")
+    cells = [_short(_median(bursts, key)) for key in keys]
+    return [*cells[:3], _short(max(one["worst_ms"] for one in bursts)), *cells[3:]]
+
+
+def table(result: Result) -> str:
+    """Return all figures of every system."""
+    head = ("Workload", "System", "Per second", "Median", "99%", "Worst", "Clients' CPU", "Servers' CPU", "Busiest")
+    rows = [
+        ("" if position else _label(point), LABELS.get(name, name.removeprefix("ours, ")), *_row(bursts))
+        for point, systems in result["points"].items()
+        for position, (name, bursts) in enumerate(systems.items())
+    ]
+    return sourced(grid(head, rows), result)
+
+
+def ratios(result: Result) -> str:
+    """Return the median and the worst ratio of the CPU times to those of the previous release, in the same turn."""
+
+    def ratio(systems: dict[str, Bursts], key: str) -> str:
+        found = [new[key] / old[key] for new, old in zip(systems["ours"], systems[RELEASED], strict=True)]
+        return f"{median(found):.2f} ({max(found):.2f})"
+
+    rows = [
+        (_label(point), ratio(systems, "servers_cpu_ms"), ratio(systems, "clients_cpu_ms"))
+        for point, systems in result["points"].items()
+    ]
+    return "\n".join(
+        grid(("Workload", "Servers' CPU time / 0.10.0 (worst)", "Clients' CPU time / 0.10.0 (worst)"), rows)
+    )
+
+
+def rates(result: Result) -> str:
+    """Return only the operations per second and the 99th percentile, with a column per system."""
+    rows = [
+        (
+            _label(point),
+            *(f"{_short(_median(one, 'per_s'))} ({_short(_median(one, 'p99_ms'))})" for one in own.values()),
+        )
+        for point, own in result["points"].items()
+    ]
+    return sourced(grid(("Workload", *(LABELS[name] for name in next(iter(result["points"].values())))), rows), result)
+
+
+def predicted_and_measured() -> dict[str, tuple[float, float]]:
+    """Return `plan`'s and the stored operations per second, for the default reads and updates of 16 or more clients."""
+    table = paramserver.table(DIM, paramserver.adagrad(RATE), max_rows=2 * ROWS)
+    found = {}
+    for name, systems in (stored("clients")["points"] | stored("clients_range")["points"]).items():
+        if (point := Point.parse(name)).clients >= 16 and point.workload in ("lookup", "rows", "dense"):
+            model: dict[str, Any] = {"parameters": VALUES} if point.workload == "dense" else {"tables": (table,)}
+            workload = sizing.Workload(**model, keys=point.keys, cores=SERVER_CORES, servers_per_machine=3)
+            plan = sizing.estimate(workload, 3, 3)
+            predicted = plan.lookups_per_s if point.only_reads else plan.async_updates_per_s
+            found[name] = predicted, _median(systems["ours"], "per_s")
+    return found
+
+
+def predictions() -> str:
+    pairs = predicted_and_measured().items()
+    rows = [(_label(name), _short(one), _short(other), f"{one / other:.2f}") for name, (one, other) in pairs]
+    return "\n".join(grid(("Workload", "Predicted per second", "Measured", "Ratio"), rows))

@@ -6,6 +6,7 @@ import math
 from bisect import bisect_left
 from typing import NamedTuple
 
+from paramserver.admin.request_rates import rates
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.runtime.policies.disk_budget import log_bytes_max, volume_bytes_min
@@ -89,6 +90,10 @@ class Estimate:
     machines: int
     advised_servers_per_machine: int
     """How many servers a machine needs to make use of its link, disk and cores."""
+    lookups_per_s: int
+    """The lookups of `keys` keys per table that the cluster serves to many readers."""
+    async_updates_per_s: float
+    """The lookups and pushes that the cluster serves to many asynchronous workers."""
 
 
 def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
@@ -137,6 +142,18 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
     others_s = max(seconds["the workers' links"], link_s, disk_s, cores_s)
     machines = math.ceil(servers / sharing)
     useful = min(round(sharing * process_s / others_s) if others_s else 0, NODES_MAX // machines)
+    by_cpu = rates(
+        parameters=workload.parameters,
+        tables=workload.tables,
+        keys=workload.keys,
+        servers=servers,
+        groups=used,
+        cores=machines * workload.cores,
+    )
+    # Without sums, every push is logged. A link carries it to the followers, and carries a response of the same size.
+    push_link_s = sharing * HEADERS * led * replicas * pushed / workload.link_bytes_per_s
+    push_disk_s = sharing * hosted * pushed * (1 + stored / log_files) / workload.disk_bytes_per_s
+    lookup_link_s = HEADERS * (workload.pushed_bytes() - 4 * workload.parameters) / machines / workload.link_bytes_per_s
     return Estimate(
         servers=servers,
         groups=groups,
@@ -154,6 +171,8 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
         cores=round(cpu_s / process_s, 1) if process_s else 0.0,
         machines=machines,
         advised_servers_per_machine=max(sharing, useful),
+        lookups_per_s=round(min(by_cpu.lookups_per_s, 1 / lookup_link_s) if lookup_link_s else 0),
+        async_updates_per_s=min(by_cpu.updates_per_s, 1 / max(push_link_s, push_disk_s, 1e-9)),
     )
 
 

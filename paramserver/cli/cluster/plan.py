@@ -128,6 +128,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
             f"step     {size(found.step_bytes)} of traffic in about {found.step_seconds:.3g} s, "
             f"limited by {found.limited_by}"
         )
+        readers = f"{found.lookups_per_s:,} lookups or " if values["table"] else ""
+        updates = f"{found.async_updates_per_s:,.{0 if found.async_updates_per_s >= 10 else 2}f}"
+        print(f"clients  {readers}{updates} asynchronous updates per second")
         if (more := found.advised_servers_per_machine) > values["servers_per_machine"]:
             print(f"advice   each machine could serve {more} servers; see the result with --servers-per-machine {more}")
     if found.memory_bytes > memory:

@@ -1,0 +1,51 @@
+"""Estimates how many lookups and asynchronous updates per second a cluster serves (docs/operate/sizing.md).
+
+The costs are the servers' CPU time with many clients, as measured on a 2 GHz Xeon (docs/benchmarks/clients.md).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import BLOCK_BYTES_MAX
+from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
+
+REQUEST_S = 0.5e-3
+"""The cost of each server that a lookup asks, including its share of the confirmations."""
+PART_S = 0.25e-3
+"""The cost of each part that a lookup reads."""
+LOOKUP_S_PER_BYTE = 4e-9
+BLOCK_S, ROWS_S = 1.0e-3, 2.0e-3
+"""The fixed cost of a push on all replicas together, for each dense block and for each part."""
+DENSE_S_PER_BYTE, ROWS_S_PER_BYTE = 8e-9, 25e-9
+LEADER_SHARE = 0.5
+"""The leader's share of the cost of a push."""
+
+
+class Rates(NamedTuple):
+    """An update is a worker's lookup of its keys, if the model has tables, and its push."""
+
+    lookups_per_s: float
+    updates_per_s: float
+
+
+def rates(*, parameters: int, tables: Sequence[TableSpec], keys: int, servers: int, groups: int, cores: float) -> Rates:
+    """Return the rates that the servers' CPUs allow. The model uses `groups` groups, and the servers share `cores`."""
+    parts, replicas = groups if tables else 0, min(DATA_REPLICAS, servers)
+    counts = [min(keys, table.max_rows) for table in tables]
+    row_bytes = sum(count * (8 + 4 * table.dim) for count, table in zip(counts, tables, strict=True))
+    read = parts * (1 - (1 - 1 / parts) ** sum(counts)) if parts else 0.0
+    reading_s = read * PART_S + row_bytes * LOOKUP_S_PER_BYTE
+    lookup_s = min(read, math.ceil(parts / replicas)) * REQUEST_S + reading_s
+    blocks = math.ceil(4 * parameters / BLOCK_BYTES_MAX)
+    push_s = blocks * BLOCK_S + parts * ROWS_S + 4 * parameters * DENSE_S_PER_BYTE + row_bytes * ROWS_S_PER_BYTE
+    update_s = push_s + lookup_s
+
+    def per_s(total_s: float, busiest_share: float) -> float:
+        return min(1 / busiest_share, cores) / total_s if total_s else 0.0
+
+    leaders = max(1, min(servers, parts or min(groups, blocks)))
+    return Rates(per_s(lookup_s, 1 / servers), per_s(update_s, max(1 / servers, LEADER_SHARE / leaders)))
