@@ -56,12 +56,16 @@ class ParameterServerError(Exception):
         retryable: Whether you may repeat the same call unchanged.
         reason: If a server rejected the call, the name of its reason, such as "CONFLICT". Otherwise it is empty.
         field: The field or setting that the server rejected. It may be empty.
+        condition: A name that narrows the reason, such as "PINNED". It may be empty.
+        feature: With the condition "OLDER_SERVER", the feature that a server lacks. It may be empty.
     """
 
     code = "UNKNOWN"
     retryable = False
     reason = ""
     field = ""
+    condition = ""
+    feature = ""
 
     def __init__(self, cause: str, hint: str = "") -> None:
         cause, hint = shortened(cause, CHARACTERS_MAX), shortened(hint, CHARACTERS_MAX)

@@ -42,7 +42,7 @@ from paramserver.admin.backup_folder import (
 from paramserver.admin.cut import Cut
 from paramserver.admin.requests import Admin, ClusterView
 from paramserver.common.checksum import block_digest
-from paramserver.common.conditions import Condition
+from paramserver.common.conditions import BUSY
 from paramserver.common.listing import listed
 from paramserver.model import clocks
 from paramserver.model.grouped_update import first_scalars
@@ -164,7 +164,7 @@ def _patiently(admin: Admin, name: str, work: Callable[[], T], report: BackupPro
             return work()
         except (FailedPrecondition, NotFound) as busy:
             if admin.clock.monotonic() > until or not (
-                isinstance(busy, RankTaken | NotFound) or Condition.BUSY.matches(busy.cause)
+                isinstance(busy, RankTaken | NotFound) or busy.condition in BUSY
             ):
                 raise
             if not told:

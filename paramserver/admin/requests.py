@@ -18,8 +18,7 @@ from typing import Any, Protocol
 import grpc
 
 from paramserver.admin.backup_folder import StoredRound, StoredToken
-from paramserver.admin.status import ROLES, Answer, ask_cluster, cause_of, cluster_of, open_channel, refusal_of
-from paramserver.common.conditions import Condition
+from paramserver.admin.status import ROLES, Answer, ask_cluster, cluster_of, open_channel, refusal_of, unreachable
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.net import hosts
@@ -59,12 +58,16 @@ class AdminError(Exception):
     └── Unreachable      group 0's leader did not respond in time; the change may still have been made
     """
 
-    def __init__(self, cause: str, hint: str = "", *, code: str = "", reason: str = "") -> None:
+    def __init__(
+        self, cause: str, hint: str = "", *, code: str = "", reason: str = "", field: str = "", condition: str = ""
+    ) -> None:
         super().__init__(cause)
         self.cause = cause
         self.hint = hint
         self.code = code
         self.reason = reason
+        self.field = field
+        self.condition = condition
 
 
 class RequestRejected(AdminError):
@@ -255,7 +258,7 @@ class Admin:
         try:
             return self._reshape(pb.ReshapeRequest(rebalance=wanted), dry_run)
         except RequestRejected as refused:
-            if refused.code != "INVALID_ARGUMENT" or not Condition.NO_REBALANCE.matches(refused.cause):
+            if refused.code != "INVALID_ARGUMENT" or refused.field != "kind":
                 raise
             raise RequestRejected(
                 "the leader of the metadata group (group 0) is an older version, which cannot rebalance",
@@ -384,7 +387,12 @@ class Admin:
                     continue
                 if not refusal.retryable and refusal.code not in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED"):
                     raise RequestRejected(
-                        refusal.message, refusal.hint, code=refusal.code, reason=refusal.reason
+                        refusal.message,
+                        refusal.hint,
+                        code=refusal.code,
+                        reason=refusal.reason,
+                        field=refusal.field,
+                        condition=refusal.condition,
                     ) from None
                 said[address] = refusal.message
                 leader = refusal.leader_address
@@ -435,7 +443,7 @@ def _refusal(error: grpc.RpcError, address: str) -> Refusal:
         return Refusal(Reason.NOT_READY, str(error))
     found = refusal_of(error)
     told = any(key == ERROR_METADATA_KEY for key, _ in error.trailing_metadata() or ())
-    return found if told else Refusal.from_detail(error.code().name, cause_of(error, address), None)
+    return found if told else Refusal.from_detail(error.code().name, unreachable(error, address).cause, None)
 
 
 def _tokens(message: pb.TokensResponse) -> TokenList:

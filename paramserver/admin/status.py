@@ -85,7 +85,7 @@ def ask(
                 check(cluster, ClusterIdentity(found.cluster), address)
             return read_node(found)
         except grpc.RpcError as error:
-            return UnreachableNode(address=address, cause=cause_of(error, address))
+            return unreachable(error, address)
         except Refusal as refusal:
             return UnreachableNode(address=address, cause=refusal.message)
 
@@ -196,22 +196,27 @@ def refusal_of(error: Any) -> Refusal:
     return Refusal.from_detail(error.code().name, error.details() or "", raw)
 
 
-def cause_of(error: grpc.RpcError, address: str) -> str:
-    """Describe in one readable line why a gRPC call to `address` failed."""
-    code = error.code() if isinstance(error, grpc.Call) else None
-    details = (error.details() or "") if isinstance(error, grpc.Call) else str(error)
-    if code == grpc.StatusCode.DEADLINE_EXCEEDED:
-        return "timed out"
-    if code == grpc.StatusCode.UNAVAILABLE:
+def unreachable(error: grpc.RpcError, address: str) -> UnreachableNode:
+    """Describe why a gRPC call to `address` failed. The cause is one readable line."""
+    if not isinstance(error, grpc.Call):
+        return UnreachableNode(address, f"error: {_first_line(str(error))}")
+    refusal, details = refusal_of(error), error.details() or ""
+    node = partial(UnreachableNode, address, code=refusal.code, condition=refusal.condition)
+    if refusal.code == "DEADLINE_EXCEEDED":
+        return node("timed out")
+    if refusal.code == "UNAVAILABLE":
         if "Connection refused" in details:
-            return "connection refused: no server is listening"
+            return node("connection refused: no server is listening")
         if "DNS" in details or "resolution" in details:
-            return "no such host"
+            return node("no such host")
         if tls_problems.may_explain(details):
-            problem = tls_problems.explain(address, tls.certificates(tls.from_environment()))
-            if problem:
-                return problem
-    if isinstance(error, grpc.Call) and (refusal := refusal_of(error)).reason is Reason.WRONG_CLUSTER:
-        return refusal.message
-    first = details.splitlines()[0] if details else "no details"
-    return f"{code.name if code is not None else 'error'}: {first}"
+            problem = tls_problems.diagnose(address, tls.certificates(tls.from_environment()))
+            if problem is not None:
+                return node(problem.message, condition=problem.condition)
+    if refusal.reason is Reason.WRONG_CLUSTER:
+        return node(refusal.message)
+    return node(f"{refusal.code}: {_first_line(details)}")
+
+
+def _first_line(details: str) -> str:
+    return details.splitlines()[0] if details else "no details"

@@ -127,7 +127,7 @@ def send(admin: Admin, request: Any, values: flags.Values, stream: TextIO) -> Pl
         try:
             return admin.change(request, dry_run=values["dry_run"])
         except RequestRejected as error:
-            if values["dry_run"] or not Condition.NOT_STARTED.matches(error.cause) or time.monotonic() > deadline:
+            if values["dry_run"] or error.condition != Condition.NOT_STARTED or time.monotonic() > deadline:
                 raise
             once(f"waiting: {error.cause}", said, stream)
         time.sleep(POLL_S)

@@ -1,29 +1,40 @@
-"""Recognizes the server errors that differ from other errors only in their message.
+"""Defines `Condition`, which tells apart the errors that share a `Reason` but that a client handles differently.
 
-Prefer an error's `reason` and `field`. Released servers set no distinctive field for the conditions below, and released
-clients match the same phrases, so the phrases are part of the protocol. `test_conditions.py` freezes them.
+A server sends the name in `ErrorDetail.condition`, so the names must never change. `released_errors.py` finds the
+condition in the errors of servers that send none.
 """
 
 from __future__ import annotations
 
-import enum
-import re
+from enum import StrEnum
 
 
-class Condition(enum.Enum):
-    PINNED = "is being saved"
-    BUSY = "(is|are) being (saved|loaded)"
-    RATE_UNDER_WAY = "of the learning rate is under way"
-    CHANGES_GONE = "not since"
-    RANKS_DISAGREE = "the ranks disagree"
-    OLDER_SERVER = "older version"
-    NO_REPLACE = "(needs|received) replace"
-    NO_REBALANCE = "^kind"
-    NODE_SILENT = "respond"
-    NOT_STARTED = "no server responds at"
-    ONE_SIDED_TLS = "plain text|uses TLS"
-    UNTRUSTED_PEER = r"\bCA\b|certificate|handshake"
-    """The last two describe failed connections, whose text may also come from OpenSSL or gRPC."""
+class Condition(StrEnum):
+    PINNED = "PINNED"
+    """Another client holds the model's pin."""
+    TOO_MANY_PINS = "TOO_MANY_PINS"
+    """The cluster has reached its limit of pins."""
+    LOADING = "LOADING"
+    """A checkpoint is being loaded under the model's name."""
+    RATE_UNDER_WAY = "RATE_UNDER_WAY"
+    """An earlier change of the learning rate is not in effect yet."""
+    CHANGES_GONE = "CHANGES_GONE"
+    """A table no longer knows which rows have changed since the requested step."""
+    RANKS_DISAGREE = "RANKS_DISAGREE"
+    """Two ranks sent different settings for one step."""
+    OLDER_SERVER = "OLDER_SERVER"
+    """Some server may lack a feature that the request needs."""
+    NODE_SILENT = "NODE_SILENT"
+    """A change of the cluster needs a node that does not respond."""
+    NOT_STARTED = "NOT_STARTED"
+    """No server responds at the address of a node to add."""
+    STARTING = "STARTING"
+    """The server is still reading its log."""
+    ONE_SIDED_TLS = "ONE_SIDED_TLS"
+    """Only one side of a connection uses TLS. Clients find this condition and the next one themselves."""
+    UNTRUSTED_PEER = "UNTRUSTED_PEER"
+    """One side of a connection rejects the other's certificate."""
 
-    def matches(self, cause: str) -> bool:
-        return re.search(self.value, cause) is not None
+
+BUSY = frozenset({Condition.PINNED, Condition.TOO_MANY_PINS, Condition.LOADING})
+"""The conditions that end when another client has finished its save or load."""

@@ -13,6 +13,8 @@ from enum import StrEnum
 
 from google.protobuf.message import DecodeError
 
+from paramserver.common import released_errors
+from paramserver.common.conditions import Condition
 from paramserver.common.listing import listed
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -170,6 +172,8 @@ class Refusal(WireError):
         message: str,
         *,
         code: str | None = None,
+        condition: str = "",
+        feature: str = "",
         field: str = "",
         expected: str = "",
         received: str = "",
@@ -189,6 +193,8 @@ class Refusal(WireError):
         super().__init__(shown(message))
         self.reason = reason
         self.code = code or CODES[reason]
+        self.condition = condition
+        self.feature = feature
         self.message = shown(message)
         self.field = field
         self.expected = shown(expected)
@@ -217,6 +223,8 @@ class Refusal(WireError):
         """Return the serialized `ErrorDetail` for the trailing metadata."""
         return pb.ErrorDetail(
             reason=self.reason.value,
+            condition=self.condition,
+            feature=self.feature,
             field=self.field,
             expected=self.expected,
             received=self.received,
@@ -243,10 +251,15 @@ class Refusal(WireError):
             reason = Reason(parsed.reason)
         except (DecodeError, ValueError):
             return cls(_reason_of(code, message), message, code=code)
+        if not parsed.HasField("condition"):
+            parsed.condition = released_errors.condition_in(reason, message)
+            parsed.feature = released_errors.feature_in(message) if parsed.condition == Condition.OLDER_SERVER else ""
         return cls(
             reason,
             message,
             code=code,
+            condition=parsed.condition,
+            feature=parsed.feature,
             field=parsed.field,
             expected=parsed.expected,
             received=parsed.received,

@@ -12,6 +12,7 @@ from functools import lru_cache
 
 from google.protobuf.message import DecodeError
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Problem, Reason, Refusal, invalid, refuse_problems
 from paramserver.model.spec import ModelSpec, rate_problems
 from paramserver.numerics.optimizers.interface import OptimizerSpec, decimal
@@ -126,6 +127,7 @@ def disagreement(spec: ModelSpec, step: int, plans: Mapping[int, bytes]) -> Refu
         Reason.CONFLICT,
         f"the ranks disagree on {field} in step {step}: rank {low} has {one.get(field)}, rank {high} has "
         f"{other.get(field)}; the step was not applied",
+        condition=Condition.RANKS_DISAGREE,
         field=field,
         hint="use the same settings on every rank; if one was restarted, restore its scheduler with optimizer.track()",
     )

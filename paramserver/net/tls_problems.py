@@ -12,6 +12,8 @@ from typing import Any
 
 import grpc
 
+from paramserver.common.conditions import Condition
+from paramserver.common.errors import Reason, Refusal
 from paramserver.net.channels import open_channel
 from paramserver.net.tls import REASONS, Certificates, new_context, reason_of
 
@@ -68,26 +70,36 @@ def _known(reason: str) -> str:
 
 def explain(address: str, ours: Certificates | None) -> str:
     """Return the TLS problem that prevents connecting to `address`, or "". This may block for a few seconds."""
+    problem = diagnose(address, ours)
+    return "" if problem is None else problem.message
+
+
+def diagnose(address: str, ours: Certificates | None) -> Refusal | None:
+    """Like `explain`, but return the problem as an error with its condition, or None."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]").removesuffix(".")
     try:
         connection = socket.create_connection((host, int(port)), EXPLAIN_S)
     except OSError:
-        return ""
+        return None
     with connection:
         if ours is None:
-            return f"{address} uses TLS, but this process has no certificates; {HOW}" if _is_tls(connection) else ""
+            message = f"{address} uses TLS, but this process has no certificates; {HOW}"
+            return (
+                Refusal(Reason.UNTRUSTED, message, condition=Condition.ONE_SIDED_TLS) if _is_tls(connection) else None
+            )
         try:
             ours.current().probe.wrap_socket(connection, server_hostname=ours.name_of(host)).close()
         except (ssl.SSLEOFError, TimeoutError):
-            return ""  # The server is overloaded or stopping.
+            return None  # The server is overloaded or stopping.
         except ssl.SSLError as error:
             if is_plain(error):
                 _say_so(address)
-            return f"{address} {why(error)}; {HOW}"
+            condition = Condition.ONE_SIDED_TLS if is_plain(error) else Condition.UNTRUSTED_PEER
+            return Refusal(Reason.UNTRUSTED, f"{address} {why(error)}; {HOW}", condition=condition)
         except OSError:
-            return ""
-    return ""
+            return None
+    return None
 
 
 def _say_so(address: str) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
 from paramserver.consensus.core.interface import NodeId
@@ -131,7 +132,13 @@ def require(feature: str, lacking: Callable[[str], Sequence[NodeId]], what: str)
     """Raise `Refusal` if some node may lack the feature that `what` needs."""
     if nodes := nodes_without(feature, lacking):
         cause = f"{what} needs {feature}, which {nodes} may lack: it runs an older version, or has not been reachable"
-        raise Refusal(Reason.CONFLICT, cause, hint=f"upgrade or start {nodes} with this server's version")
+        raise Refusal(
+            Reason.CONFLICT,
+            cause,
+            condition=Condition.OLDER_SERVER,
+            feature=feature,
+            hint=f"upgrade or start {nodes} with this server's version",
+        )
 
 
 def announcement(digests: Mapping[str, bytes], *, start_closed: bool = False) -> dict[str, bytes]:

@@ -7,6 +7,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.server.rpc.calls import abort
 from paramserver.wire.awaited import RECOVERED_BYTES
@@ -33,5 +34,7 @@ class RecoveryMeter(grpc.aio.ServerInterceptor):
 
     async def _reject(self, _requests: Any, context: Any) -> None:
         message = f"node {self._node} is starting: it has read {self.read_bytes / 1e6:,.0f} MB of its log"
-        refusal = Refusal(Reason.NOT_READY, message, field=RECOVERED_BYTES, version=self.read_bytes)
+        refusal = Refusal(
+            Reason.NOT_READY, message, condition=Condition.STARTING, field=RECOVERED_BYTES, version=self.read_bytes
+        )
         await abort(context, refusal)

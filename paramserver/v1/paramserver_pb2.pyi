@@ -3,7 +3,7 @@
 isort:skip_file
 The wire format between servers, workers and administrative clients, version 1. Frames on the hot path have the form
 {header = 1; payload = 15}. The payload comes last, so that a custom serializer and parser can avoid copying it. The
-generated parser accepts any other valid encoding of the same message.
+generated parser accepts any other valid encoding of the same message. docs/protocol.md explains how to write a client.
 """
 
 import builtins
@@ -275,6 +275,8 @@ class ErrorDetail(google.protobuf.message.Message):
     EPOCH_FIELD_NUMBER: builtins.int
     RANK_FIELD_NUMBER: builtins.int
     HOLDER_NAME_FIELD_NUMBER: builtins.int
+    CONDITION_FIELD_NUMBER: builtins.int
+    FEATURE_FIELD_NUMBER: builtins.int
     reason: builtins.str
     """A name such as NOT_LEADER or VIEW_CHANGED. common/errors.py lists all names."""
     field: builtins.str
@@ -294,6 +296,12 @@ class ErrorDetail(google.protobuf.message.Message):
     rank: builtins.int
     holder_name: builtins.str
     """With RANK_TAKEN, the name of the session that `holder` describes. Since 0.9.0."""
+    condition: builtins.str
+    """A name such as PINNED that narrows the reason, or empty. common/conditions.py lists all names. Servers before 0.11.0
+    leave the field unset.
+    """
+    feature: builtins.str
+    """With the condition OLDER_SERVER, the missing feature if it has a name."""
     def __init__(
         self,
         *,
@@ -313,8 +321,12 @@ class ErrorDetail(google.protobuf.message.Message):
         epoch: builtins.int = ...,
         rank: builtins.int = ...,
         holder_name: builtins.str = ...,
+        condition: builtins.str | None = ...,
+        feature: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "expected", b"expected", "field", b"field", "group", b"group", "hint", b"hint", "holder", b"holder", "holder_name", b"holder_name", "leader_address", b"leader_address", "lease_ends_ms", b"lease_ends_ms", "rank", b"rank", "reason", b"reason", "received", b"received", "retry_after_ms", b"retry_after_ms", "term", b"term", "version", b"version", "view", b"view"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_condition", b"_condition", "condition", b"condition"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_condition", b"_condition", "condition", b"condition", "epoch", b"epoch", "expected", b"expected", "feature", b"feature", "field", b"field", "group", b"group", "hint", b"hint", "holder", b"holder", "holder_name", b"holder_name", "leader_address", b"leader_address", "lease_ends_ms", b"lease_ends_ms", "rank", b"rank", "reason", b"reason", "received", b"received", "retry_after_ms", b"retry_after_ms", "term", b"term", "version", b"version", "view", b"view"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_condition", b"_condition"]) -> typing.Literal["condition"] | None: ...
 
 global___ErrorDetail = ErrorDetail
 
@@ -6904,11 +6916,13 @@ class CatalogueResult(google.protobuf.message.Message):
     MODEL_FIELD_NUMBER: builtins.int
     VIEW_FIELD_NUMBER: builtins.int
     HOLDER_FIELD_NUMBER: builtins.int
+    CONDITION_FIELD_NUMBER: builtins.int
     ok: builtins.bool
     reason: builtins.str
     message: builtins.str
     value: builtins.int
     holder: builtins.str
+    condition: builtins.str
     @property
     def model(self) -> global___ModelDescription: ...
     @property
@@ -6923,9 +6937,10 @@ class CatalogueResult(google.protobuf.message.Message):
         model: global___ModelDescription | None = ...,
         view: global___View | None = ...,
         holder: builtins.str = ...,
+        condition: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["model", b"model", "view", b"view"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["holder", b"holder", "message", b"message", "model", b"model", "ok", b"ok", "reason", b"reason", "value", b"value", "view", b"view"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["condition", b"condition", "holder", b"holder", "message", b"message", "model", b"model", "ok", b"ok", "reason", b"reason", "value", b"value", "view", b"view"]) -> None: ...
 
 global___CatalogueResult = CatalogueResult
 

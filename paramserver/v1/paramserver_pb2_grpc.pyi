@@ -3,7 +3,7 @@
 isort:skip_file
 The wire format between servers, workers and administrative clients, version 1. Frames on the hot path have the form
 {header = 1; payload = 15}. The payload comes last, so that a custom serializer and parser can avoid copying it. The
-generated parser accepts any other valid encoding of the same message.
+generated parser accepts any other valid encoding of the same message. docs/protocol.md explains how to write a client.
 """
 
 import abc

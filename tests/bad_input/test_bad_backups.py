@@ -18,6 +18,7 @@ from paramserver.admin.backup import Leaderless
 from paramserver.admin.backup_folder import BackupError, Damaged, Manifest, WrongFolder
 from paramserver.admin.requests import ClusterView, GroupView
 from paramserver.cli import entry
+from paramserver.common.conditions import Condition
 from paramserver.errors import FailedPrecondition
 
 STORED = Path(__file__).parents[1] / "compat" / "backup-1"
@@ -152,6 +153,7 @@ def test_backup_waits_for_leaders_then_times_out() -> None:
 def test_backup_retries_while_another_save_is_running() -> None:
     """The backup reports a conflicting save once and retries until its timeout. It does not retry other errors."""
     report, busy = Mock(), FailedPrecondition("version 3 of model 'm' is being saved by another")
+    busy.condition = Condition.PINNED
     with patch.object(backup, "RETRY_S", 0):
         assert backup._patiently(Mock(clock=time), "m", Mock(side_effect=[busy, busy, 7]), report) == 7
     report.line.assert_called_once_with(f"m is waiting: {busy.cause}")

@@ -54,7 +54,7 @@ async def read_with_shared_state(
         try:
             pin = await catalogue.pin(model, wanted)
         except FailedPrecondition as error:
-            if wanted is None or step is not None or Condition.PINNED.matches(error.cause):
+            if wanted is None or step is not None or error.condition == Condition.PINNED:
                 raise
             wanted = None
             continue

@@ -444,7 +444,7 @@ class Catalogue:
             except FailedPrecondition as error:
                 # A model can have only one pin at a time. If the model has tables, subscribers pin it briefly and often
                 # to copy them. Wait for the current pin to be released instead of failing.
-                if not model.spec.tables or not Condition.PINNED.matches(error.cause):
+                if not model.spec.tables or error.condition != Condition.PINNED:
                     raise
             await asyncio.sleep(PIN_RETRY_S)
 

@@ -26,6 +26,7 @@ from paramserver.worker.errors import (
     ProtocolError,
 )
 from paramserver.worker.transport.network import Method
+from paramserver.worker.transport.refusals import older_server
 
 log = logging.getLogger("paramserver")
 
@@ -49,7 +50,7 @@ async def _ask(catalogue: Catalogue, method: Method, request: Any) -> Any:
         return await catalogue._call(method, request)
     except ProtocolError:
         cause = "a server runs an older version that supports neither locks nor barriers"
-        raise FailedPrecondition(cause, "upgrade all servers") from None
+        raise older_server(cause) from None
 
 
 async def list_locks(catalogue: Catalogue) -> pb.ListLocksResponse:

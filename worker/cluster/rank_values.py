@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
 from paramserver.model.spec import Mode
@@ -28,6 +29,8 @@ GATHER_WAIT_MS = 1000
 
 class _OlderServer(FailedPrecondition):
     """The group's leader runs a release without per-rank values."""
+
+    condition = Condition.OLDER_SERVER
 
 
 class RankValueCalls:

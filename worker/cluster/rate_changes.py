@@ -30,7 +30,7 @@ async def change_rate(
         try:
             return await catalogue.set_learning_rate(opened, rate, step)
         except FailedPrecondition as error:
-            if Condition.RATE_UNDER_WAY.matches(error.cause):
+            if error.condition == Condition.RATE_UNDER_WAY:
                 await asyncio.sleep(backoff.next_s())
                 rates = (await catalogue.describe_again(opened)).rates
                 continue

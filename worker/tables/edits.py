@@ -20,9 +20,8 @@ from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.leader_calls import LeaderCalls
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.transport.network import Method, Network
-from paramserver.worker.transport.refusals import to_error
+from paramserver.worker.transport.refusals import older_server, to_error
 from paramserver.worker.transport.retry import note_transfer
 
 POLL_S = 0.1
@@ -50,7 +49,7 @@ class RowEditor:
             for start in range(0, len(own), KEYS_MAX):
                 if (stored := (await self._find(model, part, position, own[start : start + KEYS_MAX]))[1]) is None:
                     cause = "a server runs an older version, which cannot report whether a key has a row"
-                    raise FailedPrecondition(cause, "upgrade all servers, or use scan()")
+                    raise older_server(cause, "upgrade all servers, or use scan()")
                 found.append(stored)
         return np.concatenate(found)
 
@@ -93,7 +92,7 @@ class RowEditor:
         found = await self._call(model, part, Method.EDIT_ROWS, request, optional=not fields)
         if found is None and fields:
             cause = "writing or deleting rows needs named tables, which a server lacks: it runs an older version"
-            raise FailedPrecondition(cause, "upgrade all servers")
+            raise older_server(cause)
         return 0 if found is None else int(found.edits)
 
     async def _call(

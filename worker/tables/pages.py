@@ -84,7 +84,7 @@ class PageReader(Puller):
                 frame = await self._ask(part, page=wanted, lane=LANE, **which)
                 break
             except Gone as gone:
-                if attempt == GONE_RETRIES or Condition.CHANGES_GONE.matches(gone.cause):
+                if attempt == GONE_RETRIES or gone.condition == Condition.CHANGES_GONE:
                     raise
             await asyncio.sleep(GONE_RETRY_S)
         if frame.version != version and not pin:

@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
+from paramserver.common.errors import ERROR_METADATA_KEY, Refusal
 from paramserver.net import lanes, tls_problems
 from paramserver.net.channels import open_async_channel
 from paramserver.net.identity import Metadata
@@ -113,9 +113,9 @@ class GrpcNetwork:
         except grpc.aio.AioRpcError as error:
             # A TLS problem is fatal only during discovery. Once the cluster is known, other servers may work.
             if method is Method.DESCRIBE_CLUSTER and tls_problems.may_explain(error.details() or ""):
-                problem = await asyncio.to_thread(tls_problems.explain, address, self._certificates)
-                if problem:
-                    raise Refusal(Reason.UNTRUSTED, problem) from None
+                problem = await asyncio.to_thread(tls_problems.diagnose, address, self._certificates)
+                if problem is not None:
+                    raise problem from None
             raise refusal_of(error) from None
 
     def push(self, address: str, method: PushMethod) -> PushStream:

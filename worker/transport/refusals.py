@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
+from paramserver.common.released_errors import holder_name_in
 from paramserver.model.spec import Mode
 from paramserver.worker import errors
 
@@ -45,14 +47,15 @@ def to_error(refusal: Refusal) -> errors.ParameterServerError:
     """Return the exception from `paramserver.worker.errors` that corresponds to the refusal."""
     error = _exception(refusal)
     error.reason, error.field = refusal.reason.name, refusal.field
+    error.condition, error.feature = str(error.condition or refusal.condition), refusal.feature
     return error
 
 
-def _holder_name(refusal: Refusal) -> str:
-    """Return the name of a rank's holder. Servers before 0.9.0 send it only within the holder's description."""
-    if refusal.holder_name:
-        return refusal.holder_name
-    return refusal.holder.rpartition(" (session ")[0]
+def older_server(cause: str, hint: str = "upgrade all servers") -> errors.FailedPrecondition:
+    """Return the exception for a missing feature that the client has found, because the server could not report it."""
+    error = errors.FailedPrecondition(cause, hint)
+    error.condition = Condition.OLDER_SERVER.value
+    return error
 
 
 def _exception(refusal: Refusal) -> errors.ParameterServerError:
@@ -65,7 +68,7 @@ def _exception(refusal: Refusal) -> errors.ParameterServerError:
                 refusal.hint
                 or "wait until the lease expires, or use the holder's session file to regain the rank immediately",
                 holder=refusal.holder,
-                holder_name=_holder_name(refusal),
+                holder_name=refusal.holder_name or holder_name_in(refusal.holder),
                 lease_ends_ms=refusal.lease_ends_ms,
             )
         case Reason.SPEC_MISMATCH | Reason.ALREADY_EXISTS if refusal.code == "ALREADY_EXISTS":
@@ -73,20 +76,19 @@ def _exception(refusal: Refusal) -> errors.ParameterServerError:
                 _cause(refusal), refusal.hint or "open it with its own spec, or choose a new name"
             )
         case Reason.INVALID if refusal.field == "optimizer" and refusal.received == "none of them":
-            return errors.FailedPrecondition(
+            return older_server(
                 "the model needs recorded changes, parameter groups or tables, which a server lacks: it runs an older "
                 "version",
                 "upgrade all servers; until then use paramserver's optimizers without groups, max_grad_norm, tables "
                 "or change=",
             )
         case Reason.INVALID if refusal.field == "mode" and refusal.received in _NEWER_MODES:
-            return errors.FailedPrecondition(
+            return older_server(
                 f"the model needs {_NEWER_MODES[refusal.received]}, which a server lacks: it runs an older version",
                 "upgrade all servers; until then use mode=paramserver.bsp()",
             )
-        case Reason.INVALID if refusal.field == "tables" and "keyword argument 'members'" in refusal.message:
-            cause = "the model needs named tables, which a server lacks: it runs an older version"
-            return errors.FailedPrecondition(cause, "upgrade all servers")
+        case Reason.INVALID if refusal.field == "tables" and refusal.condition == Condition.OLDER_SERVER:
+            return older_server("the model needs named tables, which a server lacks: it runs an older version")
         case Reason.GONE:
             return errors.Gone(_cause(refusal), refusal.hint, version=refusal.version)
         case Reason.NON_FINITE:

@@ -100,12 +100,14 @@ def _show(values: flags.Values) -> int:
 def unanswered(answers: Sequence[Answer]) -> CommandError:
     """Return the error to raise when no node has responded."""
     from paramserver.admin import status
+    from paramserver.common.conditions import Condition
 
-    causes = "; ".join(f"{one.address}: {one.cause}" for one in answers if isinstance(one, status.UnreachableNode))
+    silent = [one for one in answers if isinstance(one, status.UnreachableNode)]
+    causes = "; ".join(f"{one.address}: {one.cause}" for one in silent)
     hint = "check that the servers are running and that the addresses in --servers are correct"
-    if " is starting: " in causes:
+    if any(one.condition == Condition.STARTING for one in silent):
         hint = "wait until the servers have read their logs, and try again"
-    if "UNAUTHENTICATED" in causes:
+    if any(one.code == "UNAUTHENTICATED" for one in silent):
         hint = (
             "set PARAMSERVER_ACCESS_TOKEN to a token of this cluster; an admin can create one with paramserver token "
             "create"

@@ -84,7 +84,7 @@ def _run(admin: Admin, wanted: Any, deadline: float, stream: TextIO) -> tuple[Pl
             if left := len(view.moves) + last.moves_left:
                 once(f"moves left: {left}", said, stream)
         except RequestRejected as refused:
-            silent = refused.reason == "QUORUM" and Condition.NODE_SILENT.matches(refused.cause)
+            silent = refused.condition == Condition.NODE_SILENT
             if not silent or time.monotonic() > min(deadline, responded + SILENT_S):
                 raise
             once(f"waiting: {refused.cause}", said, stream)

@@ -91,7 +91,11 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
         "health": asdict(health.health_of(answers, view)),
         "placement": asdict(view) if view is not None else None,
         "nodes": [asdict(node) for node in status.reached(answers)],
-        "unreachable": [asdict(answer) for answer in answers if isinstance(answer, status.UnreachableNode)],
+        "unreachable": [
+            {"address": one.address, "cause": one.cause, "node": one.node}
+            for one in answers
+            if isinstance(one, status.UnreachableNode)
+        ],
         "leaders": {str(group): node for group, node in status.leaders(answers).items()},
         "stopped": [asdict(one) for one in stopped(answers)],
         "load": load.as_json(answers),

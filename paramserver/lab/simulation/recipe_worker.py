@@ -105,7 +105,7 @@ class RecipeWorker(SimulatedWorker):
             try:
                 await self._step(engine, tensors, step)
             except ParameterServerError as error:
-                if not Condition.RANKS_DISAGREE.matches(str(error)) or not self._script.disputed & {step, step + 1}:
+                if error.condition != Condition.RANKS_DISAGREE or not self._script.disputed & {step, step + 1}:
                     raise
                 self._counts["plans rejected"] += 1
                 self._system.cluster.scheduler.after(0, self._restart)

@@ -21,6 +21,7 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import replace
 from typing import TypeVar
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason
 from paramserver.consensus.core.interface import Entry, GroupId, NodeId, Payload
 from paramserver.model.spec import Mode, ModelSpec
@@ -352,7 +353,9 @@ class CatalogueMachine:
         if problems:  # The leader validates the spec too. This guards against a faulty proposer.
             return refusal(Reason.INVALID, "; ".join(str(problem) for problem in problems))
         if self.being_loaded(spec.name) is not None:
-            return refusal(Reason.CONFLICT, f"model {spec.name!r} is being loaded from a checkpoint")
+            return refusal(
+                Reason.CONFLICT, f"model {spec.name!r} is being loaded from a checkpoint", condition=Condition.LOADING
+            )
         return self._add(table.new(self._next_model, command, self._held))
 
     def _load(self, command: LoadModel, session: SessionId) -> CommandResult:
@@ -434,7 +437,11 @@ class CatalogueMachine:
         if model.open:
             return refusal(Reason.ALREADY_OPEN, "the model is open: its values are there")
         if model.loading:
-            return refusal(Reason.CONFLICT, "the model is being loaded from a checkpoint: it takes no initial values")
+            return refusal(
+                Reason.CONFLICT,
+                "the model is being loaded from a checkpoint: it takes no initial values",
+                condition=Condition.LOADING,
+            )
         lease = model.initialization
         if lease.session not in (0, session):
             return refusal(Reason.RANK_TAKEN, "another client is sending initial values", holder=lease.session)

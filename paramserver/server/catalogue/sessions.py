@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from paramserver.common.errors import Reason, Refusal
+from paramserver.common.released_errors import condition_in
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.state import SessionId
 
@@ -31,8 +32,8 @@ ANSWERS_MAX = 16
 class CommandResult:
     """The result of a command.
 
-    If `ok` is false, `reason` is a `Reason` from `common/errors.py`. `value` is the id or epoch that the command
-    assigned. `holder` is the session that holds the requested resource.
+    If `ok` is false, `reason` is a `Reason` from `common/errors.py`, and `condition` may be a `Condition`. `value` is
+    the id or epoch that the command assigned. `holder` is the session that holds the requested resource.
     """
 
     ok: bool
@@ -41,6 +42,7 @@ class CommandResult:
     value: int = 0
     view: int = 0
     holder: SessionId = 0
+    condition: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,12 +60,14 @@ class NotApplied(Refusal):
     def __init__(self, answer: CommandResult) -> None:
         reason = Reason(answer.reason)
         code = "FAILED_PRECONDITION" if reason is Reason.OUT_OF_ORDER else None
-        super().__init__(reason, answer.message, code=code, epoch=answer.value)
+        # A result has no condition if it comes from the snapshot of a server before 0.11.0.
+        condition = answer.condition or condition_in(reason, answer.message)
+        super().__init__(reason, answer.message, code=code, condition=condition, epoch=answer.value)
         self.answer = answer
 
 
-def refusal(reason: str, message: str, *, holder: SessionId = 0, value: int = 0) -> CommandResult:
-    return CommandResult(ok=False, reason=reason, message=message, holder=holder, value=value)
+def refusal(reason: str, message: str, *, holder: SessionId = 0, value: int = 0, condition: str = "") -> CommandResult:
+    return CommandResult(ok=False, reason=reason, message=message, holder=holder, value=value, condition=condition)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

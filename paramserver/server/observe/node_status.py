@@ -231,11 +231,16 @@ class NodeReport:
 
 @dataclass(frozen=True, slots=True)
 class UnreachableNode:
-    """A node that did not respond. `node` is 0 if only its address is known."""
+    """A node that did not respond. `node` is 0 if only its address is known.
+
+    `code` is the name of the failed call's gRPC status, and `condition` is a `Condition`. Both may be empty.
+    """
 
     address: str
     cause: str
     node: int = 0
+    code: str = ""
+    condition: str = ""
 
 
 Answer = NodeReport | UnreachableNode

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import NodeId
 from paramserver.model.spec import Mode
@@ -78,6 +79,8 @@ class BackupService:
                 Reason.CONFLICT,
                 f"an older version may be running on {lacking}: no current version has responded there since this "
                 "server started",
+                condition=Condition.OLDER_SERVER,
+                feature=what,
                 hint=f"upgrade or start {lacking} with this server's version",
             )
 

@@ -10,6 +10,7 @@ from fnmatch import fnmatchcase
 
 import grpc
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, invalid, refuse_problems
 from paramserver.common.listing import listed
 from paramserver.common.names import composed, name_problems
@@ -120,6 +121,8 @@ class LocksService:
                 Reason.CONFLICT,
                 f"locks and barriers need support on every node, and {lacking} may run an older version: no current "
                 "version has responded there since this server started",
+                condition=Condition.OLDER_SERVER,
+                feature=LOCKS,
                 hint=f"upgrade or start {lacking} with this server's version",
             )
         await self._leader.commit(RaiseLockToken(max(1, floor, int(self._wall.now_s() * 1e6))))

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.configuration import decode_configuration, encode_configuration
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, NodeId, ReplicaId
@@ -139,6 +140,7 @@ class GrpcNodeClient:
             raise Refusal(
                 Reason.CONFLICT,
                 f"no server responds at {address}: {cause}",
+                condition=Condition.NOT_STARTED,
                 field="address",
                 hint="start it first: paramserver server --node N --join HOST:PORT --members ... --data-dir DIR",
             ) from None

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from paramserver.common.checksum import crc32c
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.interface import Committed, Refused
@@ -109,6 +110,8 @@ class RankValuesService:
                 Reason.CONFLICT,
                 f"gather() and track() need a feature that {nodes} may lack: it runs an older version, or has not been "
                 "reachable since this server started",
+                condition=Condition.OLDER_SERVER,
+                feature=GROUPS,
                 hint=f"upgrade or start {nodes} with this server's version",
             )
 

@@ -20,6 +20,7 @@ from itertools import compress
 import numpy as np
 
 from paramserver.common.checksum import crc32c
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId
 from paramserver.model.spec import TABLES_MAX
@@ -71,7 +72,15 @@ def read_page(shard: TableShard, wanted: pb.PageRequest, head: BlockFrame) -> li
             raise ViewLost(f"this replica has no pinned rows of table {store.spec.name!r} at version {head.version}")
         page = view.page(wanted.start, wanted.since if wanted.HasField("since") else None, PAGE_BYTES, wanted.state)
     except (StepGone, ViewLost) as error:
-        return Refusal(Reason.GONE, str(error), field="version", received=str(head.version), version=store.step)
+        condition = Condition.CHANGES_GONE if isinstance(error, StepGone) else ""
+        return Refusal(
+            Reason.GONE,
+            str(error),
+            condition=condition,
+            field="version",
+            received=str(head.version),
+            version=store.step,
+        )
     payload = page.encode()
     return [replace(head, payload=payload, crc=crc32c(payload), scalars=())]
 

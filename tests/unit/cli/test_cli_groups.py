@@ -217,6 +217,8 @@ def test_invalid_flags_send_no_request(
 
 
 def test_hint_distinguishes_missing_token_from_stopped_servers() -> None:
-    shown = groups.unanswered([UnreachableNode("a:1", "UNAUTHENTICATED: no access token was sent")])
+    shown = groups.unanswered(
+        [UnreachableNode("a:1", "UNAUTHENTICATED: no access token was sent", code="UNAUTHENTICATED")]
+    )
     assert "PARAMSERVER_ACCESS_TOKEN" in shown.hint
     assert "that the servers are running" in groups.unanswered([UnreachableNode("a:1", "connection refused")]).hint

@@ -226,7 +226,9 @@ def test_invalid_flags_send_no_request(
 
 def test_add_waits_for_a_server_that_is_starting(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
     """The command repeats its request until the server responds or --timeout has passed. A dry run does not wait."""
-    admin.answer = RequestRejected("no server responds at h:4: connection refused", code="FAILED_PRECONDITION")
+    admin.answer = RequestRejected(
+        "no server responds at h:4: connection refused", code="FAILED_PRECONDITION", condition="NOT_STARTED"
+    )
     admin.views = (replace(HEALTHY, nodes=(*HEALTHY.nodes, node(4))),)
     assert (command("node", "add", "4=h:4", "--dry-run"), len(admin.changes)) == (codes.REFUSED, 1)
     with patch.object(admin, "change", side_effect=[admin.answer, admin.answer, PLANNED]):

@@ -12,7 +12,9 @@ from tests.unit.cli.scripted_admin import ScriptedAdmin
 NOTHING = PlannedChange((), (), ())
 MOVES = RebalanceRound(PlannedChange(("group 1: move",), (), (7,)), moves_left=2)
 SETTLED = RebalanceRound(NOTHING, settled=True, outcome=("node 1: holds 1",))
-SILENT = RequestRejected("node 5 does not respond", "start it", code="FAILED_PRECONDITION", reason="QUORUM")
+SILENT = RequestRejected(
+    "node 5 does not respond", "start it", code="FAILED_PRECONDITION", reason="QUORUM", condition="NODE_SILENT"
+)
 
 
 @pytest.fixture

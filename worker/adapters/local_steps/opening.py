@@ -132,7 +132,7 @@ def open_model(
         try:
             return client.model(name, tensors, optimizer=outer, param_groups=(outer,), initial=initial, **options)
         except (FailedPrecondition, InvalidArgument) as error:
-            if initial is None or not Condition.OLDER_SERVER.matches(error.cause):
+            if initial is None or error.condition != Condition.OLDER_SERVER:
                 raise
             log.warning("%s cannot store buffers, tied names or the digest of frozen parameters: %s", name, error.cause)
         tensors = [TensorSpec(tensor.name, tensor.shape) for tensor in tensors if not tensor.buffer]

@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from paramserver.common.conditions import Condition
+from paramserver.common.conditions import BUSY
 from paramserver.model.fragments import fragment_name
 from paramserver.model.spec import Mode
 from paramserver.model.versions import part_name
@@ -373,7 +373,7 @@ class ModelAdmin:
                     pin = await self._catalogue.pin(model, step if exact else None)
                     break
                 except FailedPrecondition as error:
-                    if not Condition.BUSY.matches(error.cause):
+                    if error.condition not in BUSY:
                         raise
                 await asyncio.sleep(PIN_RETRY_S)
             if exact and pin.step != step:

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from paramserver.common.conditions import Condition
+from paramserver.common.conditions import BUSY
 from paramserver.common.names import NAME_CHARACTERS_MAX
 from paramserver.model.history import Declared
 from paramserver.model.spec import ModelSpec
@@ -22,6 +22,7 @@ from paramserver.worker.push.initial_values import Initial, RunInThread
 from paramserver.worker.tables.edits import POLL_S, RowEditor
 from paramserver.worker.tables.loading import InitialRows
 from paramserver.worker.tables.names import full_name, places
+from paramserver.worker.transport.refusals import older_server
 
 
 @dataclass
@@ -80,10 +81,10 @@ class ModelChanger:
             await apply_change(self.editor, self.new_saver, found, plan, initial, rows, self.aside)
         except SpecMismatch:  # Only an older leader compares the specs.
             cause = "changing a model needs named tables, which a server lacks: it runs an older version"
-            raise FailedPrecondition(cause, "upgrade all servers") from None
+            raise older_server(cause) from None
         except (FailedPrecondition, NotFound) as error:
             # A save may be running, or a worker was killed during its change. After an outage, two workers may try.
-            busy = Condition.BUSY.matches(error.cause) or turn.lost
+            busy = error.condition in BUSY or turn.lost
             if not busy and (await self.editor.catalogue.describe(found.spec.name)).model == found.model:
                 raise
             return False

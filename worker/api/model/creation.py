@@ -132,7 +132,7 @@ class ModelCreator:
                 # Older servers cannot record members. Without their names, the members must start from one scale.
                 shared = [table for table in asked.tables if table.shared]
                 if (
-                    "needs named tables" not in error.cause
+                    error.feature != "named tables"
                     or not shared
                     or any(one.init_scale != table.init_scale for table in shared for one in table.members)
                 ):

@@ -31,7 +31,7 @@ def compare(model: Model, source: str, data: DataLoaded, timeout: float) -> str:
             steps.put_record(KEY, json.dumps(own).encode(), timeout).result()
             return ""
     except FailedPrecondition as error:
-        if Condition.OLDER_SERVER.matches(error.cause):  # These servers can train, but cannot store the record.
+        if error.condition == Condition.OLDER_SERVER:  # These servers can train, but cannot store the record.
             return ""
         raise
     first = json.loads(record.value)

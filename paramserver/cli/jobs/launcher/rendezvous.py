@@ -454,9 +454,9 @@ class Rendezvous:
             elif node_rank == self._settings.node_rank:
                 problems[node_rank] = f"this machine's server does not respond yet ({answer.cause})"
                 continue
-            elif Condition.ONE_SIDED_TLS.matches(answer.cause):
+            elif answer.condition == Condition.ONE_SIDED_TLS:
                 problems[node_rank] = "only one of the two machines has --no-tls"
-            elif Condition.UNTRUSTED_PEER.matches(answer.cause):
+            elif answer.condition == Condition.UNTRUSTED_PEER:
                 problems[node_rank] = f"its secret differs from this machine's ({answer.cause})"
             else:
                 problems[node_rank] = f"its launcher has not started or is unreachable ({answer.cause})"

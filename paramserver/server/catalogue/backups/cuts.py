@@ -26,6 +26,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TypeVar
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
@@ -82,7 +83,11 @@ class Cuts:
             _check_free(self._models(only), session)
             others = sum(one.pinned is not None and one.model != only for one in self._machine.models.values())
             if only is not None and others >= PINS_MAX:
-                raise Refusal(Reason.CONFLICT, f"{PINS_MAX} models are being saved, the cluster's limit")
+                raise Refusal(
+                    Reason.CONFLICT,
+                    f"{PINS_MAX} models are being saved, the cluster's limit",
+                    condition=Condition.TOO_MANY_PINS,
+                )
             # Find all leaders before pausing, so that a group without a leader does not stall the others.
             leaders = await _all(self._node_client.observe_group(group) for group in groups)
             try:
@@ -181,6 +186,7 @@ def _check_free(models: Mapping[ModelId, ModelRecord], session: SessionId) -> No
             raise Refusal(
                 Reason.CONFLICT,
                 f"version {model.pinned.step} of model {model.spec.name!r} is being saved by another client",
+                condition=Condition.PINNED,
             )
 
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason
 from paramserver.model.spec import STEP_MAX
 from paramserver.server.catalogue.commands import PinAdvanced, PinModel, ReleasePin, TakeCut
@@ -36,9 +37,13 @@ def place(
     held = model.pinned
     if held is not None:
         message = f"version {held.step} of model {model.spec.name!r} is being saved by another client"
-        return model, refusal(Reason.CONFLICT, message, holder=held.session)
+        return model, refusal(Reason.CONFLICT, message, condition=Condition.PINNED, holder=held.session)
     if sum(one.pinned is not None for one in models) >= PINS_MAX:
-        return model, refusal(Reason.CONFLICT, f"{PINS_MAX} models are being saved, the cluster's limit")
+        return model, refusal(
+            Reason.CONFLICT,
+            f"{PINS_MAX} models are being saved, the cluster's limit",
+            condition=Condition.TOO_MANY_PINS,
+        )
     number = model.pin.number + 1 if model.pin is not None else 1
     return replace(model, pin=PinRecord(number, command.step, session)), CommandResult(ok=True, value=number)
 
@@ -53,7 +58,7 @@ def cut(models: Mapping[ModelId, ModelRecord], command: TakeCut) -> list[ModelRe
         held = model.pinned
         if held is not None and held.session != command.session:
             message = f"version {held.step} of model {model.spec.name!r} is being saved by another client"
-            return refusal(Reason.CONFLICT, message, holder=held.session)
+            return refusal(Reason.CONFLICT, message, condition=Condition.PINNED, holder=held.session)
         number = model.pin.number + 1 if model.pin is not None else 1
         changed.append(replace(model, pin=PinRecord(number, wish.step, command.session)))
     return changed

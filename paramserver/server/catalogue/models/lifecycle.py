@@ -11,6 +11,7 @@ import asyncio
 from dataclasses import replace
 from typing import Protocol
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, refuse_problems
 from paramserver.common.listing import listed
 from paramserver.consensus.core.dataclass import dataclass
@@ -119,6 +120,7 @@ class Lifecycle:
             raise Refusal(
                 Reason.NOT_READY,
                 f"model {spec.name!r} is being loaded from a checkpoint",
+                condition=Condition.LOADING,
                 retry_after_ms=LOADING_RETRY_MS,
             )
         rule, groups = self._rule(spec, stripes=stripes), tuple[GroupId, ...]()
@@ -228,6 +230,7 @@ class Lifecycle:
             raise Refusal(
                 Reason.CONFLICT,
                 f"{refused.answer.message}, {'the first ' * several}by {self._leader.holder(refused.answer.holder)}",
+                condition=refused.condition,
                 field="force",
                 hint="stop its workers or wait for their leases to expire, or pass --force (force=True)",
             ) from None
@@ -316,6 +319,8 @@ class Lifecycle:
                     Reason.CONFLICT,
                     f"model {spec.name!r} needs {name}, which {lacking} may lack: it runs an older version, or has "
                     "not been reachable since this server started",
+                    condition=Condition.OLDER_SERVER,
+                    feature=name,
                     field="spec",
                     hint=f"upgrade or start {lacking} with this server's version, then create the model",
                 )
@@ -344,6 +349,7 @@ class Lifecycle:
         return Refusal(
             Reason.CONFLICT,
             f"model {name!r} is being loaded by {holder}; if that client has died, its lease ends in {ends_ms} ms",
+            condition=Condition.LOADING,
             holder=holder,
             lease_ends_ms=ends_ms,
             hint="wait for the load to finish or its lease to end, then load again",
@@ -422,6 +428,8 @@ class Lifecycle:
                 Reason.CONFLICT,
                 f"{nodes} may be unable to discard parts: it runs an older version, or has not been reachable since "
                 "this server started",
+                condition=Condition.OLDER_SERVER,
+                feature=DISCARD,
             )
         together = not self._leader.lacking(PARTS)
         await self._leader.commit_for(caller, replace(command, together=together))

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason
 from paramserver.model.spec import STEP_MAX, rate_problems
 from paramserver.server.catalogue.commands import ChangeRate, RateAdvanced
@@ -31,7 +32,11 @@ def change(model: ModelRecord, command: ChangeRate) -> tuple[ModelRecord, Comman
         return model, refusal(Reason.INVALID, text)
     under_way = model.rate_under_way
     if under_way is not None:
-        return model, refusal(Reason.CONFLICT, f"change {under_way.number} of the learning rate is under way")
+        return model, refusal(
+            Reason.CONFLICT,
+            f"change {under_way.number} of the learning rate is under way",
+            condition=Condition.RATE_UNDER_WAY,
+        )
     number = model.rates[-1].number + 1 if model.rates else 1
     wanted = RateChange(number, command.step, command.learning_rate)
     return replace(model, rates=(*model.rates, wanted)[-RATES_KEPT:]), CommandResult(ok=True, value=number)

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason
 from paramserver.common.names import composed
 from paramserver.consensus.core.interface import GroupId
@@ -105,7 +106,13 @@ def load(
     other = being_loaded(models.values(), spec.name)
     if other is not None:
         message = f"model {spec.name!r} is being loaded by another"
-        return refusal(Reason.CONFLICT, message, holder=other.initialization.session, value=other.model)
+        return refusal(
+            Reason.CONFLICT,
+            message,
+            condition=Condition.LOADING,
+            holder=other.initialization.session,
+            value=other.model,
+        )
     before = named(models.values(), spec.name)
     if before is not None and before.spec != spec and not command.changes:
         return refusal(Reason.SPEC_MISMATCH, f"model {spec.name!r} exists with another spec", value=before.model)
@@ -142,7 +149,10 @@ def delete(model: ModelRecord, command: DeleteModel, session: SessionId) -> Comm
         return refusal(Reason.ALREADY_OPEN, f"model {model.spec.name!r} is open: the load is over")
     if model.loading and (not command.loading or model.initialization.session != session):
         return refusal(
-            Reason.CONFLICT, f"model {model.spec.name!r} is being loaded", holder=model.initialization.session
+            Reason.CONFLICT,
+            f"model {model.spec.name!r} is being loaded",
+            condition=Condition.LOADING,
+            holder=model.initialization.session,
         )
     held = [rank for rank, lease in enumerate(model.leases) if lease.held]
     if held and not command.force:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import NodeId
 from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
@@ -87,6 +88,7 @@ def _too_few_nodes(
         Reason.QUORUM,
         f"{standing(observed, survey.up)}{last}; draining node {leaving} leaves "
         f"{usable} node{'s' if usable != 1 else ''} for {replicas}{absent}: add a node first",
+        condition=Condition.NODE_SILENT if down else "",
         group=observed.group,
         hint="start a server with --join-cluster, or run paramserver node add N=host:port",
     )

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import field, replace
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
@@ -234,6 +235,7 @@ def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId
             Reason.QUORUM,
             f"node {to_node} does not respond: a voter there would count toward the quorum but could not vote "
             f"({standing(observed, survey.up)})",
+            condition=Condition.NODE_SILENT,
             group=group,
             hint="start it first",
         )
@@ -278,6 +280,7 @@ def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: Node
         raise Refusal(
             Reason.QUORUM,
             f"node {to_node} does not respond: {standing(observed, survey.up)}, and only one of those can lead",
+            condition=Condition.NODE_SILENT,
             group=group,
             hint="start it first, or choose a node that is up",
         )
@@ -360,7 +363,7 @@ def no_room(
     """
     if outdated := [node for node in nodes if node in survey.outdated]:
         message = f"the server on {nodes_of(outdated)} is an older version, which cannot hold this cluster's replicas"
-        return Refusal(Reason.CONFLICT, message, group=group, hint="upgrade it first")
+        return Refusal(Reason.CONFLICT, message, condition=Condition.OLDER_SERVER, group=group, hint="upgrade it first")
     memory = {node: _lacks_memory(survey, node, used.get(node, 0), group) for node in nodes}
     disk = {node: _lacks_disk(survey, node, on_disk.get(node, 0), group) for node in nodes}
     if unfit := [node for node in nodes if node in survey.unfit and not memory[node] and not disk[node]]:
@@ -444,6 +447,7 @@ def all_groups(survey: Survey) -> list[tuple[GroupId, ObservedGroup]]:
             Reason.QUORUM,
             f"no replica of group{'s' if len(survey.silent) > 1 else ''} {listed(survey.silent)} responds, so it is "
             "unknown whether this change would lose data",
+            condition=Condition.NODE_SILENT,
             hint="paramserver status shows which nodes are down; start them first",
         )
     return sorted(survey.groups.items())

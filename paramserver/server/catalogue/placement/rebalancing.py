@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
@@ -119,6 +120,7 @@ def _check_nodes(
         raise Refusal(
             Reason.CONFLICT,
             f"the server on {nodes_of(sorted(survey.older))} is an older version, which cannot rebalance",
+            condition=Condition.OLDER_SERVER,
             hint="upgrade all servers first; until then, use paramserver group move or drain one node at a time",
         )
     awaited = {move.to_node for move in placement.moves.values() if not move.cancelled}
@@ -131,6 +133,7 @@ def _check_nodes(
         raise Refusal(
             Reason.QUORUM,
             f"{nodes_of(down)} {'do' if len(down) > 1 else 'does'} not respond, so the replicas cannot be placed",
+            condition=Condition.NODE_SILENT,
             hint=f"start the server and repeat the command, or continue without it: paramserver rebalance --drain "
             f"{','.join(map(str, down))}",
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
 from paramserver.server.catalogue.placement import planning
@@ -115,7 +116,12 @@ def _check_target(target: NodeRecord, survey: Survey) -> None:
     if target.state not in (NodeState.ACTIVE, NodeState.NO_LEADERS):
         raise Refusal(Reason.CONFLICT, f"node {target.node} is {target.state.name.lower()} and cannot receive replicas")
     if target.node not in survey.up:
-        raise Refusal(Reason.QUORUM, f"node {target.node} does not respond", hint="start it first")
+        raise Refusal(
+            Reason.QUORUM,
+            f"node {target.node} does not respond",
+            condition=Condition.NODE_SILENT,
+            hint="start it first",
+        )
 
 
 def _record_of(new: NodeRecord, recorded: NodeRecord | None, *, receives: bool) -> NodeRecord:

@@ -17,6 +17,7 @@ import logging
 from dataclasses import replace
 from typing import Protocol
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.model.spec import WEIGHT_MAX, Mode
@@ -92,7 +93,14 @@ class RoundCoordinator:
         self._check(found, generation, round_, member)
         if not member.weight and (lacking := nodes_without(GROUPS, self._leader.lacking)):
             cause = f"a member cannot be excluded from a round while {lacking} runs an older version"
-            raise Refusal(Reason.CONFLICT, cause, field="weight", hint="upgrade all servers")
+            raise Refusal(
+                Reason.CONFLICT,
+                cause,
+                condition=Condition.OLDER_SERVER,
+                feature=GROUPS,
+                field="weight",
+                hint="upgrade all servers",
+            )
         self._leader.renew(caller, model, member.rank, member.lease_epoch, 0)
         self._readiness.ready(found, round_, member, self._leader.now_ms())
         if self._task is None:

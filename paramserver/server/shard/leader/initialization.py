@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from paramserver.common.checksum import crc32c
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
@@ -91,6 +92,8 @@ class Initialization:
                 Reason.CONFLICT,
                 f"the checkpoint contains an unfinished step, which {nodes} may be unable to load: it runs an older "
                 "version, or has not been reachable since this server started",
+                condition=Condition.OLDER_SERVER,
+                feature=UNFINISHED,
                 hint=f"start {nodes} with the version of this server",
             )
         check_size(frame.codec, len(frame.payload), info.layout.block_elements(frame.block))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.server.features import STRIPES, nodes_without
 from paramserver.server.shard.leader.aggregation import GradientAggregator, outlives_views
@@ -135,6 +136,8 @@ class StreamRegistry:
             raise Refusal(
                 Reason.CONFLICT,
                 f"local_update=True needs support on every node, and {nodes} may run an older version",
+                condition=Condition.OLDER_SERVER,
+                feature=STRIPES,
                 field="hello.want_sums",
                 hint=f"upgrade or start {nodes} with this server's version, or pass local_update=False",
             )

@@ -350,7 +350,9 @@ class AllReduce:
             if error.field != "the tracked objects":
                 raise
             hint = "; ".join([ALL_RANKS, *self._deadlocks.causes])
-            raise FailedPrecondition(f"the ranks are at different steps ({error.cause})", hint) from None
+            apart = FailedPrecondition(f"the ranks are at different steps ({error.cause})", hint)
+            apart.condition = error.condition
+            raise apart from None
         self._deliver()
         self._advance()
         self.waiting, self._averaged, self._superseded = False, True, False

@@ -30,7 +30,7 @@ def is_conflict(error: BaseException | None) -> bool:
     """Return whether an early gradient may have caused this error."""
     if not isinstance(error, FailedPrecondition):
         return False
-    return Condition.RANKS_DISAGREE.matches(error.cause) and error.field not in _CONSTANT
+    return error.condition == Condition.RANKS_DISAGREE and error.field not in _CONSTANT
 
 
 def settle(steps: ModelSteps, final: Any, send_again: Callable[[], Future[Any]], timeout: float | None) -> bool:

@@ -56,7 +56,7 @@ def needing_new_servers(feature: str) -> Iterator[None]:
     try:
         yield
     except (InvalidArgument, FailedPrecondition) as error:
-        if not Condition.NO_REPLACE.matches(error.cause):
+        if error.feature != "replace":
             raise
         cause = f"{feature} needs servers of this release ({error.cause})"
         raise FailedPrecondition(cause, "upgrade all servers") from None
@@ -252,7 +252,7 @@ class SharedState:
         try:
             yield
         except FailedPrecondition as error:
-            if not Condition.RANKS_DISAGREE.matches(error.cause):
+            if error.condition != Condition.RANKS_DISAGREE:
                 raise
             raise self._diverged(self._compare(EXPLAIN_S) or "the ranks have different digests") from None
 
