@@ -47,6 +47,9 @@ def generate(out: Path) -> None:
         if stub.suffix == ".pyi":
             text = re.sub(r"(?<![\w.])consensus\.v1\.", "paramserver.consensus.v1.", text)
         stub.write_text(text)
+    # gRPC's own packages define the same names in the default pool, and a process may import both.
+    for stub in out.glob("paramserver/v1/standard/*_pb2.py"):
+        stub.write_text(stub.read_text().replace("_descriptor_pool.Default()", "_descriptor_pool.DescriptorPool()"))
 
 
 def committed_stubs() -> set[Path]:

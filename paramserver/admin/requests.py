@@ -25,9 +25,9 @@ from paramserver.net import hosts
 from paramserver.net.identity import ClusterIdentity
 from paramserver.net.one_cluster import addresses_of, identity_of
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.v1 import paramserver_pb2_grpc as services
 from paramserver.wire.block_runs import blocks_in, runs_of
 from paramserver.wire.messages import build, read
+from paramserver.wire.methods import Method
 
 ATTEMPT_TIMEOUT_S = 5.0
 LEARN_TIMEOUT_S = 5.0
@@ -222,7 +222,7 @@ class Admin:
     _secret: bytes = field(default_factory=lambda: secrets.token_bytes(32))
 
     def members(self) -> ClusterView:
-        view = _view(self._ask("Members", pb.MembersRequest()))
+        view = _view(self._ask(Method.MEMBERS, pb.MembersRequest()))
         assert self._cluster is not None
         # Each request carries the cluster's identity, which includes the ids of its data directories. Refresh it,
         # because a node may be replaced while a command is waiting.
@@ -242,7 +242,7 @@ class Admin:
     def init(self, address: str, request: pb.InitRequest) -> pb.InitResponse:
         """Call `Init` on one server. Raises `Refusal`, whose message names the server."""
         try:
-            response: pb.InitResponse = self._call(address, "Init", request, ATTEMPT_TIMEOUT_S)
+            response: pb.InitResponse = self._call(address, Method.INIT, request, ATTEMPT_TIMEOUT_S)
         except Refusal as refusal:
             cause = "it runs an older version" if refusal.code == "UNIMPLEMENTED" else refusal.message
             refusal.message = f"{address}: {cause}"
@@ -272,7 +272,7 @@ class Admin:
             self._open_session()
             self._sequence += 1
             request.session, request.sequence, request.secret = self._session, self._sequence, self._secret
-        answer = self._ask("Reshape", request)
+        answer = self._ask(Method.RESHAPE, request)
         return read(RebalanceRound, answer, planned=read(PlannedChange, answer))
 
     def create_token(self, role: str, models: str = "", life_s: int = 0) -> tuple[str, TokenList]:
@@ -284,14 +284,14 @@ class Admin:
         made = pb.AccessToken(
             token=token, digest=sha256(secret.encode()).digest(), role=TOKEN_ROLES.index(role) + 1, models=models
         )
-        answer = self._ask("Tokens", pb.TokensRequest(create=made, life_s=life_s))
+        answer = self._ask(Method.TOKENS, pb.TokensRequest(create=made, life_s=life_s))
         return f"pst_{token}_{secret}", _tokens(answer)
 
     def revoke_token(self, token: str) -> TokenList:
-        return _tokens(self._ask("Tokens", pb.TokensRequest(revoke=pb.RevokeToken(token=token))))
+        return _tokens(self._ask(Method.TOKENS, pb.TokensRequest(revoke=pb.RevokeToken(token=token))))
 
     def tokens(self) -> TokenList:
-        return _tokens(self._ask("Tokens", pb.TokensRequest()))
+        return _tokens(self._ask(Method.TOKENS, pb.TokensRequest()))
 
     def restore_tokens(
         self, tokens: Sequence[StoredToken], *, check_only: bool = False, then_open: bool = False
@@ -301,21 +301,23 @@ class Admin:
         `then_open` opens a closed cluster in the same request, because a later one would need one of these tokens.
         """
         made = [build(pb.AccessToken, one, digest=bytes.fromhex(one.digest)) for one in tokens]
-        return tuple(self._ask("Restore", pb.RestoreRequest(tokens=made, check_only=check_only, open=then_open)).behind)
+        return tuple(
+            self._ask(Method.RESTORE, pb.RestoreRequest(tokens=made, check_only=check_only, open=then_open)).behind
+        )
 
     def is_closed(self) -> bool:
         """Return whether workers wait for a restore."""
-        return bool(self._ask("Restore", pb.RestoreRequest(check_only=True)).closed)
+        return bool(self._ask(Method.RESTORE, pb.RestoreRequest(check_only=True)).closed)
 
     def open_cluster(self) -> None:
-        self._ask("Restore", pb.RestoreRequest(open=True))
+        self._ask(Method.RESTORE, pb.RestoreRequest(open=True))
 
     def restore_lock_token(self, floor: int) -> bool:
         """Make all later fencing tokens (the numbers of lock grants) higher than `floor`.
 
         Return False if the leader runs an older release that does not support locks.
         """
-        return bool(self._ask("Restore", pb.RestoreRequest(lock_token=floor)).lock_token >= floor)
+        return bool(self._ask(Method.RESTORE, pb.RestoreRequest(lock_token=floor)).lock_token >= floor)
 
     def restore_rounds(self, model: int, generation: int, rounds: Sequence[StoredRound]) -> None:
         """Restore a model's history of elastic training rounds. The model must not have run a round in this cluster."""
@@ -335,7 +337,7 @@ class Admin:
             runs = [pb.Blocks(first=first, count=count) for first, count in runs_of(before)]
             history.rounds.add(round=one.round, view=one.view, members=members, late=one.late, before=runs)
             before |= blocks_in(one.blocks or ())
-        self._ask("Restore", pb.RestoreRequest(history=history))
+        self._ask(Method.RESTORE, pb.RestoreRequest(history=history))
 
     def restore_epochs(self, model: int, generation: int, epochs: Sequence[int]) -> None:
         """Restore the epochs of published weights. A rollback to an earlier version raises the epoch.
@@ -343,16 +345,16 @@ class Admin:
         `epochs` has one entry per version, oldest first.
         """
         history = pb.RestoreHistory(model=model, generation=generation, epochs=epochs)
-        self._ask("Restore", pb.RestoreRequest(history=history))
+        self._ask(Method.RESTORE, pb.RestoreRequest(history=history))
 
     def _open_session(self) -> None:
         if not self._session:
             request = pb.OpenSessionRequest(
                 client=self._client, secret_digest=sha256(self._secret).digest(), name="paramserver command line"
             )
-            self._session = self._ask("OpenSession", request).session
+            self._session = self._ask(Method.OPEN_SESSION, request).session
 
-    def _ask(self, method: str, request: Any) -> Any:
+    def _ask(self, method: Method, request: Any) -> Any:
         """Send a request to group 0's leader, and retry until the timeout. A retried request takes effect only once."""
         deadline = self.clock.monotonic() + self.timeout_s
         self._cluster = self._cluster or self._identity()
@@ -372,7 +374,7 @@ class Admin:
             attempt_s = min(left_s, ATTEMPT_TIMEOUT_S)
             try:
                 if self._cluster is None:  # Every request must name the cluster that it is meant for.
-                    described = self._call(address, "DescribeCluster", pb.DescribeClusterRequest(), attempt_s)
+                    described = self._call(address, Method.DESCRIBE_CLUSTER, pb.DescribeClusterRequest(), attempt_s)
                     self._cluster = self._identity() or identity_of(described)
                     continue
                 answer = self._call(address, method, request, attempt_s)
@@ -427,13 +429,12 @@ class Admin:
         self._others = sorted(addresses_of(found))
         return identity_of(found)
 
-    def _call(self, address: str, method: str, request: Any, timeout_s: float) -> Any:
+    def _call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         with open_channel(address) as channel:
-            of_catalogue = method in ("OpenSession", "DescribeCluster")
-            stub: Any = services.CatalogueStub(channel) if of_catalogue else services.AdminStub(channel)
+            call: Any = channel.unary_unary(method.path, method.request.SerializeToString, method.response.FromString)
             metadata = () if self._cluster is None else self._cluster.metadata()
             try:
-                return getattr(stub, method)(request, timeout=timeout_s, metadata=metadata)
+                return call(request, timeout=timeout_s, metadata=metadata)
             except grpc.RpcError as error:
                 raise _refusal(error, address) from None
 

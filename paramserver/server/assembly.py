@@ -251,7 +251,7 @@ class Assembly:
         # The data groups need no guard, because a client reaches them only with a model's id.
         when_open, joining = clients.guarded(self._admit), self._join_service()
         return (
-            CatalogueService(
+            *CatalogueService(
                 leader=self.catalogue_leader,
                 machine=self.catalogue,
                 groups=self.groups,

@@ -59,6 +59,7 @@ from paramserver.server.observe.incidents import Incidents
 from paramserver.server.observe.lag import LoopLag
 from paramserver.server.observe.metrics import Metrics
 from paramserver.server.observe.process import LoopTimes, resident_bytes, version
+from paramserver.server.observe.readiness import Readiness
 from paramserver.server.observe.resource_usage import ResourceUsage
 from paramserver.server.observe.steps import StepFigures
 from paramserver.server.observe.watchers import Watchers
@@ -68,8 +69,10 @@ from paramserver.server.rpc.admin import ServerInfo, StatusSources
 from paramserver.server.rpc.admission import Admission
 from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.connections import Connection
+from paramserver.server.rpc.health import HealthService
 from paramserver.server.rpc.lane_server import LaneListener
 from paramserver.server.rpc.limits import Limits
+from paramserver.server.rpc.reflection import reflection_handlers
 from paramserver.server.rpc.service_table import ServiceTable
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.security import expiry
@@ -275,6 +278,9 @@ class Node:
             others=self._complaints,
         )
         self._admission = Admission(limits, self._parts.busy)
+        self._readiness = Readiness(
+            self._groups, self._unary, self._parts.admin.status, lambda: self._state, lambda: self._transport.connected
+        )
         self._register_services(limits)
         self._watchers = self._for_watchers() if config.metrics_listen else None
 
@@ -437,6 +443,8 @@ class Node:
         self._services.add(
             self._transport.service.handlers(),
             *self._parts.handlers(clients, MethodHandlers(self._counters, others, check=check)),
+            HealthService(self._readiness.problems).handlers(clients),
+            *reflection_handlers(clients),
         )
 
     def _for_watchers(self) -> Watchers:
@@ -463,8 +471,7 @@ class Node:
                 groups=self._groups,
                 unary=self._unary,
                 status=parts.admin.status,
-                unready=lambda: self._state,
-                connected=lambda: self._transport.connected,
+                readiness=self._readiness,
                 metrics=metrics,
                 disk=disk,
                 names=config.host_names,

@@ -2,6 +2,7 @@
 
 - `frames`: the frames that carry gradients and weights. Start here.
 - `table_frames`: the payload formats of embedding tables.
+- `methods`: the RPCs, and the role that each requires.
 - `messages`: converts dataclasses to and from protobuf messages, by the names of their fields.
 - `protos`: converts model specifications to and from protobuf.
 - `block_runs`: compact representations of sets of blocks.

@@ -9,8 +9,9 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 DIRECTORIES = {"paramserver": "paramserver", "consensus": "paramserver.consensus", "worker": "paramserver.worker"}
 PUBLIC = ("__main__", "aio", "errors", "flower", "jax", "keras", "lightning", "torch", "transformers", "vllm")
-ROOTS = (*PUBLIC, "wire.kernels", "consensus.v1.consensus_pb2_grpc")
-"""The manual documents the first addition. The second is generated with the other stubs."""
+STUBS = ("consensus.v1.consensus_pb2_grpc", "v1.standard.health_pb2_grpc", "v1.standard.reflection_pb2_grpc")
+ROOTS = (*PUBLIC, "wire.kernels", *STUBS)
+"""The manual documents `wire.kernels`. The others are generated with the stubs that the package uses."""
 COMPUTED = {
     # Modules whose names are computed at run time, and the module that loads each one.
     "cli.jobs.launcher.hook.sitecustomize": "cli.jobs.launcher.standby",

@@ -10,9 +10,9 @@ import pytest
 import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.net.channels import open_channel
-from paramserver.server.rpc.node_client import STATUS
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.methods import Method
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -66,7 +66,7 @@ def test_calls_to_a_frozen_server_fail_before_their_deadline(tmp_path):
 
         def call_twice():
             return asyncio.gather(
-                between_nodes.call(address, STATUS, pb.StatusRequest(), pb.NodeStatus, LONG_S),
+                between_nodes.call(address, Method.STATUS.path, pb.StatusRequest(), pb.NodeStatus, LONG_S),
                 asyncio.to_thread(blocking, b"", timeout=LONG_S),
                 return_exceptions=True,
             )
@@ -78,7 +78,7 @@ def test_calls_to_a_frozen_server_fail_before_their_deadline(tmp_path):
         return errors
 
     with Cluster(1, folder=tmp_path, options=SMALL) as cluster, open_channel(cluster.endpoints) as channel:
-        of_node, of_command = asyncio.run(failures(cluster, cluster.endpoints, channel.unary_unary(STATUS)))
+        of_node, of_command = asyncio.run(failures(cluster, cluster.endpoints, channel.unary_unary(Method.STATUS.path)))
         cluster.resume(1)
     assert of_node.code == "UNAVAILABLE"
     assert of_command.code() is grpc.StatusCode.UNAVAILABLE

@@ -47,42 +47,6 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.enable_retries", 0),
 )
 
-PREFIX = "/paramserver.v1."
-RESPONSES: dict[Method, Callable[[bytes], Any]] = {
-    Method.DESCRIBE_CLUSTER: pb.ClusterDescription.FromString,
-    Method.OPEN_SESSION: pb.OpenSessionResponse.FromString,
-    Method.CREATE_MODEL: pb.ModelDescription.FromString,
-    Method.DESCRIBE_MODEL: pb.ModelDescription.FromString,
-    Method.CLAIM_INITIALIZATION: pb.ClaimInitializationResponse.FromString,
-    Method.OPEN_MODEL: pb.ModelDescription.FromString,
-    Method.CLAIM_RANK: pb.ClaimRankResponse.FromString,
-    Method.READY: pb.ReadyResponse.FromString,
-    Method.LIST_ROUNDS: pb.ListRoundsResponse.FromString,
-    Method.RENEW_LEASE: pb.RenewLeaseResponse.FromString,
-    Method.RELEASE_RANK: pb.ReleaseRankResponse.FromString,
-    Method.SET_LEARNING_RATE: pb.SetLearningRateResponse.FromString,
-    Method.PIN_MODEL: pb.PinModelResponse.FromString,
-    Method.RELEASE_PIN: pb.ReleasePinResponse.FromString,
-    Method.LIST_MODELS: pb.ListModelsResponse.FromString,
-    Method.DELETE_MODEL: pb.DeleteModelResponse.FromString,
-    Method.LOAD_MODEL: pb.LoadModelResponse.FromString,
-    Method.PUBLISH: pb.ModelDescription.FromString,
-    Method.ROLL_BACK: pb.ModelDescription.FromString,
-    Method.BACKUP: pb.BackupResponse.FromString,
-    Method.ACQUIRE_LOCK: pb.AcquireLockResponse.FromString,
-    Method.RENEW_LOCK: pb.RenewLockResponse.FromString,
-    Method.RELEASE_LOCK: pb.ReleaseLockResponse.FromString,
-    Method.ARRIVE: pb.ArriveResponse.FromString,
-    Method.STATUS: pb.NodeStatus.FromString,
-    Method.LIST_LOCKS: pb.ListLocksResponse.FromString,
-    Method.GATHER: pb.GatherResponse.FromString,
-    Method.PUT_STATE: pb.PutStateResponse.FromString,
-    Method.GET_STATE: pb.GetStateResponse.FromString,
-    Method.EDIT_ROWS: pb.EditRowsResponse.FromString,
-    Method.FIND_ROWS: pb.FindRowsResponse.FromString,
-    Method.LOAD_ROWS: pb.LoadRowsResponse.FromString,
-}
-
 
 class GrpcNetwork:
     """A `Network` that uses gRPC, and data connections (lanes) for gradients and weights if a server offers them.
@@ -104,9 +68,9 @@ class GrpcNetwork:
 
     async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         multicallable = self._channel(address).unary_unary(
-            PREFIX + method,
+            method.path,
             request_serializer=_serialize,
-            response_deserializer=RESPONSES[method],
+            response_deserializer=method.response.FromString,
         )
         try:
             return await multicallable(request, timeout=timeout_s, metadata=self.metadata())
@@ -120,7 +84,7 @@ class GrpcNetwork:
 
     def push(self, address: str, method: PushMethod) -> PushStream:
         # `wire.frames` encodes and decodes the frames, so gRPC handles only bytes.
-        stream: Any = self._channel(address).stream_stream(PREFIX + method)(metadata=self.metadata())
+        stream: Any = self._channel(address).stream_stream(Method(method).path)(metadata=self.metadata())
         call = GrpcPushStream(stream, connected=lambda: self.reachable(address))
         return (
             LanePushStream(call, address, self._unreachable, self._certificates)
@@ -129,7 +93,7 @@ class GrpcNetwork:
         )
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
-        name = PREFIX + READS[request.DESCRIPTOR.name]
+        name = READS[request.DESCRIPTOR.name].path
         method: Any = self._channel(address).unary_stream(name, request_serializer=_serialize)
 
         def ask(lane: int, key: bytes) -> GrpcPushStream:
@@ -152,7 +116,7 @@ class GrpcNetwork:
         if not self._lanes or address in self._unreachable:
             return None
         request.keep_lane = True
-        method: Any = self._channel(address).unary_stream(PREFIX + "Data/Lookup", request_serializer=_serialize)
+        method: Any = self._channel(address).unary_stream(Method.LOOKUP.path, request_serializer=_serialize)
         call, lane = GrpcPushStream(method(request, metadata=self.metadata())), None
         try:
             with contextlib.suppress(Refusal, TimeoutError):
@@ -168,7 +132,7 @@ class GrpcNetwork:
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
         call = self._channel(address).unary_stream(
-            PREFIX + "Watch/Announcements",
+            Method.ANNOUNCEMENTS.path,
             request_serializer=_serialize,
             response_deserializer=pb.Announcement.FromString,
         )(request, metadata=self.metadata())

@@ -13,52 +13,15 @@ from typing import Any, Protocol, runtime_checkable
 from paramserver.net.identity import Metadata
 from paramserver.net.lanes import Lane
 from paramserver.wire.frames import BlockFrame, PushFrame
+from paramserver.wire.methods import Method as Method
 
-
-class Method(StrEnum):
-    """The names of the unary calls, in the form `Service/Method`."""
-
-    DESCRIBE_CLUSTER = "Catalogue/DescribeCluster"
-    OPEN_SESSION = "Catalogue/OpenSession"
-    CREATE_MODEL = "Catalogue/CreateModel"
-    DESCRIBE_MODEL = "Catalogue/DescribeModel"
-    CLAIM_INITIALIZATION = "Catalogue/ClaimInitialization"
-    OPEN_MODEL = "Catalogue/OpenModel"
-    CLAIM_RANK = "Catalogue/ClaimRank"
-    RENEW_LEASE = "Catalogue/RenewLease"
-    READY = "Catalogue/Ready"
-    LIST_ROUNDS = "Catalogue/ListRounds"
-    RELEASE_RANK = "Catalogue/ReleaseRank"
-    SET_LEARNING_RATE = "Catalogue/SetLearningRate"
-    PIN_MODEL = "Catalogue/PinModel"
-    RELEASE_PIN = "Catalogue/ReleasePin"
-    LIST_MODELS = "Catalogue/ListModels"
-    DELETE_MODEL = "Catalogue/DeleteModel"
-    LOAD_MODEL = "Catalogue/LoadModel"
-    PUBLISH = "Catalogue/Publish"
-    ROLL_BACK = "Catalogue/RollBack"
-    BACKUP = "Admin/Backup"
-    STATUS = "Admin/Status"
-    ACQUIRE_LOCK = "Locks/Acquire"
-    RENEW_LOCK = "Locks/Renew"
-    RELEASE_LOCK = "Locks/Release"
-    ARRIVE = "Locks/Arrive"
-    LIST_LOCKS = "Locks/List"
-    GATHER = "Data/Gather"
-    PUT_STATE = "Data/PutState"
-    GET_STATE = "Data/GetState"
-    LOAD_ROWS = "Data/LoadRows"
-    EDIT_ROWS = "Data/EditRows"
-    FIND_ROWS = "Data/FindRows"
-
-
-READS = {"PullRequest": "Data/Pull", "LookupRequest": "Data/Lookup"}
+READS = {method.request.DESCRIPTOR.name: method for method in (Method.PULL, Method.LOOKUP)}
 """Maps the type name of a request to the streaming call that `Network.pull` makes for it."""
 
 
 class PushMethod(StrEnum):
-    PUSH_PULL = "Data/PushPull"
-    INITIALIZE = "Data/Initialize"
+    PUSH_PULL = Method.PUSH_PULL.value
+    INITIALIZE = Method.INITIALIZE.value
 
 
 class StreamEnded(Exception):

@@ -24,7 +24,6 @@ from paramserver.lab.simulation.line import Hosts, Line
 from paramserver.net.identity import Metadata
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push
-from paramserver.worker.transport.channels import PREFIX, RESPONSES
 from paramserver.worker.transport.network import READS, Method, PushMethod, StreamEnded
 
 
@@ -172,7 +171,9 @@ class Call:
 
     def _arrive(self, node: NodeId, method: str, timeout_s: float | None) -> None:
         service = self._caller.service(node)
-        handler = service.method(method if method.startswith("/") else PREFIX + method) if service is not None else None
+        handler = (
+            service.method(method if method.startswith("/") else Method(method).path) if service is not None else None
+        )
         if service is None or handler is None:
             self.say(lambda client: client.ended(unavailable("not serving yet")))
             return
@@ -283,7 +284,7 @@ class SimulatedNetwork:
 
     async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         data, metadata = request.SerializeToString(), self.metadata()
-        return RESPONSES[method](await self._caller.unary(node_of(address), method, data, timeout_s, metadata))
+        return method.response.FromString(await self._caller.unary(node_of(address), method, data, timeout_s, metadata))
 
     def push(self, address: str, method: PushMethod) -> SimulatedPushStream:
         return SimulatedPushStream(Call(self._caller, node_of(address), method, None, self.metadata()))
@@ -293,7 +294,7 @@ class SimulatedNetwork:
             yield decode_block(data)
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
-        async for data in self._replies(address, "Watch/Announcements", request, None):
+        async for data in self._replies(address, Method.ANNOUNCEMENTS, request, None):
             yield pb.Announcement.FromString(data)
 
     async def _replies(

@@ -11,10 +11,10 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.net import hosts
 from paramserver.server.catalogue.bootstrap import token_digest
 from paramserver.server.config import NodeConfig
-from paramserver.server.rpc.execute import JOIN
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.start_errors import CannotStart
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.methods import Method
 
 JOIN_TIMEOUT_S = 4.0
 
@@ -85,7 +85,7 @@ class Application:
     async def _ask(self, address: str) -> pb.JoinResponse | None:
         try:
             response = await self._unary.call(
-                address, JOIN, self._request, pb.JoinResponse, JOIN_TIMEOUT_S, any_cluster=True
+                address, Method.JOIN.path, self._request, pb.JoinResponse, JOIN_TIMEOUT_S, any_cluster=True
             )
         except Refusal as refusal:
             self._obstacles[address] = await self._explain(address, refusal)

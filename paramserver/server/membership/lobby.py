@@ -27,11 +27,11 @@ from paramserver.server.catalogue import bootstrap
 from paramserver.server.config import NodeConfig, split_address
 from paramserver.server.membership.application import Application, Surroundings
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc import admin, execute
 from paramserver.server.rpc.calls import Context, MethodHandlers, abort
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.start_errors import CannotStart
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.methods import Method
 
 log = logging.getLogger("paramserver")
 
@@ -132,14 +132,9 @@ class Lobby:
     # --- calls
 
     def handlers(self) -> tuple[grpc.GenericRpcHandler, ...]:
-        calls = MethodHandlers(Counters())
-        return (
-            grpc.method_handlers_generic_handler(admin.SERVICE, {"Init": calls.unary(pb.InitRequest, self._init)}),
-            grpc.method_handlers_generic_handler(
-                execute.SERVICE, {"Consult": calls.unary(pb.ConsultRequest, self._consulted)}
-            ),
-            _Waiting(),
-        )
+        return MethodHandlers(Counters()).service(
+            {Method.INIT: self._init, Method.CONSULT: self._consulted}
+        ), _Waiting()
 
     async def _consulted(self, _request: pb.ConsultRequest, _context: Context) -> pb.ConsultResponse:
         return pb.ConsultResponse(node_uuid=self._uuid)

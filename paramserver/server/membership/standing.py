@@ -25,11 +25,11 @@ from paramserver.server.assembly import Assembly
 from paramserver.server.catalogue.placement.facts import Founding
 from paramserver.server.disk import Disk
 from paramserver.server.membership.set_aside import Excluded
-from paramserver.server.rpc.execute import CONSULT
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.start_errors import CannotStart
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
+from paramserver.wire.methods import Method
 
 CONSULT_TIMEOUT_S = 2.0
 
@@ -116,7 +116,12 @@ class Standing:
         """Return None if the server does not respond, or runs a release before 0.10.0."""
         try:
             return await self._unary.call(
-                address, CONSULT, pb.ConsultRequest(), pb.ConsultResponse, CONSULT_TIMEOUT_S, any_cluster=True
+                address,
+                Method.CONSULT.path,
+                pb.ConsultRequest(),
+                pb.ConsultResponse,
+                CONSULT_TIMEOUT_S,
+                any_cluster=True,
             )
         except Refusal:
             return None

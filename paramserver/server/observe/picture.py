@@ -18,10 +18,10 @@ from paramserver.server.observe.history import INTERVAL_S, INTERVALS, add_commit
 from paramserver.server.observe.model_summary import summaries
 from paramserver.server.observe.node_status import PaceReport, UnreachableNode, read_node
 from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.node_client import STATUS
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
+from paramserver.wire.methods import Method
 
 ASK_TIMEOUT_S = 1.0
 FRESH_S = 0.9
@@ -86,7 +86,7 @@ class Picture:
         if node == self._groups.node:
             return await self._status(request)
         try:
-            answer = await self._unary.call(address, STATUS, request, pb.NodeStatus, ASK_TIMEOUT_S)
+            answer = await self._unary.call(address, Method.STATUS.path, request, pb.NodeStatus, ASK_TIMEOUT_S)
         except Refusal:
             return None
         return answer if answer.node == node else None

@@ -20,9 +20,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
 from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.node_client import STATUS
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.methods import Method
 
 ASK_TIMEOUT_S = 1.0
 CATCH_UP_S = 1.0
@@ -107,7 +107,9 @@ class Readiness:
     async def _ask(self, node: int) -> pb.NodeStatus | None:
         address = self._groups.addresses.get(node, "")
         try:
-            return await self._unary.call(address, STATUS, pb.StatusRequest(brief=True), pb.NodeStatus, ASK_TIMEOUT_S)
+            return await self._unary.call(
+                address, Method.STATUS.path, pb.StatusRequest(brief=True), pb.NodeStatus, ASK_TIMEOUT_S
+            )
         except Refusal:
             return None
 

@@ -29,8 +29,7 @@ PAGE = "page.html"
 class Watchers:
     """The HTTP server for monitoring.
 
-    `names` holds the host names under which browsers may open the page. `status` and `unready` are passed to
-    `Readiness`.
+    `names` holds the host names under which browsers may open the page.
 
     Raises:
         OSError: The address cannot be bound.
@@ -43,14 +42,13 @@ class Watchers:
         groups: Groups,
         unary: UnaryClient,
         status: Callable[[pb.StatusRequest], Awaitable[pb.NodeStatus]],
-        unready: Callable[[], str],
-        connected: Callable[[], frozenset[int]],
+        readiness: Readiness,
         metrics: Metrics,
         disk: DiskSpace,
         names: Container[str],
     ) -> None:
         self._metrics = metrics
-        self._readiness = Readiness(groups, unary, status, unready, connected)
+        self._readiness = readiness
         self._disk = disk
         self._looking: asyncio.Task[None] | None = None
         self._picture = Picture(groups, unary, status, time.monotonic)

@@ -8,6 +8,7 @@ Training and reading:
 - `pull`, `freshness`, `turns`, `read_budget`: the versions, consistency, order and memory limits of pulls.
 - `tables`, `rank_values`: lookups in embedding tables, and small per-rank values.
 - `watch`: announces leaders to clients.
+- `health`, `reflection`: gRPC's standard health check and reflection.
 
 Metadata and administration:
 

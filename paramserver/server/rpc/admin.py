@@ -32,8 +32,8 @@ from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.reads.table_usage import table_states
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import build
+from paramserver.wire.methods import Method
 
-SERVICE = "paramserver.v1.Admin"
 BLOCKS_MAX = 20_000
 """The most blocks that one status lists. If the list is truncated, the status includes an alarm that reports this."""
 
@@ -99,18 +99,18 @@ class AdminService:
         self._founding = founding
 
     def handlers(self, calls: MethodHandlers, joining: JoinService | None = None) -> grpc.GenericRpcHandler:
-        methods = {"Status": calls.unary(pb.StatusRequest, self.status)}
+        methods: dict[Method, Any] = {Method.STATUS: self.status}
         if joining is not None:
-            methods["Init"] = calls.unary(pb.InitRequest, joining.init)
+            methods[Method.INIT] = joining.init
         if self._reshape is not None:
-            methods["Members"] = calls.unary(pb.MembersRequest, self._reshape.members)
-            methods["Reshape"] = calls.unary(pb.ReshapeRequest, self._reshape.reshape)
+            methods[Method.MEMBERS] = self._reshape.members
+            methods[Method.RESHAPE] = self._reshape.reshape
         if self._tokens is not None:
-            methods["Tokens"] = calls.unary(pb.TokensRequest, self._tokens.tokens)
+            methods[Method.TOKENS] = self._tokens.tokens
         if self._backup is not None:
-            methods["Backup"] = calls.unary(pb.BackupRequest, self._backup.backup)
-            methods["Restore"] = calls.unary(pb.RestoreRequest, self._backup.restore)
-        return grpc.method_handlers_generic_handler(SERVICE, methods)
+            methods[Method.BACKUP] = self._backup.backup
+            methods[Method.RESTORE] = self._backup.restore
+        return calls.service(methods)
 
     async def status(self, request: pb.StatusRequest, context: Context = None) -> pb.NodeStatus:
         status = self.status_now(request)

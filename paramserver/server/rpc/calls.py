@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, TypeAlias, TypeVar
 
 import grpc
@@ -28,6 +28,7 @@ from paramserver.server.observe.counters import Counters
 from paramserver.server.rpc.admission import Admission, BeyondShare
 from paramserver.server.rpc.connections import connection_of, sever
 from paramserver.server.rpc.limits import Limits
+from paramserver.wire.methods import Method
 
 log = logging.getLogger(__name__)
 
@@ -71,6 +72,14 @@ def status_code(refusal: Refusal) -> grpc.StatusCode:
     return grpc.StatusCode[refusal.code]
 
 
+class _ByPath(grpc.GenericRpcHandler):
+    def __init__(self, handlers: Mapping[str, grpc.RpcMethodHandler]) -> None:
+        self._handlers = handlers
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler | None:
+        return self._handlers.get(handler_call_details.method)
+
+
 class MethodHandlers:
     """Creates the gRPC method handlers of a server.
 
@@ -106,6 +115,20 @@ class MethodHandlers:
         guarded._check = check
         return guarded
 
+    def service(
+        self, handlers: Mapping[Method, Any], bounded: Mapping[Method, Callable[[bytes], None]] | None = None
+    ) -> grpc.GenericRpcHandler:
+        """Wrap each handler as its method's descriptor requires. `bounded` is as in `server_stream`."""
+        wrapped = {}
+        for method, handler in handlers.items():
+            if method.streams_requests:
+                wrapped[method.path] = self.stream(handler)
+            elif method.streams_responses:
+                wrapped[method.path] = self.server_stream(method.request, handler, bounded=(bounded or {}).get(method))
+            else:
+                wrapped[method.path] = self.unary(method.request, handler)
+        return _ByPath(wrapped)
+
     def unary(self, kind: type[Request], handler: Unary[Request]) -> grpc.RpcMethodHandler:
         async def call(data: bytes, context: Context) -> bytes:
             async def work() -> bytes:
@@ -126,13 +149,14 @@ class MethodHandlers:
         kind: type[Request],
         handler: ServerStream[Request],
         *,
-        bounded: Callable[[bytes], None] = lambda _: None,
+        bounded: Callable[[bytes], None] | None = None,
     ) -> grpc.RpcMethodHandler:
         """Wrap a server-streaming handler. `bounded` raises `Refusal` if a request is too large to parse."""
 
         async def call(data: bytes, context: Context) -> None:
             async def work() -> None:
-                bounded(data)
+                if bounded is not None:
+                    bounded(data)
                 await handler(parse(kind, data), context)
 
             await self._guard(work, context)

@@ -35,9 +35,9 @@ from paramserver.server.security.tokens import CALLER, check_model, forbidden, l
 from paramserver.server.shard.machine.commands import CheckpointOrigin
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import build, read
+from paramserver.wire.methods import Method
 from paramserver.wire.protos import check_spec_size, valid_spec_from_proto, view_to_proto
 
-SERVICE = "paramserver.v1.Catalogue"
 SECRET_BYTES = (16, 64)
 """The minimum and maximum length of a client's session secret."""
 SPEC_BYTES_LARGE = 32 << 10
@@ -82,30 +82,29 @@ class CatalogueService:
         self._founding = founding
         self._capacity = capacity
 
-    def handlers(self, calls: MethodHandlers, always: MethodHandlers) -> grpc.GenericRpcHandler:
+    def handlers(self, calls: MethodHandlers, always: MethodHandlers) -> tuple[grpc.GenericRpcHandler, ...]:
         """`always` serves the calls that reveal no model, and that a closed cluster therefore accepts."""
+        without_models = {Method.DESCRIBE_CLUSTER: self._describe_cluster, Method.OPEN_SESSION: self._open_session}
         methods = {
-            "DescribeCluster": always.unary(pb.DescribeClusterRequest, self._describe_cluster),
-            "OpenSession": always.unary(pb.OpenSessionRequest, self._open_session),
-            "CreateModel": calls.unary(pb.CreateModelRequest, self._scoped(self._create_model)),
-            "DescribeModel": calls.unary(pb.DescribeModelRequest, self._scoped(self._describe_model)),
-            "ClaimInitialization": calls.unary(pb.ClaimInitializationRequest, self._scoped(self._claim_initialization)),
-            "OpenModel": calls.unary(pb.OpenModelRequest, self._scoped(self._open_model)),
-            "ClaimRank": calls.unary(pb.ClaimRankRequest, self._scoped(self._claim_rank)),
-            "RenewLease": calls.unary(pb.RenewLeaseRequest, self._scoped(self._renew_lease)),
-            "PinModel": calls.unary(pb.PinModelRequest, self._scoped(self._pin_model)),
-            "ReleasePin": calls.unary(pb.ReleasePinRequest, self._scoped(self._release_pin)),
-            "DeleteModel": calls.unary(pb.DeleteModelRequest, self._scoped(self._delete_model)),
-            "LoadModel": calls.unary(pb.LoadModelRequest, self._scoped(self._load_model)),
-            "ListModels": calls.unary(pb.ListModelsRequest, self._list_models),
-            "Publish": calls.unary(pb.PublishRequest, self._scoped(self._publish)),
-            "RollBack": calls.unary(pb.RollBackRequest, self._scoped(self._roll_back)),
-            "SetLearningRate": calls.unary(pb.SetLearningRateRequest, self._scoped(self._set_learning_rate)),
-            "Ready": calls.unary(pb.ReadyRequest, self._scoped(self._ready)),
-            "ListRounds": calls.unary(pb.ListRoundsRequest, self._scoped(self._list_rounds)),
-            "ReleaseRank": calls.unary(pb.ReleaseRankRequest, self._scoped(self._release_rank)),
+            Method.CREATE_MODEL: self._scoped(self._create_model),
+            Method.DESCRIBE_MODEL: self._scoped(self._describe_model),
+            Method.CLAIM_INITIALIZATION: self._scoped(self._claim_initialization),
+            Method.OPEN_MODEL: self._scoped(self._open_model),
+            Method.CLAIM_RANK: self._scoped(self._claim_rank),
+            Method.RENEW_LEASE: self._scoped(self._renew_lease),
+            Method.PIN_MODEL: self._scoped(self._pin_model),
+            Method.RELEASE_PIN: self._scoped(self._release_pin),
+            Method.DELETE_MODEL: self._scoped(self._delete_model),
+            Method.LOAD_MODEL: self._scoped(self._load_model),
+            Method.LIST_MODELS: self._list_models,
+            Method.PUBLISH: self._scoped(self._publish),
+            Method.ROLL_BACK: self._scoped(self._roll_back),
+            Method.SET_LEARNING_RATE: self._scoped(self._set_learning_rate),
+            Method.READY: self._scoped(self._ready),
+            Method.LIST_ROUNDS: self._scoped(self._list_rounds),
+            Method.RELEASE_RANK: self._scoped(self._release_rank),
         }
-        return grpc.method_handlers_generic_handler(SERVICE, methods)
+        return always.service(without_models), calls.service(methods)
 
     def _scoped(self, serve: Unary[Any]) -> Unary[Any]:
         """Wrap a handler with an access check. If the caller's token is restricted to certain models, the wrapper

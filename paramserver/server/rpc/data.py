@@ -50,11 +50,11 @@ from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.server.shard.leader.streams import Stream
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, decode_push, encode_block
+from paramserver.wire.methods import Method
 from paramserver.wire.protos import enum_value
 
 log = logging.getLogger(__name__)
 
-SERVICE = "paramserver.v1.Data"
 HELLO_TIMEOUT_MS = 10_000
 """A stream is terminated if its first frame (the hello) does not arrive within this time."""
 PULL_REQUEST_BYTES = 1024
@@ -118,18 +118,18 @@ class DataService:
 
     def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
         methods = {
-            "PushPull": calls.stream(self._push_pull),
-            "Initialize": calls.stream(self._initialize),
-            "Pull": calls.server_stream(pb.PullRequest, self._pull, bounded=self._check_pull_bytes),
-            "Gather": calls.unary(pb.GatherRequest, self._values.gather),
-            "PutState": calls.unary(pb.PutStateRequest, self._values.put_state),
-            "GetState": calls.unary(pb.GetStateRequest, self._values.get_state),
-            "Lookup": calls.server_stream(pb.LookupRequest, self._lookup, bounded=check_lookup_bytes),
-            "EditRows": calls.unary(pb.EditRowsRequest, self._edit_rows),
-            "FindRows": calls.unary(pb.FindRowsRequest, partial(find_rows, self._leader_for)),
-            "LoadRows": calls.unary(pb.LoadRowsRequest, partial(load_rows, self._leader_for)),
+            Method.PUSH_PULL: self._push_pull,
+            Method.INITIALIZE: self._initialize,
+            Method.PULL: self._pull,
+            Method.GATHER: self._values.gather,
+            Method.PUT_STATE: self._values.put_state,
+            Method.GET_STATE: self._values.get_state,
+            Method.LOOKUP: self._lookup,
+            Method.EDIT_ROWS: self._edit_rows,
+            Method.FIND_ROWS: partial(find_rows, self._leader_for),
+            Method.LOAD_ROWS: partial(load_rows, self._leader_for),
         }
-        return grpc.method_handlers_generic_handler(SERVICE, methods)
+        return calls.service(methods, {Method.PULL: self._check_pull_bytes, Method.LOOKUP: check_lookup_bytes})
 
     def gauges(self) -> dict[str, float]:
         """Return the metrics for open streams and pulls, and the current and peak memory held for clients."""

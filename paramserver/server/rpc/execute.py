@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import grpc
 import grpc.aio
@@ -26,11 +26,8 @@ from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.shard.machine import commands, results
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
+from paramserver.wire.methods import Method
 
-SERVICE = "paramserver.v1.Internal"
-EXECUTE = f"/{SERVICE}/Execute"
-CONSULT = f"/{SERVICE}/Consult"
-JOIN = f"/{SERVICE}/Join"
 ATTEMPT_TIMEOUT_S = 2.0
 """How long to wait for one node before trying the next."""
 COMMAND_BYTES_MAX = 2 << 20
@@ -55,14 +52,14 @@ class InternalService:
     def handlers(
         self, calls: MethodHandlers, consult: Consult | None = None, join: Join | None = None
     ) -> grpc.GenericRpcHandler:
-        methods = {"Execute": calls.unary(pb.ExecuteRequest, self._execute)}
+        methods: dict[Method, Any] = {Method.EXECUTE: self._execute}
         if self._orders is not None:
-            methods["Order"] = calls.unary(pb.OrderRequest, self._orders)
+            methods[Method.ORDER] = self._orders
         if consult is not None:
-            methods["Consult"] = calls.unary(pb.ConsultRequest, consult)
+            methods[Method.CONSULT] = consult
         if join is not None:
-            methods["Join"] = calls.unary(pb.JoinRequest, join)
-        return grpc.method_handlers_generic_handler(SERVICE, methods)
+            methods[Method.JOIN] = join
+        return calls.service(methods)
 
     async def _execute(self, request: pb.ExecuteRequest, context: Context) -> pb.ExecuteResponse:
         if request.cluster != self._cluster:
@@ -160,7 +157,11 @@ class Executor:
         if not address:
             raise Refusal(Reason.NOT_READY, f"the address of node {node} is unknown")
         request = pb.ExecuteRequest(cluster=self._cluster, group=group, command=raw)
-        return _reply((await self._unary.call(address, EXECUTE, request, pb.ExecuteResponse, ATTEMPT_TIMEOUT_S)).result)
+        return _reply(
+            (
+                await self._unary.call(address, Method.EXECUTE.path, request, pb.ExecuteResponse, ATTEMPT_TIMEOUT_S)
+            ).result
+        )
 
 
 def _reply(raw: bytes) -> ShardReply:

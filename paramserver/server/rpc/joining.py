@@ -15,10 +15,10 @@ from paramserver.server.catalogue.placement.records import ADDRESS_CHARACTERS_MA
 from paramserver.server.config import split_address
 from paramserver.server.features import JOINING, require
 from paramserver.server.rpc.calls import Context
-from paramserver.server.rpc.execute import CONSULT
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.methods import Method
 
 CALL_BACK_S = 2.0
 
@@ -89,7 +89,7 @@ class JoinService:
         try:
             found = await self._unary.call(
                 request.address,
-                CONSULT,
+                Method.CONSULT.path,
                 pb.ConsultRequest(),
                 pb.ConsultResponse,
                 CALL_BACK_S,

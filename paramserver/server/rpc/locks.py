@@ -25,8 +25,8 @@ from paramserver.server.security.clock import ClusterClock
 from paramserver.server.security.tokens import CALLER, forbidden
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.locks import LEASE_MS_MAX, LEASE_MS_MIN, NUMBER_MAX, PARTIES_MAX, PARTY_BYTES
+from paramserver.wire.methods import Method
 
-SERVICE = "paramserver.v1.Locks"
 PASSED_LISTED_MAX = 100
 """`List` includes this many of the most recently passed barriers."""
 
@@ -39,13 +39,13 @@ class LocksService:
 
     def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
         methods = {
-            "Acquire": calls.unary(pb.AcquireLockRequest, self.acquire),
-            "Renew": calls.unary(pb.RenewLockRequest, self.renew),
-            "Release": calls.unary(pb.ReleaseLockRequest, self.release),
-            "Arrive": calls.unary(pb.ArriveRequest, self.arrive),
-            "List": calls.unary(pb.ListLocksRequest, self.list_all),
+            Method.ACQUIRE_LOCK: self.acquire,
+            Method.RENEW_LOCK: self.renew,
+            Method.RELEASE_LOCK: self.release,
+            Method.ARRIVE: self.arrive,
+            Method.LIST_LOCKS: self.list_all,
         }
-        return grpc.method_handlers_generic_handler(SERVICE, methods)
+        return calls.service(methods)
 
     async def acquire(self, request: pb.AcquireLockRequest, context: Context = None) -> pb.AcquireLockResponse:
         name, caller = _allowed(request.name), _caller(request.session, request.sequence, request.secret)

@@ -24,17 +24,15 @@ from paramserver.server.catalogue.placement.observations import ObservedGroup, S
 from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.state import ModelId, NodeRecord, NodeState
 from paramserver.server.observe.node_status import name_of
-from paramserver.server.rpc.execute import SERVICE
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
+from paramserver.wire.methods import Method
 
 ASK_TIMEOUT_S = 1.0
 """The timeout of a status request."""
 ORDER_TIMEOUT_S = 12.0
-ORDER = f"/{SERVICE}/Order"
-STATUS = "/paramserver.v1.Admin/Status"
 WAITING = "waiting"
 
 
@@ -129,12 +127,14 @@ class GrpcNodeClient:
         request = pb.StatusRequest(brief=True)
         try:
             try:
-                found = await self._unary.call(address, STATUS, request, pb.NodeStatus, ASK_TIMEOUT_S, any_cluster=True)
+                found = await self._unary.call(
+                    address, Method.STATUS.path, request, pb.NodeStatus, ASK_TIMEOUT_S, any_cluster=True
+                )
             except Refusal as first:
                 # Keep only the root cause from gRPC's long message.
                 cause = first.message.rpartition("last error: ")[2]
                 found = await self._unary.call(
-                    address, STATUS, request, pb.NodeStatus, ASK_TIMEOUT_S, patient=True, any_cluster=True
+                    address, Method.STATUS.path, request, pb.NodeStatus, ASK_TIMEOUT_S, patient=True, any_cluster=True
                 )
         except Refusal:
             raise Refusal(
@@ -168,7 +168,7 @@ class GrpcNodeClient:
             if node.node == self._groups.node:
                 status = await self._own_status(request)
             else:
-                status = await self._unary.call(node.address, STATUS, request, pb.NodeStatus, ASK_TIMEOUT_S)
+                status = await self._unary.call(node.address, Method.STATUS.path, request, pb.NodeStatus, ASK_TIMEOUT_S)
         except Refusal:
             return None
         return status if (status.node, status.cluster) == (node.node, self._cluster) else None
@@ -233,7 +233,7 @@ class GrpcNodeClient:
         request.term = self._term
         if home.node == self._groups.node:
             return await self._own_order(request)
-        return await self._unary.call(home.address, ORDER, request, pb.OrderResponse, ORDER_TIMEOUT_S)
+        return await self._unary.call(home.address, Method.ORDER.path, request, pb.OrderResponse, ORDER_TIMEOUT_S)
 
 
 def observed_group(state: pb.GroupState) -> ObservedGroup | None:

@@ -20,8 +20,7 @@ from paramserver.consensus.runtime.interface import Applied, GroupListener
 from paramserver.server.rpc.admission import Quota
 from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.v1 import paramserver_pb2 as pb
-
-SERVICE = "paramserver.v1.Watch"
+from paramserver.wire.methods import Method
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,8 +145,8 @@ class WatchService:
         self._zone = zone
 
     def handlers(self, calls: MethodHandlers) -> grpc.GenericRpcHandler:
-        methods = {"Announcements": calls.server_stream(pb.AnnouncementsRequest, self._announcements)}
-        return grpc.method_handlers_generic_handler(SERVICE, methods)
+        methods = {Method.ANNOUNCEMENTS: self._announcements}
+        return calls.service(methods)
 
     async def _announcements(self, request: pb.AnnouncementsRequest, context: Context) -> None:
         if request.cluster and request.cluster != self._cluster:

@@ -1,7 +1,7 @@
 """Authorizes every gRPC call to a server that uses TLS.
 
-`ALLOWED` lists the methods that each role may call, and an unlisted method requires the admin role. Only nodes may call
-the consensus and internal methods. The audit log records every rejected call and every call to an admin method.
+`wire/methods.py` gives the role that each method requires, and an unlisted method requires the admin role. The audit
+log records every rejected call and every call to an admin method.
 
 This module does not check which models a caller may access. Each service does that with `tokens.check_model`.
 """
@@ -23,65 +23,21 @@ from paramserver.server.rpc.calls import abort
 from paramserver.server.rpc.connections import connection_of
 from paramserver.server.security.clock import READ_CLOCK
 from paramserver.server.security.tokens import CALLER, Caller, Tokens, audit
+from paramserver.wire.methods import Method, Role
 
-CHANGE_TOKENS = ("/paramserver.v1.Admin/Tokens", "/paramserver.v1.Admin/Restore")
-OF_NODES = ("/consensus.v1.Peer/", "/paramserver.v1.Internal/", READ_CLOCK)
-CLEANS_UP = "/paramserver.v1.Catalogue/DeleteModel"
+CHANGE_TOKENS = (Method.TOKENS.path, Method.RESTORE.path)
+CLEANS_UP = Method.DELETE_MODEL.path
 """This method normally requires the admin role, but workers may call it to delete models that were never initialized.
 The gate therefore admits workers, and the service rejects their requests to delete any other model.
 """
-ALLOWED = {
-    TokenRole.READER: (
-        "Catalogue/DescribeCluster",
-        "Catalogue/DescribeModel",
-        "Catalogue/ListModels",
-        "Catalogue/ListRounds",
-        "Data/Pull",
-        "Data/Lookup",
-        "Data/FindRows",
-        "Watch/Announcements",
-        "Admin/Status",
-        "Admin/Members",
-        "Locks/List",
-    ),
-    TokenRole.WORKER: (
-        "Catalogue/OpenSession",
-        "Catalogue/CreateModel",
-        "Catalogue/LoadModel",
-        "Catalogue/ClaimInitialization",
-        "Catalogue/OpenModel",
-        "Catalogue/ClaimRank",
-        "Catalogue/RenewLease",
-        "Catalogue/ReleaseRank",
-        "Catalogue/SetLearningRate",
-        "Catalogue/Publish",
-        "Catalogue/RollBack",
-        "Catalogue/Ready",
-        "Catalogue/PinModel",
-        "Catalogue/ReleasePin",
-        "Data/PushPull",
-        "Data/Initialize",
-        "Data/LoadRows",
-        "Data/EditRows",
-        "Data/Gather",
-        "Data/PutState",
-        "Data/GetState",
-        "Locks/Acquire",
-        "Locks/Renew",
-        "Locks/Release",
-        "Locks/Arrive",
-    ),
-    TokenRole.ADMIN: (
-        "Catalogue/DeleteModel",
-        "Admin/Reshape",
-        "Admin/Tokens",
-        "Admin/Backup",
-        "Admin/Restore",
-        "Admin/Init",
-    ),
+LEAST = {method.path: method.role for method in Method}
+OTHER_SERVICES = {
+    "/consensus.v1.Peer/": Role.NODE,
+    READ_CLOCK: Role.NODE,
+    "/grpc.health.": Role.READER,
+    "/grpc.reflection.": Role.READER,
 }
-"""The methods that each role may call. A role may also call the methods of the roles listed before it."""
-LEAST = {f"/paramserver.v1.{name}": role for role, names in ALLOWED.items() for name in names}
+"""The roles that the methods outside `paramserver.proto` require, by the start of their paths."""
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 Next: TypeAlias = "Callable[[grpc.HandlerCallDetails], Awaitable[Handler | None]]"
@@ -91,6 +47,11 @@ MAKERS: dict[tuple[bool, bool], Callable[..., Handler]] = {
     (True, True): grpc.stream_stream_rpc_method_handler,
 }
 """gRPC's handler factories, keyed by (the request is a stream, the response is a stream)."""
+
+
+def role_for(path: str) -> Role:
+    others = (role for start, role in OTHER_SERVICES.items() if path.startswith(start))
+    return LEAST.get(path) or next(others, Role.ADMIN)
 
 
 class Gate(grpc.aio.ServerInterceptor):
@@ -144,26 +105,25 @@ class Gate(grpc.aio.ServerInterceptor):
         """Return the caller, or None for a node, which may call every method. Raises `Refusal` to deny the call."""
         shown = context.auth_context()
         host = connection_of(context.peer())[0]
-        of_nodes = method.startswith(OF_NODES)
-        needed = LEAST.get(method, TokenRole.ADMIN)
+        needed = role_for(method)
         certificate = f"certificate {shown.get('x509_common_name', [b'?'])[0].decode(errors='replace')!r}"
         if is_node(shown.get("x509_pem_cert", [b""])[0]):
             # Nodes never call admin methods. Such a call must come from a person who is using a node's certificate, so
             # record it in the audit log.
-            if needed is TokenRole.ADMIN and not of_nodes:
+            if needed is Role.ADMIN:
                 audit.info("%s (node) from %s calls %s", certificate, host, method)
             return None
-        if of_nodes:
+        if needed is Role.NODE:
             raise Refusal(Reason.FORBIDDEN, f"{method} is for nodes only, and the caller has a client certificate")
         if self._tokens.needed:
             metadata = dict(context.invocation_metadata() or ())
             caller = self._tokens.holder(str(metadata.get("authorization", "")), host)
         else:
             caller = Caller(certificate, TokenRole.ADMIN)
-        if caller.role < (TokenRole.WORKER if method == CLEANS_UP else needed):
+        if caller.role < (Role.WORKER if method == CLEANS_UP else needed):
             problem = f"{caller.name} may not call {method}, which requires the {needed.name.lower()} role"
             raise Refusal(Reason.FORBIDDEN, problem)
-        if needed is TokenRole.ADMIN:
+        if needed is Role.ADMIN:
             audit.info("%s from %s calls %s", caller.name, host, method)
         return caller
 

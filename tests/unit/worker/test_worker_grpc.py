@@ -31,19 +31,6 @@ from paramserver.worker.transport.network import Method, PushMethod, StreamEnded
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, applied_once, gradients, initial, model_of, until
 
-REQUESTS = {
-    Method.DESCRIBE_CLUSTER: pb.DescribeClusterRequest,
-    Method.STATUS: pb.StatusRequest,
-    Method.OPEN_SESSION: pb.OpenSessionRequest,
-    Method.CREATE_MODEL: pb.CreateModelRequest,
-    Method.DESCRIBE_MODEL: pb.DescribeModelRequest,
-    Method.CLAIM_INITIALIZATION: pb.ClaimInitializationRequest,
-    Method.OPEN_MODEL: pb.OpenModelRequest,
-    Method.CLAIM_RANK: pb.ClaimRankRequest,
-    Method.RENEW_LEASE: pb.RenewLeaseRequest,
-    Method.RELEASE_RANK: pb.ReleaseRankRequest,
-}
-
 
 class GrpcNode(grpc.GenericRpcHandler):
     """One node of a fake cluster behind a socket."""
@@ -74,11 +61,10 @@ class GrpcNode(grpc.GenericRpcHandler):
 
     def service(self, call: Any) -> Any:
         name = call.method.removeprefix("/paramserver.v1.")
-        if name in tuple(Method):
-            method = Method(name)
+        if name in tuple(Method) and not (method := Method(name)).streams_responses:
             return grpc.unary_unary_rpc_method_handler(
                 lambda request, context: self._guard(context, self._cluster.call, self.address, method, request),
-                request_deserializer=REQUESTS[method].FromString,
+                request_deserializer=method.request.FromString,
                 response_serializer=lambda message: message.SerializeToString(),
             )
         if name in tuple(PushMethod):

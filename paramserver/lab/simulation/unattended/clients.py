@@ -19,6 +19,7 @@ from paramserver.lab.simulation.unattended.programs import VirtualTime, current_
 from paramserver.lab.simulation.unattended.world import World
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PushFrame
+from paramserver.wire.methods import Method
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.cluster.session import Session
 from paramserver.worker.concurrency.calls import Calls
@@ -159,19 +160,15 @@ class SimulatedAdmin(Admin):
     def statuses(self, servers: Sequence[str], model: int) -> list[status.Answer]:
         """All servers must run."""
         request = pb.StatusRequest(blocks=True, model=model)
-        return [status.read_node(self._call(one, "Status", request, status.ASK_TIMEOUT_S)) for one in servers]
+        return [status.read_node(self._call(one, Method.STATUS, request, status.ASK_TIMEOUT_S)) for one in servers]
 
     def _identity(self) -> None:
         """Return no identity, so that `Admin` requests it with an ordinary call."""
 
-    def _call(self, address: str, method: str, request: Any, timeout_s: float) -> Any:
-        services = pb.DESCRIPTOR.services_by_name
-        service = services["Admin" if method in services["Admin"].methods_by_name else "Catalogue"]
+    def _call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         metadata = () if self._cluster is None else self._cluster.metadata()
-        call = self._through.caller.unary(
-            node_of(address), f"{service.name}/{method}", request.SerializeToString(), timeout_s, metadata
-        )
-        return getattr(pb, service.methods_by_name[method].output_type.name).FromString(self._through.run(call))
+        call = self._through.caller.unary(node_of(address), method, request.SerializeToString(), timeout_s, metadata)
+        return method.response.FromString(self._through.run(call))
 
 
 class TracedProgress:

@@ -1,0 +1,1 @@
+"""Generated stubs of gRPC's standard health and reflection services. Each has a descriptor pool of its own."""
