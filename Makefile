@@ -51,6 +51,13 @@ install-ci: $(foreach one,torch jax flower newest-python docs softgpu,$(call env
 	@.venv-torch/bin/python -c 'import torch._dynamo, torch.distributed.fsdp, transformers.trainer, lightning, datasets'
 install-peers: install $(call env,peers) ## Set up the systems that the benchmarks compare with
 
+# Without Node.js, the tests of the example are skipped.
+NODE_PACKAGES = $(if $(shell command -v node),examples/node_client/node_modules/.installed)
+examples/node_client/node_modules/.installed: examples/node_client/package.json examples/node_client/package-lock.json
+	cd examples/node_client && npm ci --ignore-scripts --no-audit --no-fund
+	@touch $@
+install-node: $(NODE_PACKAGES) ## Install the packages of the Node.js example
+
 lock: $(call env,lock) ## Update environments.lock from pyproject.toml; ARGS=--upgrade selects the newest versions
 	@.venv-lock/bin/python tools/environments.py lock $(ARGS)
 
@@ -76,7 +83,7 @@ format: install ## Format the code, and apply ruff's automatic fixes
 test: install ## Run lint, the quick tests, and the README's cluster, client and fault benchmark
 	@tools/test.sh
 
-test-slow: install $(call env,protoc) ## Run all other core tests, except the long ones
+test-slow: install install-node $(call env,protoc) ## Run all other core tests, except the long ones
 	@tools/test.sh slow
 
 test-long: install $(foreach one,torch jax flower newest-python lock $(SOFTGPU),$(call env,$(one))) ## Run the complete sweeps, of which CI runs samples
@@ -194,6 +201,6 @@ bench-faults: install-peers ## Kill a server of paramserver and of other systems
 	@tools/bench_faults.sh $(ARGS)
 
 clean: ## Remove environments, caches and build outputs
-	rm -rf .venv .venv-* build dist .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -rf .venv .venv-* examples/node_client/node_modules build dist .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis
 	rm -f paramserver/numerics/kernels/*.so
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +

@@ -157,6 +157,7 @@ nav:
           - reference/aio.md
           - reference/types.md
           - reference/errors.md
+      - protocol.md
       - reference/commands.md
       - operate/limits.md
       - operate/kernels.md

@@ -1,7 +1,7 @@
 """Recovers from an error's text what servers before 0.11.0 did not send in a field.
 
-No other module may match the text of a server's error. Clients before 0.11.0 match the same phrases, so servers must
-keep them. `test_conditions.py` checks that.
+No other module may match the text of a server's error (A5 errors-are-data). Clients before 0.11.0 match the same
+phrases, so servers must keep them. `test_conditions.py` checks that.
 """
 
 from __future__ import annotations

@@ -24,6 +24,7 @@ from paramserver.server.config import TOKEN_TRUST_MS_MIN
 from paramserver.server.security import gate
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.compat.archives import unpack
+from tests.process.node_helpers import needs_node, run_main
 from tests.process.raw_client import caught_up
 from tests.process.small import SMALL
 from tests.process.tls_helpers import CLIENT, HOST, await_logged, environment, files, flags
@@ -60,6 +61,10 @@ def documented() -> dict[str, set[str]]:
 def methods() -> dict[str, tuple[str, bool, bool]]:
     """Return each served method's path, and whether its request and its response are streams."""
     by_name = {"Peer/Introduce": ("/consensus.v1.Peer/Introduce", False, False)}
+    by_name["Health/Check"] = ("/grpc.health.v1.Health/Check", False, False)
+    by_name["Health/Watch"] = ("/grpc.health.v1.Health/Watch", False, True)
+    reflection = "ServerReflection/ServerReflectionInfo"
+    by_name[reflection] = (f"/grpc.reflection.v1.{reflection}", True, True)
     for service in pb.DESCRIPTOR.services_by_name.values():
         for method in service.methods:
             streams = (method.client_streaming, method.server_streaming)
@@ -114,6 +119,18 @@ def test_tokens_are_limited_by_role_and_model_pattern(cluster: Cluster, folder: 
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "reader", models="run2*")) as client:
         with pytest.raises(paramserver.errors.FailedPrecondition, match=r"models that match run2\*"):
             client.model("run1_a").pull()
+
+
+@needs_node
+def test_the_node_example_uses_tls_and_tokens(cluster: Cluster, folder: Path) -> None:
+    """With a reader's token, the example reads a model but cannot train it."""
+    with paramserver.connect(cluster.endpoints) as client:
+        client.model("for_node", ONES, optimizer=paramserver.sgd(1.0), initial=ONES, mode=paramserver.asp())
+    reader = {ACCESS_TOKEN: made(cluster, folder, "reader").access_token}
+    assert (
+        f'"values":{[1] * 10}'.replace(" ", "") in run_main(cluster.endpoints, "tensors", "for_node", **reader).stdout
+    )
+    assert "FORBIDDEN" in run_main(cluster.endpoints, "train", "for_node", "0", "1", **reader).stderr
 
 
 def test_tables_need_a_token_for_their_model(cluster: Cluster, folder: Path) -> None:
