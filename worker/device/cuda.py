@@ -32,6 +32,8 @@ _ENCODE = {Codec.BF16: "encode_bf16", Codec.FP16: "encode_fp16"}
 _DECODE = {Codec.BF16: "decode_bf16", Codec.FP16: "decode_fp16"}
 _PORTABLE = 1
 """The flag cudaHostRegisterPortable, which locks memory for all devices."""
+_CANNOT_REGISTER = (800, 801)
+"""cudaErrorNotPermitted and cudaErrorNotSupported. Confidential GPUs, for example, do not register host memory."""
 
 _still_locked: list[mmap.mmap] = []
 """Memory that a failed device did not unlock. It stays mapped, because CUDA still knows its addresses."""
@@ -65,7 +67,12 @@ class Cuda:
         buffer = (ctypes.c_char * size).from_buffer(memory)
         address = ctypes.addressof(buffer)
         with self._doing(f"page-locked memory for {elements} elements"):
-            self._cupy.cuda.runtime.hostRegister(address, size, _PORTABLE)
+            try:
+                self._cupy.cuda.runtime.hostRegister(address, size, _PORTABLE)
+            except self._cupy.cuda.runtime.CUDARuntimeError as error:
+                if error.status not in _CANNOT_REGISTER:
+                    raise
+                return np.zeros(elements, dtype)  # Copies of pageable memory are correct, but the host waits for them.
         self._locked[address] = memory
         weakref.finalize(buffer, self._collected, address).atexit = False
         return np.ndarray(elements, dtype, buffer=buffer)

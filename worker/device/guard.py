@@ -69,6 +69,8 @@ def repair(error: BaseException) -> str | None:
         return libraries_hint()
     kind = type(error).__name__
     if kind in _COMPILER:
+        if "--gpu-architecture" in str(error) and (hint := installed().hint_for_old_gpu()):
+            return f"CUDA 13 does not support a V100 or an older GPU: {hint}"
         return f"CuPy could not compile a kernel, so {libraries_hint()}"
     status = getattr(error, "status", 0) if kind in _OF_CUDA else 0
     if status in _OLD_DRIVER:

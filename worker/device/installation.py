@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import re
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 DRIVER_LIBRARY = "libcuda.so.1"
@@ -52,6 +52,10 @@ class Installation:
         if self.torch is not None and wanted not in (None, self.torch):
             return f"install a build of PyTorch for CUDA {wanted}, and {command}"
         return command
+
+    def hint_for_old_gpu(self) -> str:
+        """Return how to change from CUDA 13 to CUDA 12, or an empty string if no package uses CUDA 13."""
+        return replace(self, driver=12).hint() if 13 in (self.cupy_cuda, self.torch) else ""
 
     def mixture(self, compiler: int | None = None) -> str:
         """Describe the versions and a remedy if they do not fit together, and return an empty string otherwise.

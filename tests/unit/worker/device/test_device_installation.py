@@ -101,3 +101,19 @@ def test_errors_read_the_driver_and_the_packages(tmp_path: Path, monkeypatch: py
     assert hint in str(guard.repair(ImportError("libcublas.so.12")))
     with pytest.raises(errors.InvalidArgument, match=re.escape(hint)):
         devices.get("cupy")
+
+
+@pytest.mark.parametrize(
+    ("found", "ending"),
+    [
+        (Installation(13, None, CUPY13), f"older GPU: pip uninstall cupy-cuda13x, and then {CUDA12}"),
+        (Installation(13, 13, CUPY12), f"older GPU: install a build of PyTorch for CUDA 12, and {CUDA12}"),
+        (Installation(12, None, CUPY12), f"complete CuPy's installation: {CUDA12}"),
+    ],
+)
+def test_a_gpu_that_cuda_13_cannot_compile_for_is_sent_to_cuda_12(monkeypatch, found, ending):
+    """Driver 580 reports CUDA 13 on a V100, whose architecture NVRTC 13 rejects."""
+    for module in (guard, installation):
+        monkeypatch.setattr(module, "installed", lambda: found)
+    error = type("CompileException", (Exception,), {})("nvrtc: error: invalid value for --gpu-architecture (-arch)")
+    assert guard.repair(error).endswith(ending)

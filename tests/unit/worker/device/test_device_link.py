@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -421,6 +422,25 @@ def test_model_gathers_cupy_gradients_on_the_device(codec: str) -> None:
         assert got.digest() == expected.digest()
         assert control.count("queue gather") == 2
         assert control.count("pageable copy") == 0
+
+
+@pytest.mark.cupy
+@pytest.mark.softgpu
+def test_a_gpu_that_cannot_register_host_memory_trains(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every registration fails with cudaErrorNotSupported. The weights match training on the host."""
+    with client_of(FakeCluster()) as client:
+        model = model_of(client)
+        for step in range(2):
+            expected = model.push_pull(random_gradients(SHAPES, step)).result()
+    with device_of("cupy") as device, client_of(FakeCluster()) as client:
+        runtime = device.xp.cuda.runtime
+        monkeypatch.setattr(runtime, "hostRegister", Mock(side_effect=runtime.CUDARuntimeError(801)))
+        model, out = model_of(client), {name: device.xp.zeros(shape, np.float32) for name, shape in SHAPES.items()}
+        for step in range(2):
+            gradients = random_gradients(SHAPES, step)
+            model.push_pull({name: late(device, gradients[name]) for name in SHAPES}, out=out).result()
+        assert runtime.hostRegister.called
+        assert all(out[name].get().tobytes() == expected[name].tobytes() for name in SHAPES)
 
 
 @pytest.mark.cupy
