@@ -10,6 +10,7 @@ import math
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
+from statistics import linear_regression, median
 
 from paramserver.lab.chaos.result import Distribution
 from paramserver.lab.stalls import typical_s
@@ -52,14 +53,15 @@ def percentile(values: Sequence[float], share: float) -> float | None:
 def distribution(values: Iterable[float]) -> Distribution:
     some = [round(value, 2) for value in values]
     return Distribution(
-        p50=percentile(some, 0.5), p99=percentile(some, 0.99), max=max(some) if some else None, n=len(some)
+        p50=round(median(some), 2) if some else None,
+        p99=percentile(some, 0.99),
+        max=max(some) if some else None,
+        n=len(some),
     )
 
 
 def slope(points: Sequence[tuple[float, float]]) -> float:
     """Return the slope of the least-squares line, or 0 if there are fewer than two distinct x values."""
-    from statistics import linear_regression
-
     if len({x for x, _ in points}) < 2:
         return 0.0
     return linear_regression([x for x, _ in points], [y for _, y in points]).slope

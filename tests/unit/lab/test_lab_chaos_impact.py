@@ -248,6 +248,7 @@ def test_stall_and_unavailability_are_computed_from_gaps() -> None:
     assert without_answer_ms(times, 1.1, 1.3, 0.1) == pytest.approx(200.0, abs=1.0)
     assert without_answer_ms(times, 0.2, 0.8, 0.1) == 0.0
     assert distribution([3.0, 1.0, 2.0]).p50 == 2.0
+    assert distribution([100.0, 900.0]).p50 == 500.0
     assert distribution([]).max is None
 
 

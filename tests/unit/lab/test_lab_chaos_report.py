@@ -12,6 +12,7 @@ import pytest
 
 from paramserver.cli import main
 from paramserver.lab.chaos.report import look, pictures
+from paramserver.lab.chaos.report.comparison import comparison
 from paramserver.lab.chaos.report.page import NO_PICTURES, Picture, page
 from paramserver.lab.chaos.report.write import write
 from paramserver.lab.chaos.result import ChaosResult, to_json
@@ -106,11 +107,32 @@ def test_missing_measurement_is_shown_as_a_dash() -> None:
     assert "<td>–</td>" in row
 
 
-def test_throughput_is_averaged_over_ranks_and_zero_during_pauses() -> None:
+@pytest.mark.parametrize("step_ms", [5, 500, 700, 5000])
+def test_the_chart_drops_only_at_a_stall(step_ms: int) -> None:
+    """Steps are regular for 70 s, then stall for 21 s, and continue. Their times are rounded as in a real result."""
+    times = (*range(0, 70_001, step_ms), *range(91_000, 160_000, step_ms))
+    worker = pictures.WorkerTimeline(stage="s", load="script", rank=0, steps_ms=tuple(at // 20 * 20 for at in times))
+    points = pictures.throughput([worker], 250)["script"]
+    usual = [rate for at, rate in points if 0 < at < 70 or 92 < at < 150]
+    assert usual == pytest.approx([1000 / step_ms] * len(usual), rel=0.1)
+    assert max(rate for at, rate in points if 71 < at < 90) == pytest.approx(1 / 21, rel=0.01)
+
+
+def test_compared_runs_are_named_by_what_differs() -> None:
+    def header(*flags: str) -> list[str]:
+        runs = {f"{at}.json": result(loads={"servers": {"flags": one}}) for at, one in enumerate(flags)}
+        return re.findall(r"<th[^>]*>([^<]+)</th>", comparison(runs))[: len(flags)]
+
+    assert header("--groups 2 --protocol raft", "--groups 2 --protocol paxos") == ["protocol raft", "protocol paxos"]
+    assert header("--heartbeat-ms=20", "") == ["heartbeat-ms 20", "heartbeat-ms default"]
+    assert header("", "") == ["0.json", "1.json"]
+
+
+def test_throughput_is_averaged_over_ranks_and_drops_during_pauses() -> None:
     workers = [
-        pictures.WorkerTimeline(stage="s", load="digits", rank=rank, steps_ms=(0, 100, 200, 2000)) for rank in (0, 1)
+        pictures.WorkerTimeline(stage="s", load="digits", rank=rank, steps_ms=(0, 500, 1000, 3000)) for rank in (0, 1)
     ]
-    assert pictures.throughput(workers, 1000) == {"digits": [(0.0, 3.0), (1.0, 0.0), (2.0, 1.0), (3.0, 0.0)]}
+    assert pictures.throughput(workers, 1000) == {"digits": [(0, 2), (1, 0.5), (2, 0.5), (3, 0), (4, 0)]}
 
 
 def test_charts_are_deterministic() -> None:
@@ -169,7 +191,7 @@ def test_report_command_compares_runs_side_by_side(tmp_path: Path) -> None:
         path.write_text(json.dumps(to_json(one)))
     assert main(["chaos", "report", "--html", str(tmp_path / "all.html"), *map(str, runs)]) == 0
     text = (tmp_path / "all.html").read_text()
-    assert re.search(r"kill_leader</td><td><b>70 ms</b> \(median of 2: 50\)[^<]*</td><td><b>42 ms</b> \(1 sample", text)
+    assert re.search(r"kill_leader</td><td><b>70 ms</b> \(median of 2: 60\)[^<]*</td><td><b>42 ms</b> \(1 sample", text)
     assert "delay</td><td><b class=bad>updates lost</b></td><td>not run</td>" in text
     assert "differ in their workloads" in text
     assert not {"script", "img"} & set(Tags(text).names)

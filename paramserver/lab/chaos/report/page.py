@@ -10,10 +10,10 @@ import base64
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from statistics import median
 from typing import Any
 
 from paramserver.lab.chaos import overview
-from paramserver.lab.chaos.figures import percentile
 from paramserver.lab.chaos.report.look import colour_of
 from paramserver.lab.chaos.result import ChaosResult, FaultResult, Stage
 from paramserver.lab.chaos.targets import by_target
@@ -359,4 +359,4 @@ def number(value: float | None) -> str:
 
 
 def middle(values: Sequence[float]) -> float | None:
-    return percentile(values, 0.5)
+    return median(values) if values else None

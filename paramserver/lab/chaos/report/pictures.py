@@ -10,7 +10,8 @@ from __future__ import annotations
 import io
 import math
 from collections.abc import Iterable, Sequence
-from statistics import median_low
+from itertools import pairwise
+from statistics import median
 from typing import Any
 
 import matplotlib as mpl
@@ -91,8 +92,9 @@ def timeline(result: ChaosResult) -> Picture:
     says = (
         "Steps per second of each workload. Dark shading marks an active fault, and light shading the recovery "
         "after it, until the replicas have caught up and the stall has ended. "
-        "A line drops to zero where the benchmark stops its workload. The numbers refer to the table below. "
-        f"Blue: fine, yellow: invalid, red: a check failed. One value every {bin_ms:g} ms."
+        "Each step is spread evenly over the time that it took, so a line drops only where steps take longer, or "
+        "where the benchmark stops its workload. The numbers refer to the table below. "
+        f"Blue: fine, yellow: invalid, red: a check failed. Rates are averaged over {bin_ms:g} ms."
     )
     return Picture("Throughput and faults over time", says, svg(figure))
 
@@ -110,27 +112,24 @@ def span_s(result: ChaosResult) -> tuple[float, float]:
 def throughput(workers: Iterable[WorkerTimeline], bin_ms: int) -> dict[str, list[tuple[float, float]]]:
     """Return (seconds, steps per second) points for each workload, averaged over its ranks.
 
-    The points are sorted by time. Within a stage, a bin without steps has the rate 0.
+    The points are sorted by time. A step counts evenly over the time since its rank's previous step, so steps that are
+    longer than a bin leave no gaps. A stage ends with the rate 0.
     """
     found: dict[str, dict[int, float]] = {}
     ranks: dict[tuple[str, str], set[int]] = {}
     for one in workers:
         ranks.setdefault((one.stage, one.load), set()).add(one.rank)
-    ends: dict[tuple[str, str], tuple[int, int]] = {}
     for one in workers:
-        if not one.steps_ms:
+        if len(one.steps_ms) < 2:
             continue
-        key = (one.stage, one.load)
         bins = found.setdefault(one.load, {})
-        first, last = one.steps_ms[0] // bin_ms, one.steps_ms[-1] // bin_ms
-        low, high = ends.get(key, (first, last))
-        ends[key] = (min(low, first), max(high, last))
-        share = 1000 / bin_ms / len(ranks[key])
-        for at in one.steps_ms:
-            bins[at // bin_ms] = bins.get(at // bin_ms, 0.0) + share
-    for (_, load), (low, high) in ends.items():
-        for at in range(low, high + 2):
-            found[load].setdefault(at, 0.0)
+        for at in range(one.steps_ms[0] // bin_ms, one.steps_ms[-1] // bin_ms + 2):
+            bins.setdefault(at, 0.0)
+        share = 1000 / bin_ms / len(ranks[one.stage, one.load])
+        for begin, end in pairwise(one.steps_ms):
+            for at in range(begin // bin_ms, end // bin_ms + 1):
+                inside = min(end, (at + 1) * bin_ms) - max(begin, at * bin_ms)
+                bins[at] += share * (inside / (end - begin) if end > begin else 1)
     return {load: [(at * bin_ms / 1000, rate) for at, rate in sorted(bins.items())] for load, bins in found.items()}
 
 
@@ -161,7 +160,7 @@ def stalls(result: ChaosResult) -> Picture:
     for one in result.faults:
         if one.stall_ms is not None:
             kinds.setdefault(one.kind, []).append(one)
-    ordered = sorted(kinds, key=lambda kind: _middle([_shown(one) for one in kinds[kind] if one.valid] or [math.inf]))
+    ordered = sorted(kinds, key=lambda kind: median([_shown(one) for one in kinds[kind] if one.valid] or [math.inf]))
     figure = Figure(figsize=(WIDTH, 0.34 * len(ordered) + 1.3), layout="constrained")
     axes = figure.subplots()
     for row, kind in enumerate(reversed(ordered)):
@@ -169,12 +168,11 @@ def stalls(result: ChaosResult) -> Picture:
         if len(valid) >= 5:
             axes.boxplot(
                 valid, positions=[row], orientation="horizontal", widths=0.6, showfliers=False, manage_ticks=False,
-                usermedians=[_middle(valid)],
                 whis=(0, 100), medianprops={"color": "#1d2430", "lw": 1.5}, boxprops={"color": "#9aa5b1"},
                 whiskerprops={"color": "#9aa5b1"}, capprops={"color": "#9aa5b1"},
             )  # fmt: skip
         elif len(valid) > 1:
-            axes.plot([_middle(valid)] * 2, [row - 0.3, row + 0.3], color="#1d2430", lw=1.5)
+            axes.plot([median(valid)] * 2, [row - 0.3, row + 0.3], color="#1d2430", lw=1.5)
         for turn, one in enumerate(kinds[kind]):
             spread = ((turn * 7) % 11 / 10 - 0.5) * 0.36  # Spread the dots deterministically.
             axes.plot(_shown(one), row + spread, "o", color=colour_of(one), ms=6, alpha=0.7, mew=0)
@@ -199,11 +197,6 @@ def stalls(result: ChaosResult) -> Picture:
 
 def _shown(fault: FaultResult) -> float:
     return max(STALL_MS_MIN, fault.stall_ms or 0.0)
-
-
-def _middle(values: Sequence[float]) -> float:
-    """Return the same median as the tables, which is one of the values."""
-    return median_low(values)
 
 
 def svg(figure: Figure) -> bytes:
