@@ -107,6 +107,27 @@ def test_manual_clipping_requires_overlap_to_be_disabled() -> None:
         trained(3, clipped)
 
 
+@pytest.mark.parametrize("reads_first", [False, True])
+def test_only_an_infinite_limit_may_measure_the_norm(reads_first: bool) -> None:
+    """A finite limit raises in the first step even if it changes nothing. A later, real clipping raises too."""
+
+    def with_limits(*limits: float) -> Any:
+        def clipped(net: torch.nn.Module, optimizer: torch.optim.Optimizer, step: int) -> None:
+            optimizer.zero_grad()
+            loss_of(net, step).backward()
+            for one in net.parameters() if reads_first else ():
+                one.grad.norm()
+            torch.nn.utils.clip_grad_norm_(net.parameters(), limits[step], foreach=True)
+            optimizer.step()
+
+        return trained(len(limits), clipped)
+
+    assert with_limits(*[float("inf")] * 4)
+    for limits in ([1e9], [float("inf"), 0.01]):
+        with pytest.raises(errors.FailedPrecondition, match="its gradient was changed between"):
+            with_limits(*limits)
+
+
 def test_clip_norm_option_matches_pytorch() -> None:
     """Three steps with `clip_norm=0.01` match a plain loop that calls `clip_grad_norm_` with the same limit."""
 

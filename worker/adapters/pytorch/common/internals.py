@@ -104,6 +104,12 @@ def user_of_gradient() -> str:
     return "" if frame is None or module.startswith("paramserver.") else user
 
 
+def clipping_limit() -> Any:
+    """Return the `max_norm` of the `clip_grad_norm_` that is running in this thread, or None."""
+    frame = caller("torch.nn.utils.clip_grad", "clip_grad_norm_")
+    return None if frame is None else frame.f_locals.get("max_norm")
+
+
 def call_plainly(function: Any, given: Any, named: Any) -> Any:
     """Call a function of PyTorch as if no argument had a `__torch_function__`."""
     with torch._C.DisableTorchFunctionSubclass():

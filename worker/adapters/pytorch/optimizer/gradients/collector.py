@@ -127,6 +127,7 @@ class GradientCollector:
         self._views: dict[str, torch.Tensor] = {}
         self._streams = False
         self.uses = GradientUses(enabled=averaged, unscaled=self._note_unscaled)
+        self.uses.expects_clipping = watch
         self._unscaled: set[str] = set()
         """The gradients whose fingerprints were taken after a GradScaler had unscaled them."""
         self._backward = -1
@@ -249,7 +250,11 @@ class GradientCollector:
             gradients = {name: self._seen[name].gradient for name in bucket.names if name in self._seen}
             if self.open is not None and not self.irregular:
                 self._put(self.open, [name for name in gradients if bucket.names[name]])
-            self._known |= fingerprints(gradients)
+            # A gradient that has changed since its hook gets no fingerprint, so `check_unchanged` reports it.
+            intact = {
+                name: one for name, one in gradients.items() if internals.version(one) == self._seen[name].version
+            }
+            self._known |= fingerprints(intact)
 
     def _ended(self) -> None:
         with self._lock:
@@ -364,7 +369,7 @@ class GradientCollector:
 
     def stop_watching(self) -> None:
         """Stop checking gradients, and send them only in `step()`. Call this before anything has been sent early."""
-        self._watch = self.may_stream = self.uses.enabled = self.uses.warns = False
+        self._watch = self.may_stream = self.uses.enabled = self.uses.warns = self.uses.expects_clipping = False
         self._forget()
 
     def discard(self) -> None:
@@ -403,10 +408,13 @@ class GradientCollector:
         counted, kept = set(), {}
         for name, seen in self._seen.items():
             gradient = self._parameters[name].grad
+            by_values = self.uses.may_rewrite and not unscaled and name in self._weights
             if gradient is None:
                 self.irregular = True
             elif (
-                gradient is not seen.gradient or internals.version(gradient) != seen.version or name not in self._known
+                gradient is not seen.gradient
+                or name not in self._known
+                or (internals.version(gradient) != seen.version and not by_values)
             ):
                 counted.add(name)
             elif not unscaled or name in self._unscaled:

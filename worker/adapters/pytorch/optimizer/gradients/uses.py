@@ -6,11 +6,13 @@ time, so PyTorch reports each operation on it. The script's first operation rest
 it runs, so results never depend on the watch.
 
 The same reports show when a GradScaler has unscaled the gradients, which is the one change that is allowed.
+In a process's first step, they also show whether `clip_grad_norm_` has an infinite limit, and so only measures.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -35,6 +37,9 @@ class GradientUses:
         self._unscaled = unscaled
         self._watched: dict[Any, torch.Tensor] = {}
         self._steps, self._unscales = 0, False
+        self.expects_clipping = False
+        """Whether to look for a call of `clip_grad_norm_`. The end of the first step resets it."""
+        self._measures = False
         self.used_in = ""
         """The line of the script that first used a gradient, or ""."""
 
@@ -44,11 +49,19 @@ class GradientUses:
         members: dict[str, Any] = {"__torch_function__": classmethod(internals.uncompiled(report))}
         self._kind = type("Tensor", (torch.Tensor,), members)
 
+    @property
+    def may_rewrite(self) -> bool:
+        """Whether an in-place operation may leave a gradient's values unchanged without being rejected.
+
+        Clipping with a finite limit often does that too. The first step must reject it, or the job would fail later.
+        """
+        return self._measures or self._steps > 0
+
     def watch(self, name: str, gradient: torch.Tensor | None) -> None:
         """Watch a gradient that a backward pass has completed."""
-        if gradient is None or not self.enabled or type(gradient) is not torch.Tensor:
+        if gradient is None or not (self.enabled or self.expects_clipping) or type(gradient) is not torch.Tensor:
             return
-        key: Any = name
+        key: Any = name if self.enabled else None
         if self._steps and not (self.warns and self._steps.bit_count() == 1):
             if not self._unscales:
                 return
@@ -64,17 +77,29 @@ class GradientUses:
     def _run(self, function: Any, given: Any, named: Any) -> Any:
         user = internals.user_of_gradient()
         if user == "script":
-            self.used_in = self.used_in or script_line()
-            self.release()
-        result = internals.call_plainly(function, given, named) if user != "script" else function(*given, **named)
-        if user == "unscale_" and (gradients := internals.unscaled_by(function, given)):
+            return self._run_for_script(function, given, named)
+        result = internals.call_plainly(function, given, named)
+        if user == "unscale_" and self.enabled and (gradients := internals.unscaled_by(function, given)):
             self._unscaled({id(one): one for one in gradients})
+        return result
+
+    def _run_for_script(self, function: Any, given: Any, named: Any) -> Any:
+        self.used_in = self.used_in or script_line()
+        last = next(reversed(self._watched.values()), None)
+        self.release()
+        result = function(*given, **named)
+        if self.expects_clipping and last is not None:
+            self._measures = bool(internals.clipping_limit() == math.inf)
+            # The script may clip later. PyTorch's clipping itself must see plain tensors, because it checks their type.
+            if internals.caller("torch.nn.utils.clip_grad") is None:
+                self._watched[None], last.__class__ = last, self._kind
         return result
 
     def stepping(self, *, unscaled: bool) -> None:
         """Warn about a use. Call this once the step has passed its checks, because their errors are more specific."""
         self.release()
         self._steps, self._unscales = self._steps + 1, unscaled
+        self.expects_clipping = False
         if self.used_in and self.warns:
             self.warns = False
             log.warning(
