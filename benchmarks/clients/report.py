@@ -109,7 +109,9 @@ def predicted_and_measured() -> dict[str, tuple[float, float]]:
     for name, systems in (stored("clients")["points"] | stored("clients_range")["points"]).items():
         if (point := Point.parse(name)).clients >= 16 and point.workload in ("lookup", "rows", "dense"):
             model: dict[str, Any] = {"parameters": VALUES} if point.workload == "dense" else {"tables": (table,)}
-            workload = sizing.Workload(**model, keys=point.keys, cores=SERVER_CORES, servers_per_machine=3)
+            workload = sizing.Workload(
+                **model, ranks=point.clients, keys=point.keys, cores=SERVER_CORES, servers_per_machine=3
+            )
             plan = sizing.estimate(workload, 3, 3)
             predicted = plan.lookups_per_s if point.only_reads else plan.async_updates_per_s
             found[name] = predicted, _median(systems["ours"], "per_s")

@@ -32,20 +32,34 @@ class Rates(NamedTuple):
     updates_per_s: float
 
 
-def rates(*, parameters: int, tables: Sequence[TableSpec], keys: int, servers: int, groups: int, cores: float) -> Rates:
-    """Return the rates that the servers' CPUs allow. The model uses `groups` groups, and the servers share `cores`."""
-    parts, replicas = groups if tables else 0, min(DATA_REPLICAS, servers)
+def rates(
+    *,
+    parameters: int,
+    tables: Sequence[TableSpec],
+    keys: int,
+    servers: int,
+    groups: int,
+    asynchronous_groups: int,
+    cores: float,
+) -> Rates:
+    """Return the rates that the servers' CPUs allow, if they share `cores`.
+
+    A synchronous model would use `groups` groups, and an asynchronous one `asynchronous_groups`.
+    """
     counts = [min(keys, table.max_rows) for table in tables]
     row_bytes = sum(count * (8 + 4 * table.dim) for count, table in zip(counts, tables, strict=True))
-    read = parts * (1 - (1 - 1 / parts) ** sum(counts)) if parts else 0.0
-    reading_s = read * PART_S + row_bytes * LOOKUP_S_PER_BYTE
-    lookup_s = min(read, math.ceil(parts / replicas)) * REQUEST_S + reading_s
-    blocks = math.ceil(4 * parameters / BLOCK_BYTES_MAX)
-    push_s = blocks * BLOCK_S + parts * ROWS_S + 4 * parameters * DENSE_S_PER_BYTE + row_bytes * ROWS_S_PER_BYTE
-    update_s = push_s + lookup_s
+
+    def lookup_s(parts: int) -> float:
+        read = parts * (1 - (1 - 1 / parts) ** sum(counts))
+        asked = min(read, math.ceil(parts / DATA_REPLICAS))
+        return asked * REQUEST_S + read * PART_S + row_bytes * LOOKUP_S_PER_BYTE
 
     def per_s(total_s: float, busiest_share: float) -> float:
         return min(1 / busiest_share, cores) / total_s if total_s else 0.0
 
-    leaders = max(1, min(servers, parts or min(groups, blocks)))
-    return Rates(per_s(lookup_s, 1 / servers), per_s(update_s, max(1 / servers, LEADER_SHARE / leaders)))
+    blocks = math.ceil(4 * parameters / BLOCK_BYTES_MAX)
+    update_s = blocks * BLOCK_S + 4 * parameters * DENSE_S_PER_BYTE
+    if tables:
+        update_s += lookup_s(asynchronous_groups) + asynchronous_groups * ROWS_S + row_bytes * ROWS_S_PER_BYTE
+    leaders = max(1, min(servers, asynchronous_groups, servers if tables else blocks))
+    return Rates(per_s(lookup_s(groups), 1 / servers), per_s(update_s, max(1 / servers, LEADER_SHARE / leaders)))

@@ -15,6 +15,7 @@ from paramserver.numerics.types import BLOCK_BYTES_MAX
 from paramserver.server import defaults
 from paramserver.server.catalogue.bootstrap import DATA_REPLICAS, GROWTH_SERVERS, NODES_MAX, groups_for
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, WORKING_COPIES
+from paramserver.server.catalogue.models.table_groups import parts_for
 
 MIB = 1 << 20
 SLACK = 1.25
@@ -142,17 +143,27 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
     others_s = max(seconds["the workers' links"], link_s, disk_s, cores_s)
     machines = math.ceil(servers / sharing)
     useful = min(round(sharing * process_s / others_s) if others_s else 0, NODES_MAX // machines)
+    blocks = math.ceil(4 * workload.parameters / BLOCK_BYTES_MAX)
+    parts = parts_for(used, asynchronous_ranks=workload.ranks, dense_blocks=blocks) if workload.tables else used
     by_cpu = rates(
         parameters=workload.parameters,
         tables=workload.tables,
         keys=workload.keys,
         servers=servers,
         groups=used,
+        asynchronous_groups=parts,
         cores=machines * workload.cores,
     )
     # Without sums, every push is logged. A link carries it to the followers, and carries a response of the same size.
-    push_link_s = sharing * HEADERS * led * replicas * pushed / workload.link_bytes_per_s
-    push_disk_s = sharing * hosted * pushed * (1 + stored / log_files) / workload.disk_bytes_per_s
+    part_bytes = workload.pushed_bytes() / parts
+    push_link_s = sharing * HEADERS * math.ceil(parts / servers) * replicas * part_bytes / workload.link_bytes_per_s
+    push_disk_s = (
+        sharing
+        * math.ceil(parts * replicas / servers)
+        * part_bytes
+        * (1 + stored / log_files)
+        / workload.disk_bytes_per_s
+    )
     lookup_link_s = HEADERS * (workload.pushed_bytes() - 4 * workload.parameters) / machines / workload.link_bytes_per_s
     return Estimate(
         servers=servers,

@@ -80,7 +80,7 @@ class MemoryAdmission:
     ) -> tuple[ModelSpec, tuple[GroupId, ...]]:
         """Return the spec and the groups of a new model with tables. Raises `Refusal` if it fits nowhere.
 
-        The model gets `parts` groups, or one per server if that is 0. It gets more if it does not fit otherwise.
+        The model gets `parts` groups, or the usual number if that is 0. It gets more if it does not fit otherwise.
         `shifted` returns the spec for a number of parts. `copy_of` is the model whose rows the new one will receive.
         The groups are empty if the model takes them all, because every release understands that.
         """
@@ -97,7 +97,7 @@ class MemoryAdmission:
                 check_copy(new, needed, rows, reserved, hosted(machine.placement, survey), survey.memory)
             return new, groups
 
-        counts = table_groups.part_counts(layout)
+        counts = table_groups.part_counts(spec, layout)
         *fewer, most = [parts, *(count for count in counts if count > parts)] if 0 < parts <= len(layout) else counts
         for count in fewer:
             with contextlib.suppress(Refusal):

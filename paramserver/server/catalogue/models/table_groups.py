@@ -1,8 +1,9 @@
 """Chooses the data groups that store a new model with embedding tables (T12 parts-follow-servers).
 
 Each such group holds one *part* of every table, and costs every step a request, a log entry and its replication. A
-model therefore gets one part per server that can lead, however many groups the cluster has. The leader of the metadata
-group makes this choice, and records it in the command that creates the model.
+model therefore gets one part per server that can lead, however many groups the cluster has. A model for many
+asynchronous workers gets a third as many. The leader of the metadata group makes this choice, and records it in the
+command that creates the model.
 """
 
 from __future__ import annotations
@@ -11,11 +12,15 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.model import clocks
 from paramserver.model.layout import Layout as BlockLayout
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
+from paramserver.model.spec import ModelSpec
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, DATA_REPLICAS
 from paramserver.server.catalogue.placement.balance import Layout
 from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.state import ModelRecord, NodeRecord, NodeState
+
+MANY_WORKERS = 16
 
 
 def staying_voters(nodes: Mapping[NodeId, NodeRecord], layout: Layout) -> Layout:
@@ -39,9 +44,22 @@ def usable_parts(layout: Layout) -> int:
     return max(1, min(len(layout), len({node for voters in layout.values() for node in voters})))
 
 
-def part_counts(layout: Layout) -> list[int]:
+def parts_for(usable: int, *, asynchronous_ranks: int, dense_blocks: int) -> int:
+    """Return the number of parts of a model whose memory does not require more, if `usable` servers can lead.
+
+    Asynchronous pushes are not summed, so every replica of every part pays a fixed cost for each. With many workers,
+    that cost is the largest, and a server should pay it once. Dense blocks use the same groups, and need all leaders.
+    """
+    return max(1, usable // DATA_REPLICAS) if asynchronous_ranks >= MANY_WORKERS and dense_blocks <= 1 else usable
+
+
+def _parts_of(spec: ModelSpec, layout: Layout) -> int:
+    return parts_for(usable_parts(layout), asynchronous_ranks=clocks.count(spec), dense_blocks=BlockLayout(spec).blocks)
+
+
+def part_counts(spec: ModelSpec, layout: Layout) -> list[int]:
     """Return the numbers of parts to try until a model fits. More parts spread its memory more evenly."""
-    counts = [usable_parts(layout)]
+    counts = [_parts_of(spec, layout)]
     while counts[-1] < len(layout):
         counts.append(min(2 * counts[-1], len(layout)))
     return counts
@@ -71,7 +89,7 @@ def advice(models: Iterable[ModelRecord], layout: Layout) -> list[str]:
     usable, lines = usable_parts(layout), []
     for model in models:
         spec, parts = model.spec, len(model.shards)
-        if not spec.tables or not model.open or parts >= usable:
+        if not spec.tables or not model.open or parts >= _parts_of(spec, layout):
             continue
         if max(sum(table.buckets for table in spec.tables), BlockLayout(spec).blocks) > parts:
             lines.append(

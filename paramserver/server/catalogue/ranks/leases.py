@@ -12,8 +12,8 @@ that is not the leader (bug: leader_without_quorum_goes_on).
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
-from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.commands import ExpireLease, PinAdvanced
 from paramserver.server.catalogue.state import ModelId, ModelRecord, PinStage
 
@@ -24,8 +24,7 @@ remaining pins as long as it releases one from time to time.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseKey:
+class LeaseKey(NamedTuple):
     """Identifies a lease in one epoch. A new claim has a new epoch, and therefore a new key."""
 
     model: ModelId

@@ -10,7 +10,7 @@ import pytest
 
 import paramserver
 from paramserver.common.errors import Refusal
-from paramserver.model.spec import ModelSpec
+from paramserver.model.spec import Mode, ModelSpec
 from paramserver.server.catalogue.bootstrap import layout as first_layout
 from paramserver.server.catalogue.commands import CommandEnvelope, CreateModel, decode, encode
 from paramserver.server.catalogue.models import table_groups
@@ -35,6 +35,17 @@ def test_each_server_leads_one_part(servers, groups, parts):
     layout = layout_of(servers, groups)
     chosen = table_groups.choose(layout, {}, table_groups.usable_parts(layout))
     assert len({layout[group][0] for group in chosen}) == len(chosen) == parts
+
+
+@pytest.mark.parametrize(("servers", "parts"), [(1, 1), (3, 1), (6, 2), (12, 4)])
+def test_each_server_holds_one_part_of_a_model_for_many_asynchronous_workers(servers, parts):
+    layout = layout_of(servers, 12)
+    many = replace(SPEC, ranks=16, mode=Mode.ASP)
+    chosen = table_groups.choose(layout, {}, table_groups.part_counts(many, layout)[0])
+    assert len(chosen) == parts
+    assert sorted(node for group in chosen for node in layout[group]) == list(range(1, servers + 1))
+    for other in (replace(many, ranks=15), replace(SPEC, ranks=16)):
+        assert table_groups.part_counts(other, layout)[0] == servers
 
 
 @pytest.mark.parametrize("seed", range(30))
