@@ -152,7 +152,7 @@ def gradient_codec_named(name: str | Codec | GradientCodec, field: str = "codec"
 
 
 class NonFinite(IntEnum):
-    """The policy for a gradient that contains NaN or infinity.
+    """The policy for a gradient that contains NaN or infinity, or is so large that it would overflow the optimizer.
 
     Attributes:
         REJECT: Raise an error.

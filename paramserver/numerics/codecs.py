@@ -28,7 +28,7 @@ import numpy.typing as npt
 from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.numerics import kernels
-from paramserver.numerics.types import FLOAT, Flat, GradientCodec
+from paramserver.numerics.types import FLOAT, FLOAT_MAX, Flat, GradientCodec
 from paramserver.numerics.types import Codec as Codec
 
 PIECE_ELEMENTS = 131_072
@@ -177,7 +177,7 @@ SCHEMES = {
     ),
 }
 """The 16-bit codecs. FP32 has no entry because it needs no conversion."""
-LARGEST = {Codec.FP32: float.fromhex("0x1.fffffep+127"), **{codec: one.largest for codec, one in SCHEMES.items()}}
+LARGEST = {Codec.FP32: FLOAT_MAX, **{codec: one.largest for codec, one in SCHEMES.items()}}
 """The largest finite number of each codec."""
 _COMPILED = frozenset({Codec.FP32, Codec.BF16, Codec.FP16})
 """The codecs that the C extension supports."""
@@ -362,15 +362,15 @@ def add(left: Values, right: Values, out: Flat, *, checksum: bool = False) -> Sc
     return Scan()
 
 
-def scan(codec: int, payload: bytes | memoryview) -> tuple[int, bool]:
-    """Return the CRC32C of a payload, and whether all its values are known to be finite.
+def scan(codec: int, payload: bytes | memoryview, largest: float = math.inf) -> tuple[int, bool]:
+    """Return the CRC32C of a payload, and whether all its magnitudes are known to be finite and at most `largest`.
 
     The payload may have any size and codec. False can also mean that the values were not checked.
     """
     peak, crc = Scan()
     if kernels.native is not None and codec in _COMPILED and len(payload) % _ITEM_BYTES[Codec(codec)] == 0:
         peak, crc = kernels.native.scan(codec, payload, True)
-    return crc32c(payload) if crc is None else crc, math.isfinite(peak)
+    return crc32c(payload) if crc is None else crc, peak <= min(largest, FLOAT_MAX)
 
 
 # --- NaN and infinity -------------------------------------------------------------------------------------------------
@@ -406,23 +406,21 @@ def finite(values: Values) -> bool:
     return True
 
 
-def first_non_finite(values: Values) -> int:
-    """Return the index of the first element that is NaN or infinite. The block must contain such an element."""
-    return int(np.argmin(np.isfinite(floats(values))))
-
-
-def first_beyond(codec: Codec | GradientCodec, values: Flat, peak: float = math.nan) -> int | None:
+def first_beyond(
+    codec: Codec | GradientCodec, values: Values, peak: float = math.nan, *, largest: float = math.inf
+) -> int | None:
     """Return the index of the first element that would not be finite after encoding, or None if there is none.
 
-    Such an element is NaN, infinite, or outside the codec's range. Pass the block's largest magnitude as `peak` if it
-    is already known.
+    Such an element is NaN, infinite, or outside the codec's range. A magnitude above `largest`, which must be a power
+    of two, counts too. Pass the block's largest magnitude as `peak` if it is already known.
     """
     limit = SCHEMES[codec].infinite_from if isinstance(codec, Codec) and codec in SCHEMES else np.inf
-    if peak < limit or (compiled(values) and kernels.native.scan(Codec.FP32, values, False)[0] < limit):
+    limit = min(limit, largest * (1 + 2.0**-23))  # This is the next float32 above `largest`.
+    if peak < limit or (compiled(values) and kernels.native.scan(*raw(values), False)[0] < limit):
         return None
     with np.errstate(all="ignore"):
         for start in range(0, values.size, PIECE_ELEMENTS):
-            part = values[start : start + PIECE_ELEMENTS]
+            part = piece(values, slice(start, start + PIECE_ELEMENTS), _scratch.floats[0])
             # If any element is NaN, the minimum and maximum are NaN and both comparisons are false.
             if not (part.max() < limit and part.min() > -limit):
                 within: Any = np.abs(part) < limit

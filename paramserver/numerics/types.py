@@ -41,6 +41,10 @@ class GradientCodec(IntEnum):
     """Sparsification to the 32 largest of every 1,024 values."""
 
 
+FLOAT_MAX = float.fromhex("0x1.fffffep+127")
+"""The largest finite float32."""
+
+
 def float32(value: float) -> float:
     """Round to the nearest float32 and return it as a Python float. A value outside the range becomes infinite."""
     return float(ctypes.c_float(value).value)

@@ -77,7 +77,7 @@ from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens
 from paramserver.server.shard.leader.proposer import SUM_THREAD
 from paramserver.server.shard.machine.machine import ShardMachine
-from paramserver.server.shard.machine.tables.alarms import full_tables
+from paramserver.server.shard.machine.tables.alarms import full_tables, overflows
 from paramserver.server.start_errors import CannotStart, cannot_bind
 
 log = logging.getLogger("paramserver")
@@ -392,6 +392,7 @@ class Node:
         for leader in self._parts.shards.values():
             yield from leader.alarms
         yield from full_tables(self._parts.shards_here())
+        yield from overflows(self._parts.shards_here())
         yield from self._parts.catalogue_leader.troubles()
 
     def _setup_alarms(self) -> Iterator[str]:

@@ -16,9 +16,10 @@ import numpy.typing as npt
 
 from paramserver.common.errors import Refusal
 from paramserver.common.listing import listed
+from paramserver.model.gradient_limits import dense_limit, too_large
 from paramserver.model.layout import Layout
 from paramserver.model.spec import NonFinite
-from paramserver.numerics.codecs import LARGEST, PIECE_ELEMENTS, Codec, Encoded, Values, first_beyond
+from paramserver.numerics.codecs import LARGEST, PIECE_ELEMENTS, Codec, Encoded, Values, first_beyond, floats
 from paramserver.numerics.gradient_codecs import PushCodec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.frames import PushKind
@@ -54,6 +55,10 @@ class Norms:
                 continue
             if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < math.inf:
                 raise InvalidArgument(f"{field} {value!r}", "expected a finite number > 0")
+
+    def lowest(self, max_grad_norm: float | None) -> float | None:
+        """Return the largest norm that can reach the optimizer, or None if nothing limits it."""
+        return min(filter(None, (self.clip, self.reject, max_grad_norm)), default=None)
 
 
 @dataclass(slots=True)
@@ -94,8 +99,12 @@ class GradientPreparer:
         norms: Norms,
         frozen: Collection[str] = (),
         staging: Staging | None = None,
+        max_grad_norm: float | None = None,
     ) -> None:
         """`frozen` names the tensors whose gradients are never pushed. Raises InvalidArgument."""
+        self._norm_max = norms.lowest(max_grad_norm)
+        self.limit = dense_limit(layout.spec, self._norm_max)
+        """A gradient with a larger magnitude counts as not finite."""
         self._layout = layout
         self._codec = codec
         self._norms = norms
@@ -155,7 +164,8 @@ class GradientPreparer:
     def rows(self, rows: Rows | None, *, partial: bool, step: int) -> RowGradient:
         """Sum and check the gradients of a step's embedding table rows. Raises InvalidArgument or NonFinite."""
         try:
-            return summed_rows(self._layout.spec, with_host_arrays(rows, "rows", depth=2), partial=partial, step=step)
+            rows = with_host_arrays(rows, "rows", depth=2)
+            return summed_rows(self._layout.spec, rows, partial=partial, step=step, norm=self._norm_max)
         except errors.NonFinite:
             self.counts.rejected += 1
             raise
@@ -350,10 +360,20 @@ class GradientPreparer:
     def _staged(self, staged: StagedGradient, part: Part | None, step: int) -> PreparedGradient:
         if not isinstance(staged.values, Encoded):
             return self._validate_and_clip(staged.values, part, step)
-        kind = PushKind.GRADIENT if staged.beyond is None else self.by_policy(*staged.beyond, step, UNSENT)
+        beyond = staged.beyond or self._above_limit(staged.values, part)
+        kind = PushKind.GRADIENT if beyond is None else self.by_policy(*beyond, step, UNSENT)
         if kind is PushKind.SKIP:
             self.counts.skipped += 1
         return PreparedGradient(kind, None if kind is PushKind.SKIP else staged.values, part)
+
+    def _above_limit(self, values: Encoded, part: Part | None) -> tuple[int, np.float32] | None:
+        """Return the index and value of the first element above `limit`. A device checks only the codec's range."""
+        if self.limit < LARGEST[values.codec] and self._layout.spec.non_finite is not NonFinite.ALLOW:
+            for span in (slice(0, self._layout.elements),) if part is None else part.spans:
+                own = Encoded(values.codec, values.shorts[span])
+                if (at := first_beyond(Codec.FP32, own, largest=self.limit)) is not None:
+                    return span.start + at, floats(own)[at]
+        return None
 
     def _validate_and_clip(self, flat: Flat, part: Part | None, step: int) -> PreparedGradient:
         spans = (slice(0, self._layout.elements),) if part is None else part.spans
@@ -370,11 +390,11 @@ class GradientPreparer:
         step: int,
         hint: str = UNSENT,
     ) -> PushKind:
-        """Apply the model's policy if a value is NaN or infinite, or would be infinite in the codec."""
+        """Apply the model's policy if a value is NaN or infinite, or would overflow the codec or the optimizer."""
         if self._layout.spec.non_finite is NonFinite.ALLOW:
             return PushKind.GRADIENT
         for span in spans:
-            place = first_beyond(self._codec, flat[span])
+            place = first_beyond(self._codec, flat[span], largest=self.limit)
             if place is not None:
                 break
         else:
@@ -392,7 +412,9 @@ class GradientPreparer:
         self.counts.rejected += 1
         tensor, at = self._layout.tensor_at(element)
         beyond = ""
-        if np.isfinite(value) and isinstance(self._codec, Codec):
+        if np.isfinite(value) and abs(value) > self.limit:
+            beyond = f", {too_large(self.limit)}"
+        elif np.isfinite(value) and isinstance(self._codec, Codec):
             beyond = f", beyond {LARGEST[self._codec]:g}, the largest {self._codec.name.lower()}"
             wider = "bf16" if self._codec is Codec.FP16 else "fp32"
             hint = f"{hint}; scale the loss down, or open the model with codec='{wider}'"

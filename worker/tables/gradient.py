@@ -6,6 +6,7 @@ into frames for each part. A part is the range of key hashes that one Raft group
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from numbers import Real
@@ -15,6 +16,7 @@ import numpy as np
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.listing import listed
+from paramserver.model.gradient_limits import row_limit, too_large
 from paramserver.model.plan import FOLLOWS
 from paramserver.model.spec import ModelSpec, NonFinite, rate_problems
 from paramserver.numerics.tables import keys
@@ -72,8 +74,13 @@ class RowGradient:
 NO_ROWS = RowGradient()
 
 
-def summed_rows(spec: ModelSpec, rows: Rows | None, *, partial: bool, step: int) -> RowGradient:
-    """Validate the row gradients, and sum those with the same key. Raises InvalidArgument or NonFinite."""
+def summed_rows(
+    spec: ModelSpec, rows: Rows | None, *, partial: bool, step: int, norm: float | None = None
+) -> RowGradient:
+    """Validate the row gradients, and sum those with the same key. Raises InvalidArgument or NonFinite.
+
+    `norm` is as in `row_limit`.
+    """
     if rows is None and not spec.tables:
         return NO_ROWS
     rows = {} if rows is None else rows
@@ -94,10 +101,11 @@ def summed_rows(spec: ModelSpec, rows: Rows | None, *, partial: bool, step: int)
             "nothing was sent; use smaller batches or more ranks",
         )
     for table, batch in zip(spec.tables, batches, strict=True) if spec.non_finite is not NonFinite.ALLOW else ():
-        if batch is not None and (found := first_non_finite(batch)) is not None:
+        if batch is not None and (found := first_non_finite(batch, limit := row_limit(spec, table, norm))) is not None:
             if spec.non_finite is NonFinite.SKIP:
                 return RowGradient(skips=True)
             cause = f"gradient of step {step}: {found[1]} in table {table.name!r} at key {found[0]}"
+            cause += f", {too_large(limit)}" if math.isfinite(found[1]) else ""
             hint = "nothing was sent; the model's policy is to reject it"
             raise errors.NonFinite(cause, hint, tensor=table.name, step=step)
     return RowGradient(batches)

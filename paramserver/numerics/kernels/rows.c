@@ -385,8 +385,8 @@ INLINE void update_row(bool c, const Rule r, Py_ssize_t dim, f32 *restrict w, co
 
 VECTORIZED(uint64_t, update,
            (Table table, Rule rule, int64_t step, const i32 *rows, const u64 *hashes, const f32 *gradients,
-            Py_ssize_t n, f32 *before, i64 *old_steps, f32 *scratch),
-           (table, rule, step, rows, hashes, gradients, n, before, old_steps, scratch)) {
+            Py_ssize_t n, f32 *before, i64 *old_steps, f32 *scratch, uint32_t *peak),
+           (table, rule, step, rows, hashes, gradients, n, before, old_steps, scratch, peak)) {
     const Py_ssize_t dim = table.dim, width = table.width;
     /* Each stage handles a few rows that fit in the L1 cache, so that the CPU overlaps the work of several rows. */
     const Py_ssize_t most = 1 + Py_MIN(31, 1024 / width);
@@ -420,12 +420,14 @@ VECTORIZED(uint64_t, update,
             if (rows[i] < 0) continue;
             table.steps[rows[i]] = step;
             change += fingerprint(table.multipliers, width, hashes[i], step, table.values + rows[i] * width);
+            *peak = peak_of(table.values + rows[i] * width, width, *peak);
         }
     }
     return change;
 }
 
-/* Apply one optimizer step to stored rows, and return the amount to add to the table's fingerprint. */
+/* Apply one optimizer step to stored rows. Return the amount to add to the table's fingerprint, and whether all
+ * updated rows are finite. */
 static PyObject *rows_update(PyObject *module, PyObject *args) {
     PyObject *arrays, *a, *b, *c, *d, *e;
     Rule r;
@@ -450,9 +452,11 @@ static PyObject *rows_update(PyObject *module, PyObject *args) {
     f32 *scratch = PyMem_Malloc(4 * table.dim);
     if (!scratch) return PyErr_NoMemory();
     uint64_t sum;
-    WITHOUT_GIL(4 * n * table.width, sum = update(table, r, step, rows, hashes, gradients, n, before, steps, scratch));
+    uint32_t peak = 0;
+    WITHOUT_GIL(4 * n * table.width,
+                sum = update(table, r, step, rows, hashes, gradients, n, before, steps, scratch, &peak));
     PyMem_Free(scratch);
-    return PyLong_FromUnsignedLongLong(sum);
+    return Py_BuildValue("Ki", (unsigned long long)sum, peak < INFINITE);
 }
 
 VECTORIZED(uint64_t, fingerprints,

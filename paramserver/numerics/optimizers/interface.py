@@ -42,6 +42,9 @@ Arrays of 512 KiB stay in the CPU cache between NumPy operations. Each operation
 the GIL afterwards costs little in comparison.
 """
 
+SQUARED_MAX = 2.0**63
+"""The largest gradient for an optimizer that squares it. Its square is a quarter of the range of float32."""
+
 State: TypeAlias = tuple[tuple[Flat, ...], tuple[float, ...]]
 """The optimizer state of one block, as (slots, scalars)."""
 
@@ -175,6 +178,13 @@ class OptimizerSpec(ABC):
     @abstractmethod
     def in_torch(self) -> dict[str, Any]:
         """Return the hyperparameters that cannot change after the model is created, under their names in PyTorch."""
+
+    def largest_gradient(self) -> float:
+        """Return the largest magnitude of a gradient that does not overflow an update, or infinity if none does.
+
+        The default suits an optimizer that squares the gradient.
+        """
+        return SQUARED_MAX
 
     def first_state(self, elements: int) -> State:
         """Return the initial slots and scalars of a block with this many elements."""

@@ -21,7 +21,7 @@ from paramserver.numerics.optimizers.interface import (
     scratch,
 )
 from paramserver.numerics.optimizers.sgd import Sgd
-from paramserver.numerics.types import Flat
+from paramserver.numerics.types import FLOAT_MAX, Flat
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +53,10 @@ class Momentum(OptimizerSpec):
 
     def in_torch(self) -> dict[str, Any]:
         return {"momentum": decimal(self.momentum), "weight_decay": decimal(self.weight_decay)}
+
+    def largest_gradient(self) -> float:
+        # The velocity applies a gradient 1 / (1 - momentum) times in total.
+        return FLOAT_MAX * (1.0 - self.momentum) / max(1.0, self.learning_rate)
 
     def update(self, update: Update) -> tuple[float, ...]:
         rate = np.float32(self.learning_rate if update.learning_rate is None else update.learning_rate)

@@ -5,6 +5,7 @@ It is used when the real optimizer runs on the workers, and the servers only com
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Self
@@ -38,6 +39,9 @@ class Replace(OptimizerSpec):
 
     def in_torch(self) -> dict[str, Any]:
         return {}
+
+    def largest_gradient(self) -> float:
+        return math.inf
 
     def update(self, update: Update) -> tuple[float, ...]:
         if update.count == 1:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Self
@@ -19,7 +20,7 @@ from paramserver.numerics.optimizers.interface import (
     mean,
     scratch,
 )
-from paramserver.numerics.types import Flat
+from paramserver.numerics.types import FLOAT_MAX, Flat
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +40,9 @@ class Sgd(OptimizerSpec):
 
     def in_torch(self) -> dict[str, Any]:
         return {"momentum": 0.0, "weight_decay": decimal(self.weight_decay)}
+
+    def largest_gradient(self) -> float:
+        return FLOAT_MAX / self.learning_rate if self.learning_rate > 1 else math.inf
 
     def update(self, update: Update) -> tuple[float, ...]:
         rate = np.float32(self.learning_rate if update.learning_rate is None else update.learning_rate)

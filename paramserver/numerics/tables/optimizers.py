@@ -19,8 +19,8 @@ import numpy as np
 
 from paramserver.common.errors import Problem
 from paramserver.numerics.optimizers import Adagrad, Adam, Sgd
-from paramserver.numerics.optimizers.interface import canonicalise, decimal
-from paramserver.numerics.types import FLOAT, Flat, float32
+from paramserver.numerics.optimizers.interface import SQUARED_MAX, canonicalise, decimal
+from paramserver.numerics.types import FLOAT, FLOAT_MAX, Flat, float32
 
 _LANES = 8
 """The number of partial sums in `_row_sums`. Column j is added to sum j % 8, and the sums are then added pairwise."""
@@ -148,6 +148,15 @@ def slot_columns(optimizer: RowOptimizer, dim: int) -> dict[str, slice]:
     """Return the columns of a stored row that hold each slot of the optimizer."""
     size = 1 if isinstance(optimizer, RowwiseAdagrad) else dim
     return {name: slice(dim + at * size, dim + (at + 1) * size) for at, name in enumerate(optimizer.slots)}
+
+
+def largest_row_gradient(optimizer: RowOptimizer, dim: int) -> float:
+    """Return `OptimizerSpec.largest_gradient` for rows of `dim` weights."""
+    if isinstance(optimizer, RowwiseAdagrad):  # It adds the squares of a row.
+        return SQUARED_MAX / math.sqrt(dim)
+    if isinstance(optimizer, Ftrl):  # It also divides the gradient by the rate.
+        return min(SQUARED_MAX, FLOAT_MAX * max(optimizer.learning_rate, _FTRL_RATE_MIN))
+    return optimizer.largest_gradient()
 
 
 class Formula(IntEnum):

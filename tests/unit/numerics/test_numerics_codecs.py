@@ -203,7 +203,7 @@ def test_non_finite_values_are_detected_before_and_after_encoding(codec: Codec, 
     assert codecs.finite(encoded) == (wrong.size == 0)
     assert codecs.first_beyond(codec, values) == (int(wrong[0]) if wrong.size else None)
     if wrong.size:
-        assert codecs.first_non_finite(encoded) == wrong[0]
+        assert codecs.first_beyond(Codec.FP32, encoded) == wrong[0]
 
 
 def test_fp16_encoding_matches_numpy() -> None:

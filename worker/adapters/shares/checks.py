@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.model.gradient_limits import dense_limit
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.codecs import first_beyond
 from paramserver.numerics.types import Flat
@@ -31,23 +32,27 @@ class Checks:
         )
         self._blocks = {block: place for block, place in rank.share.blocks.items() if block < layout.trained_blocks}
 
-    def judged(self, values: Flat, step: int, *, finite_buffers: bool = False) -> Flat | None:
+    def judged(
+        self, values: Flat, step: int, *, finite_buffers: bool = False, max_grad_norm: float | None = None
+    ) -> Flat | None:
         """Return the values to send, or None if the model's `non_finite` policy skips this gradient.
 
         If the gradient is clipped, the result is a copy. All processes must call this method together.
 
         Args:
             finite_buffers: Whether the policy also applies to a buffer that contains NaN.
+            max_grad_norm: The norm to which the servers clip the mean gradient.
 
         Raises:
             NonFinite: The model's policy rejects the values.
             NormTooLarge: The norm exceeds `reject_norm`.
         """
         clip, reject, counts = self._norms.clip, self._norms.reject, self._policy.counts
+        limit = dense_limit(self._share.layout.spec, self._norms.lowest(max_grad_norm))
 
         def own() -> list[Any]:
             bounded = self._blocks.values() if self._norms != Norms() else ()
-            return [self._first_invalid(values, finite_buffers), [_norm([values[place]]) for place in bounded]]
+            return [self._first_invalid(values, finite_buffers, limit), [_norm([values[place]]) for place in bounded]]
 
         found = self._group.collect(own)
         if invalid := [first for first, _ in found if first is not None]:
@@ -76,12 +81,12 @@ class Checks:
                 clipped[place] *= np.float32(clip / norm)
         return clipped
 
-    def _first_invalid(self, values: Flat, buffers: bool) -> list[Any] | None:
+    def _first_invalid(self, values: Flat, buffers: bool, limit: float) -> list[Any] | None:
         """Return the first invalid element as [index in the complete model, value], or None if all are valid."""
         layout = self._share.layout
         for block, place in self._share.blocks.items() if layout.spec.non_finite is not NonFinite.ALLOW else ():
             if block in self._blocks:
-                at = first_beyond(self._codec, values[place])
+                at = first_beyond(self._codec, values[place], largest=limit)
             else:  # A buffer may contain infinity, because masks use it.
                 at = int(nan.argmax()) if buffers and (nan := np.isnan(values[place])).any() else None
             if at is not None:

@@ -139,7 +139,7 @@ class SharedSteps(SharedRank):
             self.gradient[share.parts[name]] = 0
         self._filled = given
         encoded, max_grad_norm = self.group.decide(plan)
-        values = self._checks.judged(self.gradient, step) if names and not skip else None
+        values = self._checks.judged(self.gradient, step, max_grad_norm=max_grad_norm) if names and not skip else None
         kind = PushKind.GRADIENT if values is not None else PushKind.SKIP if names or skip else PushKind.EMPTY
         self._control = control = SharedControl(
             layout, StepPlan(max_grad_norm=max_grad_norm), len(share.blocks), self._news.set

@@ -67,7 +67,9 @@ class Handle:
         mode = described.spec.mode
         engine = MemberEngine if mode is Mode.ROUNDS else AsyncEngine if mode.asynchronous else Engine
         self.engine: Engine = engine(model=described, **parts)
-        self.preparer = GradientPreparer(self.engine.layout, self.engine.codec, norms, frozen, self.staging)
+        self.preparer = GradientPreparer(
+            self.engine.layout, self.engine.codec, norms, frozen, self.staging, self.plan.max_grad_norm
+        )
         self.exact = mode in (Mode.FIXED, Mode.PUBLISHED) and not isinstance(self.engine.codec, GradientCodec)
         if not self.exact:
             probe.mark(rehearsal.INEXACT)

@@ -21,6 +21,8 @@ import numpy as np
 from paramserver.common.checksum import crc32c, joined_crc32c
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.model.gradient_limits import dense_limit
+from paramserver.model.plan import decode_plan
 from paramserver.model.round_buffers import SentBuffers, average
 from paramserver.model.spec import Mode
 from paramserver.numerics.codecs import (
@@ -28,9 +30,7 @@ from paramserver.numerics.codecs import (
     Codec,
     Values,
     encode,
-    finite,
     first_beyond,
-    first_non_finite,
     floats,
     payload_bytes,
     scan,
@@ -238,12 +238,14 @@ class OpenSum:
     def _checked(self, rank: int, frame: PushFrame) -> Values | None:
         if frame.kind is not PushKind.GRADIENT or not self.info.weight_of(rank):
             return None
-        found, known_finite = scan(frame.codec, frame.payload)
+        limit = dense_limit(self.info.create.spec, clipping_norm(self.info, self._plan) if self._clips else None)
+        found, known_finite = scan(frame.codec, frame.payload, limit)
         check_crc(rank, frame, found)
         values = received(frame.codec, frame.payload, self._elements)
-        if not (self._allowed or known_finite or finite(values)):
-            raise self._non_finite(floats(values), first_non_finite(values), f"rank {rank}", rank)
-        return values
+        if self._allowed or known_finite or (first := first_beyond(Codec.FP32, values, largest=limit)) is None:
+            return values
+        decoded = floats(values)
+        raise self._non_finite(decoded, first, f"rank {rank}", rank, expected_instead(decoded[first], limit))
 
     @property
     def _allowed(self) -> bool:
@@ -309,6 +311,15 @@ class OpenSum:
         if kind is PushKind.SKIP or not math.isfinite(norm):
             norm = SKIPPED
         return HeaderlessSum(command, buffer, body_crc, norm, self._holds_buffers, values=values)
+
+
+def clipping_norm(info: ShardInfo, plan: bytes) -> float | None:
+    return decode_plan(plan, info.create.spec).max_grad_norm
+
+
+def expected_instead(value: float, limit: float) -> str:
+    """Describe the valid gradients, for the error about a `value` that is not finite or exceeds `limit`."""
+    return f"numbers up to {limit:g}, which do not overflow the optimizer" if math.isfinite(value) else "finite numbers"
 
 
 def check_crc(rank: int, frame: PushFrame, found: int) -> None:

@@ -16,11 +16,19 @@ import numpy as np
 from paramserver.common.checksum import crc32c, joined_crc32c
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.model.gradient_limits import row_limit
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM, SKIPPED, exact_sum
 from paramserver.numerics.tables.batches import merged, norms
-from paramserver.server.shard.leader.open_sum import HeaderlessSum, SumCommand, SumFailure, check_crc
+from paramserver.server.shard.leader.open_sum import (
+    HeaderlessSum,
+    SumCommand,
+    SumFailure,
+    check_crc,
+    clipping_norm,
+    expected_instead,
+)
 from paramserver.server.shard.machine.commands import HEADER_BYTES, Buffer, GroupedFields, UpdateBlock
 from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.tables.commands import UpdateRows, header
@@ -111,7 +119,7 @@ class RowSum:
             batches = unpack(self._tables, buckets_of(self.info), joined([one.payload for one in frames]))
         except ValueError as error:
             raise invalid("rows", "the sorted rows of this group's part", str(error)) from None
-        self._check_finite(batches, f"rank {rank}", rank)
+        self._check_finite(batches, f"rank {rank}", rank, limited=True)
         return batches
 
     def _summed(self) -> HeaderlessSum:
@@ -124,7 +132,7 @@ class RowSum:
         if len(by_rank) > 1:
             by_table = zip(self._tables, zip(*by_rank, strict=True), strict=True)
             total = [merged(table, own) if any(one is not None for one in own) else None for table, own in by_table]
-            self._check_finite(total, "the sum over all ranks", 0)
+            self._check_finite(total, "the sum over all ranks", 0, limited=False)
         squares = self._squares(total) if self._clips else []
         norm = math.sqrt(math.fsum(squares)) if all(map(math.isfinite, squares)) else SKIPPED
         buffers = cut(pack(total), self.info.create.spec.block_bytes, head=HEADER_BYTES, tail=len(self._plan))
@@ -143,17 +151,23 @@ class RowSum:
         ]
         return [mean * mean for mean in means]
 
-    def _check_finite(self, batches: Batches, who: str, rank: int) -> None:
-        if self.info.create.spec.non_finite is NonFinite.ALLOW:
+    def _check_finite(self, batches: Batches, who: str, rank: int, *, limited: bool) -> None:
+        """`limited` is true for the rows of one rank, whose limit leaves room for the sum."""
+        if (spec := self.info.create.spec).non_finite is NonFinite.ALLOW:
             return
+        norm = clipping_norm(self.info, self._plan) if self._clips else None
         for table, batch in zip(self._tables, batches, strict=True):
-            if batch is not None and (found := first_non_finite(batch)) is not None:
+            if batch is None:
+                continue
+            limit = row_limit(spec, table, norm) if limited else math.inf
+            if (found := first_non_finite(batch, limit)) is not None:
+                expected = expected_instead(found[1], limit)
                 what = f"{found[1]} from {who} in table {table.name!r} at key {found[0]} (step {self._step})"
                 raise Refusal(
                     Reason.NON_FINITE,
-                    f"gradient: expected finite numbers, received {what}",
+                    f"gradient: expected {expected}, received {what}",
                     field=table.name,
-                    expected="finite numbers",
+                    expected=expected,
                     received=what,
                     hint="check the loss; a worker may skip the whole step, or the model's policy may allow it",
                     rank=rank,

@@ -38,6 +38,7 @@ from paramserver.server.shard.machine.encodings import Encodings
 from paramserver.server.shard.machine.errors import MalformedCommand
 from paramserver.server.shard.machine.hashing import Coverage, crc_as_digest, scheduled_coverage
 from paramserver.server.shard.machine.info import ShardInfo
+from paramserver.server.shard.machine.overflow import dense_alarm, tensors_not_finite
 from paramserver.server.shard.machine.rank_values import NO_VALUES, RankValues
 from paramserver.server.shard.machine.step_state import Pin, StepState
 from paramserver.wire.block_runs import Runs, below, runs_of
@@ -164,6 +165,7 @@ class Shard:
         "compares_crcs",
         "info",
         "kept",
+        "overflowed",
         "private",
         "returns_digests",
         "staged",
@@ -195,6 +197,10 @@ class Shard:
         self.values: RankValues = NO_VALUES
         """Small values that the ranks replicate in addition to gradients (see `rank_values.py`). Any thread may read
         them. Only the shard with the model's first block stores such values.
+        """
+        self.overflowed: dict[int, tuple[str, ...]] = {}
+        """The tensors that were not finite when their block was last hashed, by block number. This is not part of the
+        replicated state. It is replaced atomically, so any thread may read it.
         """
         self._optimizer = info.create.spec.optimizer
 
@@ -324,7 +330,8 @@ class Shard:
 
     def warnings(self, block: int) -> tuple[str, ...]:
         """Return the warnings that ranks should log after the block's latest step. Any thread may call this."""
-        return ()
+        tensors = self.overflowed.get(block)
+        return (dense_alarm(self.info.create.spec.name, tensors),) if tensors else ()
 
     def open(self, epoch: int) -> None:
         """Stop accepting initial values, and compute the first digests that replicas can compare."""
@@ -456,8 +463,16 @@ class Shard:
         return now
 
     def state_digest(self, index: int, version: int, weights: Flat | None) -> bytes:
-        """Return the xxh3-128 digest of everything that this block's next update depends on."""
-        return self.private[index].digest_with(version, weights)
+        """Return the xxh3-128 digest of everything that this block's next update depends on.
+
+        The state is in the CPU's cache now, so this also checks that it is finite.
+        """
+        block, private = self.info.block_at(index), self.private[index]
+        if weights is not None and self.info.must_be_finite(block):
+            tensors = tensors_not_finite(self.info.layout, block, (weights, *private.slots))
+            if tensors != self.overflowed.get(block, ()):
+                self.overflowed = self.overflowed | {block: tensors}
+        return private.digest_with(version, weights)
 
     def coverage(self, index: int, version: int) -> Coverage:
         """Return what the replicas compare at this version. Tables keep their digest current at no extra cost."""

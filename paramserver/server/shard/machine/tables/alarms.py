@@ -1,9 +1,15 @@
-"""Builds the alarms and worker warnings about embedding tables that drop gradients."""
+"""Builds the alarms and worker warnings about tables that drop gradients, and models that have overflowed."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+import numpy as np
+
+from paramserver.common.listing import listed
+from paramserver.model.spec import ModelSpec, NonFinite
+from paramserver.numerics.tables.keys import member_numbers, unhashed
+from paramserver.server.shard.machine.overflow import dense_alarm, rows_alarm
 from paramserver.server.shard.machine.state import Shard
 from paramserver.server.shard.machine.tables.store.row_store import RowStore
 
@@ -16,8 +22,33 @@ def full_tables(shards: Iterable[Shard]) -> Iterable[str]:
     return dict.fromkeys(_full(model, store) for model, store in stores if store.turns_keys_away)
 
 
-def warnings_of(model: str, store: RowStore) -> Iterator[str]:
+def overflows(shards: Iterable[Shard]) -> Iterator[str]:
+    """Yield an alarm for the tensors, and for each table, whose weights or optimizer state are not finite."""
+    for shard in shards:
+        spec = shard.info.create.spec
+        if tensors := dict.fromkeys(name for _, names in sorted(shard.overflowed.items()) for name in names):
+            yield dense_alarm(spec.name, list(tensors))
+        for store in getattr(shard, "stores", ()) if spec.non_finite is not NonFinite.ALLOW else ():
+            yield from _overflowed_rows(spec.name, store)
+
+
+def _overflowed_rows(model: str, store: RowStore) -> Iterator[str]:
+    count, hashes = store.arrays.overflowed.summary
+    if not count:
+        return
+    table, keys = store.spec.name, unhashed(hashes)
+    if store.spec.shared:  # Name the first key's table, and its keys as the user knows them (T6 shared-tables).
+        numbers = member_numbers(hashes)
+        table, keys = store.spec.members[numbers[0]].name, keys[numbers == numbers[0]].astype(np.uint32)
+    more = f" and {count - len(keys):,} more rows" * (count > len(keys))
+    yield rows_alarm(model, table, f"key{'s' * (len(keys) > 1)} {listed(np.sort(keys).tolist(), ', ')}{more}")
+
+
+def warnings_of(spec: ModelSpec, store: RowStore) -> Iterator[str]:
     """Yield a table's warnings for workers. The text is the same in every step and group, so a worker logs it once."""
+    model = spec.name
+    if store.arrays.overflowed.summary[0] and spec.non_finite is not NonFinite.ALLOW:
+        yield rows_alarm(model, store.spec.name, "the keys that `paramserver health` names")
     if store.turns_keys_away:
         yield _full(model, store)
     if store.filter.overflowed:

@@ -152,10 +152,9 @@ class TableShard(Shard):
 
     def warnings(self, block: int) -> tuple[str, ...]:
         if block < self.info.layout.blocks:
-            return ()
-        return tuple(warning for store in self.stores for warning in warnings_of(self.info.create.spec.name, store))[
-            :_WARNINGS_MAX
-        ]
+            return super().warnings(block)
+        spec = self.info.create.spec
+        return tuple(warning for store in self.stores for warning in warnings_of(spec, store))[:_WARNINGS_MAX]
 
     # --- steps
 

@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.numerics import kernels
+from paramserver.numerics.codecs import finite
 from paramserver.numerics.tables.keys import (
     CHUNK_VALUES,
     GOLDEN,
@@ -34,6 +35,7 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.machine.tables.store.index import Index
 from paramserver.server.shard.machine.tables.store.memory import reserved
+from paramserver.server.shard.machine.tables.store.overflowed import OverflowedRows
 from paramserver.server.shard.machine.tables.store.state import OldRows
 
 FREE = -1
@@ -66,6 +68,7 @@ class RowArrays:
         self.fingerprint = 0
         self.bucket_rows = np.zeros(spec.buckets, np.int64)
         self.member_rows = np.zeros(len(spec.members), np.int64)
+        self.overflowed = OverflowedRows()
         self._free_count = 0
         self.reserve(capacity)
 
@@ -132,6 +135,8 @@ class RowArrays:
     def insert(self, rows: Positions, hashes: Hashes, steps: npt.NDArray[np.int64], values: Flat) -> None:
         """Store new rows. Missing optimizer state is zero."""
         self._tally(hashes, 1)
+        if values.size and not finite(values.reshape(-1)):
+            self.overflowed.observe(rows, hashes, values)
         if kernels.native is not None:
             self._account(kernels.native.rows_insert(self._native, rows, hashes, steps, values, values.shape[1]))
             self.index.add(rows)
@@ -147,6 +152,7 @@ class RowArrays:
         self._account(-fingerprint_of(self.hashes.take(rows), self.steps.take(rows), self.values.take(rows, axis=0)))
         self._tally(self.hashes.take(rows), -1)
         self.index.remove(rows)
+        self.overflowed.forget(rows)
         self.steps[rows] = FREE
         self._free[self._free_count : self._free_count + len(rows)] = rows
         self._free_count += len(rows)
@@ -168,7 +174,10 @@ class RowArrays:
         """
         rows, hashes, steps, before = old
         if kernels.native is not None:
-            self._account(kernels.native.rows_update(self._native, rule, step, rows, hashes, gradients, before, steps))
+            change, sound = kernels.native.rows_update(self._native, rule, step, rows, hashes, gradients, before, steps)
+            self._account(change)
+            if not sound:
+                self.overflowed.observe(rows[rows >= 0], hashes[rows >= 0], self.values.take(rows[rows >= 0], axis=0))
             return
         steps[:] = np.where(rows < 0, FREE, self.steps.take(rows))
         taken(self.values, rows, before)
@@ -181,6 +190,8 @@ class RowArrays:
             self._account(-fingerprint_of(hashes[known], steps[known], before.take(known, 0)))
             self._account(fingerprint_of(hashes[part], np.full(len(part), step, STEP), values))
             as_items(self.values)[rows[part]], self.steps[rows[part]] = as_items(values), step
+            if not finite(values.reshape(-1)):
+                self.overflowed.observe(rows[part], hashes[part], values)
 
     def by_bucket(self, hashes: Hashes) -> npt.NDArray[np.intp]:
         """Return the number of these keys in each bucket."""
