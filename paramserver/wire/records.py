@@ -11,7 +11,11 @@ STATE_BYTES_MAX = 1 << 20
 """The maximum size of the state that one rank saves with `track()` per step."""
 GATHER_BYTES_MAX = 64 << 10
 """The maximum size of one rank's value in a `gather()` call."""
+POSITION_BYTES_MAX = 64 << 10
+"""The maximum size of the position that a push carries."""
 KEY_BYTES_MAX = 256
+POSITION_KEY = "position"
+"""The key of the records that hold a rank's position in its stream."""
 TRACKED_KEY = "tracked"
 """The key of the state from `track()`. When a model with N ranks gets another number, the key becomes `tracked/N`."""
 RUN_KEY = "run"

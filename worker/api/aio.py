@@ -383,6 +383,16 @@ class Model:
         """The next step to compute and push."""
         return self._model.step
 
+    @property
+    def position(self) -> Any:
+        """The position of this rank's last complete push, as in [`paramserver.Model.position`][]."""
+        return self._model.position
+
+    @property
+    def pending_position(self) -> Any:
+        """The position of a push that is not complete, as in [`paramserver.Model.pending_position`][]."""
+        return self._model.pending_position
+
     def steps(self, until: int) -> Iterator[int]:
         """Iterate over the remaining steps with an ordinary `for`.
 
@@ -477,6 +487,7 @@ class Model:
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
+        position: Any = None,
     ) -> Tensors:
         """Push this rank's gradient and return the updated weights. Each array must have its tensor's shape.
 
@@ -493,6 +504,7 @@ class Model:
                 buffers=buffers,
                 rows=rows,
                 table_rates=table_rates,
+                position=position,
             )
         )
 
@@ -507,6 +519,7 @@ class Model:
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
+        position: Any = None,
     ) -> Pushed:
         """Push a gradient without requesting the weights.
 
@@ -522,6 +535,7 @@ class Model:
                 buffers=buffers,
                 rows=rows,
                 table_rates=table_rates,
+                position=position,
             )
         )
 
@@ -532,12 +546,13 @@ class Model:
         out: Mapping[str, Any] | None = None,
         hyperparameters: Hyperparameters | None = None,
         table_rates: Mapping[str, float] | None = None,
+        position: Any = None,
     ) -> Handover:
         """Begin a step that takes its gradients tensor by tensor.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.begin`][].
         """
-        return Handover(await settled(self._steps.begin(step, out, hyperparameters, table_rates)))
+        return Handover(await settled(self._steps.begin(step, out, hyperparameters, table_rates, position=position)))
 
     async def gather(self, value: Any, *, step: int, key: str = "", timeout: float | None = None) -> Gathered:
         """Exchange a small value with the other ranks.

@@ -25,7 +25,7 @@ from paramserver.numerics.tables.keys import member_numbers
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT
-from paramserver.wire.records import TRACKED_KEY, Record
+from paramserver.wire.records import POSITION_KEY, TRACKED_KEY, Record
 from paramserver.worker.checkpoint.change import Plan, warn_not_reset
 from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
 from paramserver.worker.checkpoint.load import Loader
@@ -80,19 +80,23 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
         weights=flats[0],
         slots=tuple(flats[1:]),
         scalars=saved.scalars if saved.unfinished else _scalars(plan, old, rows, new, ticks),
-        records=_inherited(saved) if resized else saved.records,
+        records=_inherited(saved, spec.ranks) if resized else saved.records,
         tables=tables,
         part_clocks=(ticks,) if ticks and tables else (),
     )
 
 
-def _inherited(saved: Checkpoint) -> tuple[Record, ...]:
-    """Return the records for another number of ranks, which all resume from the newest tracked state of rank 0."""
+def _inherited(saved: Checkpoint, ranks: int) -> tuple[Record, ...]:
+    """Return the records for another number of ranks, which all resume from the newest tracked state of rank 0.
+
+    Each remaining rank keeps its own position.
+    """
     records = {one.key: one for one in saved.records if not one.rank}
+    positions = [one for one in saved.records if one.key == POSITION_KEY and 0 < one.rank < ranks]
     if (tracked := records.get(TRACKED_KEY)) is None:
-        return tuple(records.values())
+        return (*records.values(), *positions)
     others = (one for key, one in records.items() if not key.startswith(TRACKED_KEY))
-    return (*others, replace(tracked, key=f"{TRACKED_KEY}/{saved.spec.ranks}"))
+    return (*others, *positions, replace(tracked, key=f"{TRACKED_KEY}/{saved.spec.ranks}"))
 
 
 def _scalars(plan: Plan, old: Layout, rows: Sequence[tuple[float, ...]], new: Layout, ticks: clocks.Clocks) -> Any:

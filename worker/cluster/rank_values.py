@@ -26,7 +26,7 @@ GATHER_WAIT_MS = 1000
 """How long the leader waits for the values of all ranks in one gather request. It then reports the missing ranks."""
 
 
-class _OlderServer(FailedPrecondition):
+class OlderServer(FailedPrecondition):
     """The group's leader runs a release without per-rank values."""
 
 
@@ -80,7 +80,7 @@ class RankValueCalls:
         """Return the newest record of every key and rank. The records of rank `r` are read as of step `steps[r]`."""
         try:
             _, index = await self.get(max(steps))
-        except _OlderServer:
+        except OlderServer:
             return ()
         found = [(await self.get(steps[one.rank], one.key, one.rank))[0] for one in index if one.key != RUN_KEY]
         return tuple(record for record in found if record is not None)
@@ -103,7 +103,7 @@ class RankValueCalls:
                     await lease.reclaim(command.lease_epoch)
                     continue
                 if refusal.code == "UNIMPLEMENTED":
-                    raise _OlderServer(
+                    raise OlderServer(
                         "a server runs an older version that supports neither gather() nor track()",
                         "upgrade all servers",
                     ) from None

@@ -59,6 +59,8 @@ class StepControl:
         self._clips = plan is not None and plan.max_grad_norm is not None
         self._hold = hold
         self.selection = Selection()
+        self.position: bytes | None = None
+        """The encoded position that must be durable before any block is sent."""
         self._submitted = self._applied = False
         self._absent: Collection[int] = ()
         self.buffers: Flat | None = None

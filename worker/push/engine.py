@@ -48,6 +48,7 @@ from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.flight import StepInFlight
 from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.push.local_update import LocalCopy, ReturnedSum
+from paramserver.worker.push.positions import Positions
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.tables.lane_lookups import LaneRowReader
@@ -127,6 +128,7 @@ class Engine:
         self._copy: LocalCopy | None = None
         if local_update:
             self._copy = LocalCopy(self.layout, Puller(**reading | {"codec": Codec.FP32}))
+        self._positions: Positions | None = None
         self._flight: StepInFlight | None = None
         self._failure: ParameterServerError | None = None
         self._finishing: dict[asyncio.Task[None], None] = {}
@@ -152,7 +154,7 @@ class Engine:
         lease = RankLease(self._catalogue, self.model, rank, changed=self._lease_changed, lost=self._fail)
         await lease.claim()
         self.step = await self._first_step(lease)
-        self._lease = lease
+        self._lease, self._positions = lease, Positions(self.model.spec, self.values, lease)
         self._resumed_step = self.step if lease.lease_epoch > 1 or self.step else None
         lease.start()
         for shard in self.model.shards:
@@ -182,6 +184,13 @@ class Engine:
     def lease(self) -> RankLease:
         """The lease on this handle's rank. Raises FailedPrecondition if the handle holds no rank."""
         return self._held()
+
+    @property
+    def positions(self) -> Positions:
+        """The positions of this handle's rank. Raises FailedPrecondition if it has none."""
+        if self._positions is None:
+            raise FailedPrecondition("only a rank that pushes steps has a position", "open the model with rank=...")
+        return self._positions
 
     def _lease_changed(self) -> None:
         for pusher in self._pushers.values():
@@ -253,13 +262,30 @@ class Engine:
             step, tensors, parts, done, control, gradient is not None, pending=set(parts), ready=ready, local=local
         )
         self._flight = flight
+        if control.position is not None:
+            self.positions.begin(step, control.position, done)
         if self._pass_over(flight):
             return flight
-        for group, part in parts.items():
-            self._pushers[group].submit(part)
-            if ready is not None:
-                self._pushers[group].resume()  # Send the ready blocks before any call waits for the step.
+        if control.position is None:
+            self._submit(flight)
+        else:
+            self._spawn(self._submit_after_position(flight))
         return flight
+
+    def _submit(self, flight: StepInFlight) -> None:
+        for group, part in flight.parts.items():
+            self._pushers[group].submit(part)
+            if flight.ready is not None:
+                self._pushers[group].resume()  # Send the ready blocks before any call waits for the step.
+
+    async def _submit_after_position(self, flight: StepInFlight) -> None:
+        try:
+            await self.positions.store(flight.step)
+        except ParameterServerError as error:
+            self._fail(error)
+        else:
+            if flight.pending and not flight.done.done():  # Elastic training may have passed the step meanwhile.
+                self._submit(flight)
 
     def _reads_nearby(self, shard: ShardLocation) -> bool:
         """Return whether to read the shard's new weights from a follower on this machine.
@@ -649,7 +675,9 @@ class Engine:
     def why(self) -> str:
         """Describe in one line what the current step or pull is waiting for. Return "" if no problem is known."""
         flight, unreachable = self._flight, self._watchers.unreachable()
-        if flight is not None and not flight.done.done():
+        if flight is not None and self.in_flight and self._positions is not None and self._positions.storing:
+            parts = [f"the position of step {flight.step} is not stored yet", *filter(None, [self.values.why()])]
+        elif flight is not None and not flight.done.done():
             parts, waiting = diagnostics.why_pushing(flight, self._routes, self._pushers, bool(unreachable))
             if waiting:
                 parts += self._why_incomplete(flight, waiting)
@@ -687,6 +715,8 @@ class Engine:
             task.cancel()
         if self._lease is not None:
             await self._lease.close()
+            if self._positions is not None:
+                await self._positions.flush()
             if release:
                 await self._lease.release()
 

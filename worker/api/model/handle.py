@@ -83,6 +83,7 @@ class Handle:
         self.editor = RowEditor(parts["network"], parts["cluster"], parts["routes"], parts["catalogue"])
         if rank is not None:
             self.engine.rows.min_edits = await self.editor.counts(described)
+            await self.engine.positions.restore(self.engine.step)
 
     def reopen(self, described: Description, timeout: float | None) -> None:
         """Keep the same rank, and switch to the model generation that a loaded checkpoint has created."""

@@ -26,6 +26,7 @@ from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.gradients import Counts
+from paramserver.worker.push.positions import decoded
 from paramserver.worker.tables.gradient import Rows
 from paramserver.worker.types.consistency import Consistency
 from paramserver.worker.types.param_groups import Hyperparameters
@@ -277,6 +278,24 @@ class Model:
         return self._steps.step
 
     @property
+    def position(self) -> Any:
+        """The `position` of this rank's last complete push that had one, also from before a restart, or else None.
+
+        Raises:
+            FailedPrecondition: The handle holds no rank, or the model trains in rounds.
+        """
+        return decoded(self._engine.positions.applied)
+
+    @property
+    def pending_position(self) -> Any:
+        """The `position` of a push that has begun and is not complete, or None.
+
+        After a restart, some blocks may have that push. The next push must then have the same batch, from `position` to
+        `pending_position`. Only the other blocks apply it. This property raises the same error as `position`.
+        """
+        return decoded(self._engine.positions.pending)
+
+    @property
     def grad_norm(self) -> float | None:
         """The norm of the last step's mean gradient before clipping, the same on every rank. It is NaN if the step was
         skipped, and None without `max_grad_norm` or before the first step."""
@@ -330,6 +349,7 @@ class Model:
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
+        position: Any = None,
     ) -> Future[Tensors]:
         """Push this rank's gradient for the current step, and request the updated weights.
 
@@ -354,6 +374,9 @@ class Model:
                 tensor gradients.
             table_rates: The learning rate of some tables for this step only, by name. All ranks must pass the same
                 values. The other tables' rates change in proportion to the model's rate.
+            position: Where this push's batch ends in your stream, such as a dictionary of offsets. It may be at most
+                64 KiB of numbers, strings, lists and dictionaries. A restarted worker reads it from `position` or
+                `pending_position`. Storing it costs one more round trip.
 
         Returns:
             A future of the weights after the step. It completes when the update is applied and on the disks of a
@@ -362,9 +385,10 @@ class Model:
         Raises:
             InvalidArgument: A gradient has the wrong name, shape or type. Like the following errors, it is raised
                 before anything is sent.
-            NonFinite: A gradient contains NaN or infinity, and the model's policy rejects it.
+            NonFinite: A gradient is not finite or would overflow the optimizer, and the model's policy rejects it.
             NormTooLarge: The norm exceeds `reject_norm`.
-            FailedPrecondition: A step is in flight, `step` is not the current step, or the handle has no rank.
+            FailedPrecondition: A step is in flight, `step` is not the current step, the handle has no rank, or
+                `position` differs from a `pending_position`.
         """
         return self._steps.push_pull(
             gradients,
@@ -376,6 +400,7 @@ class Model:
             buffers=buffers,
             rows=rows,
             table_rates=table_rates,
+            position=position,
         )
 
     def begin(
@@ -385,6 +410,7 @@ class Model:
         out: Mapping[str, Any] | None = None,
         hyperparameters: Hyperparameters | None = None,
         table_rates: Mapping[str, float] | None = None,
+        position: Any = None,
     ) -> Handover:
         """Begin the current step, to submit its gradients tensor by tensor during the backward pass.
 
@@ -397,6 +423,7 @@ class Model:
             out: As in `push_pull`.
             hyperparameters: As in `push_pull`.
             table_rates: As in `push_pull`.
+            position: As in `push_pull`.
 
         Returns:
             The open step. No other step can be pushed until it is finished.
@@ -406,7 +433,7 @@ class Model:
             FailedPrecondition: A step is in flight, `step` is not the current step, or the handle has no rank.
             ParameterServerError: The handle's previous step failed with this error.
         """
-        return self._calls.result(self._steps.begin(step, out, hyperparameters, table_rates))
+        return self._calls.result(self._steps.begin(step, out, hyperparameters, table_rates, position=position))
 
     def push(
         self,
@@ -419,6 +446,7 @@ class Model:
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
+        position: Any = None,
     ) -> Future[Pushed]:
         """Push this rank's gradient without requesting the weights.
 
@@ -437,6 +465,7 @@ class Model:
             buffers=buffers,
             rows=rows,
             table_rates=table_rates,
+            position=position,
         )
 
     def accumulate(self, gradients: Mapping[str, Any], *, weight: float = 1.0) -> int:

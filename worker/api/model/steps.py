@@ -173,11 +173,12 @@ class ModelSteps(TrainingLoop):
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
+        position: Any = None,
     ) -> Future[Tensors]:
         def prepare(current: int) -> PreparedGradient:
             return self._prepare(gradients, rows, partial, current)
 
-        return self._push_pull(prepare, step, timeout, out, hyperparameters, buffers, table_rates)
+        return self._push_pull(prepare, step, timeout, out, hyperparameters, buffers, table_rates, position)
 
     def push_pull_without_gradient(
         self,
@@ -204,6 +205,7 @@ class ModelSteps(TrainingLoop):
         hyperparameters: Hyperparameters | None,
         buffers: Mapping[str, Any] | None,
         table_rates: Mapping[str, float] | None = None,
+        position: Any = None,
     ) -> Future[Tensors]:
         self._handle.check()
         with self.lock:
@@ -212,7 +214,8 @@ class ModelSteps(TrainingLoop):
                 raise FailedPrecondition(f"step {step} cannot be pushed", f"the next step is {current}")
             budget = self._step_budget(timeout)
             target, delivery = self._pulls.target(out, None)
-            control, given = self._control(hyperparameters, table_rates, out), self._handle.preparer.buffers(buffers)
+            control = self._control(hyperparameters, table_rates, out, position=position)
+            given = self._handle.preparer.buffers(buffers)
             taken = prepare(current)
             if isinstance(out, Tensors) and out.flat is taken.gradient:
                 raise InvalidArgument("out is the gradient's own buffer", "pass another one")
@@ -232,6 +235,7 @@ class ModelSteps(TrainingLoop):
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
+        position: Any = None,
     ) -> Future[Pushed]:
         self._handle.check()
         with self.lock:
@@ -242,7 +246,8 @@ class ModelSteps(TrainingLoop):
             if step is not None and step != current:
                 raise FailedPrecondition(f"step {step} cannot be pushed: too far ahead", f"the next step is {current}")
             budget = self._step_budget(timeout)
-            control, given = self._control(hyperparameters, table_rates), self._handle.preparer.buffers(buffers)
+            control = self._control(hyperparameters, table_rates, position=position)
+            given = self._handle.preparer.buffers(buffers)
             taken = self._prepare(gradients, rows, partial, current)
             engine, begin = self._handle.engine, self._submitted(current, taken, None, control, given)
 
@@ -269,6 +274,7 @@ class ModelSteps(TrainingLoop):
         table_rates: Mapping[str, float] | None = None,
         *,
         hold: bool = False,
+        position: Any = None,
     ) -> Future[Handover]:
         """Begin a step.
 
@@ -289,7 +295,8 @@ class ModelSteps(TrainingLoop):
                 self._given = Tensors(self.layout)
             if out is self._given:
                 raise InvalidArgument("out is the gradient's own buffer", "pass another one")
-            control = self._control(hyperparameters, table_rates, out, hold=hold and self._handle.preparer.piecewise)
+            hold = hold and self._handle.preparer.piecewise
+            control = self._control(hyperparameters, table_rates, out, hold=hold, position=position)
             opened = Handover(self._handle, self, self._given, control, target)
 
             async def work() -> Handover:
@@ -465,6 +472,7 @@ class ModelSteps(TrainingLoop):
         out: Mapping[str, Any] | None = None,
         *,
         hold: bool = False,
+        position: Any = None,
     ) -> StepControl:
         """Build the data that accompanies a step's gradient. Raises InvalidArgument."""
         engine, plan = self._handle.engine, self._handle.plan
@@ -472,6 +480,7 @@ class ModelSteps(TrainingLoop):
         if table_rates is not None:
             plan = replace(plan, table_rates=checked_rates(engine.model.spec, table_rates))
         control = StepControl(engine.layout, plan_of(engine.model.spec, plan, hyperparameters), hold=hold)
+        control.position = engine.positions.checked(position)
         if isinstance(out, SelectedWeights):
             control.selection = out.selection
         # `select` may have changed the codec in which steps receive weights. A caller without a `SelectedWeights` still

@@ -1,0 +1,115 @@
+"""Stores the position in a stream that each push carries, and reads it back after a restart (S27 positions).
+
+A position is stored as a record of tracked state (S17 tracked-state). The record of step `s` holds the positions before
+and after that step's batch, and is durable before any block of the step is sent. A restarted rank that is at step `s`
+must therefore repeat that batch. A rank that is at a later step has applied it.
+
+Elastic training may finish a step without the rank, so a later step proves nothing there. A second record, without a
+batch, then confirms each push.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from typing import Any
+
+from paramserver.model.spec import Mode, ModelSpec
+from paramserver.wire.records import POSITION_BYTES_MAX, POSITION_KEY, STATE_BYTES_MAX, Record
+from paramserver.worker import plain_data
+from paramserver.worker.cluster.rank_lease import RankLease
+from paramserver.worker.cluster.rank_values import OlderServer, RankValueCalls
+from paramserver.worker.errors import FailedPrecondition, ParameterServerError
+
+log = logging.getLogger("paramserver")
+
+UNCERTAIN = (
+    "model %r is elastic and may have continued without the push of rank %d that ends at position %r. That batch is "
+    "pending again, and may count twice; for exact counts, use fixed ranks or asynchronous training"
+)
+
+
+def decoded(position: bytes | None) -> Any:
+    return None if position is None else plain_data.loads(position)
+
+
+class Positions:
+    """The positions of one rank, encoded as plain data. Only the event loop changes them."""
+
+    def __init__(self, spec: ModelSpec, values: RankValueCalls, lease: RankLease) -> None:
+        self._spec, self._values, self._lease = spec, values, lease
+        self.applied: bytes | None = None
+        """The position of the last push that every block has applied."""
+        self.pending: bytes | None = None
+        """The position of a push that has begun, and that some blocks may have applied."""
+        self.storing = False
+        self._confirming: asyncio.Task[None] | None = None
+
+    async def restore(self, step: int) -> None:
+        """Read the positions of a rank that has just been claimed, and continues at `step`."""
+        try:
+            record, _ = await self._values.get(step, POSITION_KEY, self._lease.rank)
+        except OlderServer:
+            return
+        if record is not None:
+            self.applied, self.pending = plain_data.loads(record.value)
+            if record.step < step and self.pending is not None:
+                self._end(certain=self._spec.mode is not Mode.ELASTIC)
+
+    def checked(self, position: Any) -> bytes | None:
+        """Encode the position of the next push. Raises InvalidArgument, or FailedPrecondition for another batch."""
+        given = None if position is None else plain_data.dumps(position, "position", POSITION_BYTES_MAX)
+        if self.pending is None or given == self.pending:
+            return given
+        pending = decoded(self.pending)
+        with contextlib.suppress(ValueError, RuntimeError):  # Arrays have no truth value.
+            if position == pending:  # For example, a dictionary has another order.
+                return self.pending
+        raise FailedPrecondition(
+            f"rank {self._lease.rank} of model {self._spec.name!r} has an interrupted push that ends at position "
+            f"{pending!r}, but this push has position={position!r}",
+            "push the batch from model.position to model.pending_position again, with position=model.pending_position",
+        )
+
+    def begin(self, step: int, position: bytes, done: asyncio.Future[None]) -> None:
+        """Note that a push has begun. `done` completes at the end of its step."""
+        self.pending = position
+
+        def ended(_: object) -> None:
+            if not done.cancelled() and done.exception() is None:
+                elastic = self._spec.mode is Mode.ELASTIC
+                self._end(certain=not elastic or self._lease.step <= step)
+                if elastic and self.pending is None:
+                    self._confirming = asyncio.create_task(self._confirm(self._record(step + 1)))
+
+        done.add_done_callback(ended)
+
+    async def store(self, step: int) -> None:
+        """Make the record of the push that has begun durable."""
+        self.storing = True
+        try:
+            await self.flush()
+            await self._values.put(self._lease, self._record(step))
+        finally:
+            self.storing = False
+
+    async def flush(self) -> None:
+        """Wait for the record that confirms the last push. Cancelling this call cancels that record."""
+        confirming, self._confirming = self._confirming, None
+        if confirming is not None:
+            await confirming
+
+    async def _confirm(self, record: Record) -> None:
+        with contextlib.suppress(ParameterServerError):  # The next push reports the error, and a restart warns.
+            await self._values.put(self._lease, record)
+
+    def _end(self, *, certain: bool) -> None:
+        if certain:
+            self.applied, self.pending = self.pending, None
+        else:
+            log.warning(UNCERTAIN, self._spec.name, self._lease.rank, decoded(self.pending))
+
+    def _record(self, step: int) -> Record:
+        value = plain_data.dumps((self.applied, self.pending), "position", STATE_BYTES_MAX)
+        return Record(POSITION_KEY, self._lease.rank, step, value)
