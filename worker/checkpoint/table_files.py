@@ -31,10 +31,10 @@ from paramserver.numerics.tables.keys import Keys
 from paramserver.numerics.tables.pages import PAGE_BYTES
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
+from paramserver.worker.checkpoint.csv_head import KEY_NAME, table_head
 from paramserver.worker.checkpoint.table_parts import committed_parts
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 
-KEY_NAME = re.compile(r"(?i:(^|[^a-z])(keys?|ids?|index|indexes|indices))$|[a-z](Key|Id|ID)s?$")
 _INDEX = re.compile(r"|Unnamed: \d+(\.\d+)?|__index_level_\d+__|__null_dask_index__")
 """The names that pandas and Dask give to an index without a name."""
 _INTEGER = re.compile(r"[+-]?\d+")
@@ -160,8 +160,7 @@ def _csv(path: Path, size: int) -> Iterator[Batch]:
             encoding, start = encoding_of(file.read(len(codecs.BOM_UTF32)))
             file.seek(start)
             text = io.TextIOWrapper(file, encoding, newline="")
-            head = list(islice(filter(str.strip, text), 2))
-            separator = next((one for one in "\t;|, " if all(one in line.strip(" ") for line in head)), ",")
+            head, separator = table_head(text)
             parsed = csv.reader(chain(head, text), delimiter=separator, skipinitialspace=True, strict=True)
             rows: Iterator[list[str]] = (
                 cells for cells in ([cell.strip() for cell in row] for row in parsed) if any(cells)

@@ -22,9 +22,9 @@ from paramserver.numerics.tables.pages import PAGE_BYTES
 from paramserver.numerics.tables.spec import MEMBER_BITS, ROWS_MAX, TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.checkpoint import table_files
+from paramserver.worker.checkpoint.csv_head import KEY_NAME
 from paramserver.worker.checkpoint.file_arrays import FileArray, Spool, open_safetensors
 from paramserver.worker.checkpoint.files import SAFETENSORS, TEXT
-from paramserver.worker.checkpoint.table_files import KEY_NAME
 from paramserver.worker.checkpoint.tables import DIGESTS, KEYS, TABLES, WEIGHTS, array_name
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.tables.arrays import pair_of

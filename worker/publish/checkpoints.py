@@ -157,7 +157,12 @@ def _file(path: Path, key: str | None, report: Report) -> Mapping[str, Any]:
         path.stat()
         if kind == ".safetensors":
             file = NamedTensors(np.fromfile(path, np.uint8))
-            return decompress(file)._contents if KEY in file.metadata else file
+            if KEY not in file.metadata:
+                return file
+            if (exported := decompress(file)).tables:
+                cause = f"{str(path)!r} has embedding tables, which published weights cannot contain"
+                raise InvalidArgument(cause, "serve the file with `paramserver serve --weights`")
+            return exported._contents
         if kind == ".npz":
             return _arrays(path)
         if kind in TORCH:

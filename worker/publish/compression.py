@@ -33,11 +33,13 @@ from paramserver.worker.publish.contents import (
     checked,
     written,
 )
+from paramserver.worker.publish.exported_tables import arrays_of, readers_of, specs_of
 from paramserver.worker.publish.weights import Weights
 
 KEY = "paramserver export"
 """The entry of the safetensors metadata that describes the export."""
-VERSION = 1
+VERSION, WITH_TABLES = 1, 2
+"""The formats. An export without tables keeps the first, so that earlier releases can read it."""
 VALUES, SCALE, MASK = ":values", ":scale", ":mask"
 INT8_MAX = 127
 
@@ -79,7 +81,7 @@ class TensorReport:
 
 def compress(weights: Weights, how: Compression) -> tuple[memoryview, list[TensorReport]]:
     """Return the bytes of the export file and a report for each tensor. Raises InvalidArgument or NonFinite."""
-    source = weights._contents
+    source = _with_tables(weights)
     for pattern in how.keep:
         if not any(fnmatchcase(name, pattern) for name in source):
             raise InvalidArgument(f"--keep {pattern!r} matches no tensor", "quote the pattern, as in --keep '*embed*'")
@@ -113,16 +115,32 @@ def compress(weights: Weights, how: Compression) -> tuple[memoryview, list[Tenso
             largest_error=float(np.abs((widened(restored) if kind == BF16 else restored) - values).max()),
         )
     about = {"format": VERSION, "version": weights.version, "epoch": weights.epoch, "shapes": shapes}
+    if weights.tables:
+        about |= {"format": WITH_TABLES, "tables": specs_of(weights.tables)}
     text = json.dumps(about | {"digest": _digest(about, stored)}, separators=(",", ":"))
     return written(stored, metadata={"format": "pt", KEY: text}).raw.data, reports
 
 
+def _with_tables(weights: Weights) -> NamedTensors:
+    """Return the dense tensors and the arrays of the tables, whose rows are compressed like any other matrix."""
+    dense = weights._contents
+    if not (tables := arrays_of(weights.tables)):
+        return dense
+    if clash := next((name for name in tables if name in dense.tensors), None):
+        raise InvalidArgument(f"tensor {clash!r} has the name of a table's array", "rename the table with a Change")
+    return NamedTensors(written(_stored(dense) | tables).raw)
+
+
+def _stored(file: NamedTensors) -> Stored:
+    return {name: (kind, file.bits(name)[0]) for name, (kind, _, _) in file.tensors.items()}
+
+
 def decompress(file: NamedTensors) -> Weights:
-    """Return the weights of an export file, with quantized tensors as float32. Raises ProtocolError."""
-    stored = {name: (kind, file.bits(name)[0]) for name, (kind, _, _) in file.tensors.items()}
+    """Return the weights and tables of an export file, with quantized tensors as float32. Raises ProtocolError."""
+    stored = _stored(file)
     try:
         about = json.loads(file.metadata[KEY])
-        if about["format"] != VERSION:
+        if about["format"] not in (VERSION, WITH_TABLES):
             raise ProtocolError(f"export format {about['format']!r} is unknown", "upgrade paramserver to read it")
         expected = about.pop("digest")
         if expected != _digest(about, stored):
@@ -131,7 +149,12 @@ def decompress(file: NamedTensors) -> Weights:
             pieces = {one: stored.pop(one) for one in (name + VALUES, name + SCALE, name + MASK) if one in stored}
             stored[name] = _restored(name, tuple(shape), pieces)
         contents = NamedTensors(written(stored).raw) if about["shapes"] else file
-        return Weights(contents, about["version"], about["epoch"], expected, tuple(contents))
+        tables, names = readers_of(about.get("tables", ()), contents)
+        if names:
+            contents = NamedTensors(written({name: one for name, one in stored.items() if name not in names}).raw)
+        weights = Weights(contents, about["version"], about["epoch"], expected, tuple(contents))
+        weights.tables = tables
+        return weights
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ProtocolError(f"invalid export description: {error!r}"[:300]) from None
 

@@ -61,7 +61,8 @@ def load_weights(path: str | os.PathLike[str]) -> Weights:
 
     Returns:
         The tensors under their original names and shapes. Quantized tensors are float32, and pruned elements are zero.
-        `version` is the exported step or version, and `torch()` returns a state dict.
+        `version` is the exported step or version, and `torch()` returns a state dict. `tables` has the embedding
+        tables, in which a key without a row gets the same initial value as on the servers.
 
     Raises:
         InvalidArgument: The file does not exist.

@@ -22,8 +22,8 @@ class Weights(Mapping[str, Array]):
         digest: The xxh3-128 hash of the version, in hexadecimal. For a version in parts, the hash of the parts' hashes.
         changed: The names of the tensors that differ from the last version that this subscriber returned. Calls that
             failed, timed out or were cancelled do not count. In the first version, all tensors have changed.
-        tables: The embedding tables of a model that is trained on the servers, by name. `digest`, `changed`,
-            `safetensors` and `torch()` cover only the dense tensors.
+        tables: The embedding tables of a model that is trained on the servers, or of its export, by name. `changed`,
+            `safetensors` and `torch()` cover only the dense tensors. So does `digest`, except in an export.
     """
 
     def __init__(

@@ -68,19 +68,14 @@ def _pull(values: flags.Values, client: Client, how: Compression) -> tuple[Weigh
     model = fragments[0]
     if not (model.published if model.spec.mode is Mode.PUBLISHED else model.open):
         raise CommandError(f"{escape(name)} has no weights yet", "nothing was written", code=codes.REFUSED)
-    if model.spec.tables:
-        raise CommandError(
-            f"{escape(name)} has embedding tables, which a compressed export cannot contain",
-            "export it with `paramserver model save --weights-only`",
-            code=codes.REFUSED,
-        )
-    if model.spec.mode.asynchronous and values["version"] is not None:
-        cause = f"--version does not apply to {escape(name)}, which trains asynchronously"
+    if (model.spec.mode.asynchronous or model.spec.tables) and values["version"] is not None:
+        why = "trains asynchronously" if model.spec.mode.asynchronous else "has embedding tables"
+        cause = f"--version does not apply to {escape(name)}, which {why}"
         raise UsageProblems([cause], "omit --version to export the newest weights")
     specs = [spec for part in fragments for spec in part.spec.tensors]
     buffers = {one for spec in specs if spec.buffer for one in names_of(spec)}
     tied = None if model.spec.mode is Mode.PUBLISHED else [names_of(spec) for spec in specs]
-    weights = Subscriber(client, name).pull(version=values["version"], timeout=values["timeout"])
+    weights = Subscriber(client, name, copy_tables=True).pull(version=values["version"], timeout=values["timeout"])
     return weights, replace(how, buffers=buffers, tied=tied)
 
 
@@ -101,6 +96,7 @@ def _export(values: flags.Values) -> int:
             weights = runs.weights(values, client, name, version)
         tensors = export(weights, path, how)
     original, size = len(weights.safetensors), path.stat().st_size
+    original += sum(one.original_bytes for one in tensors if one.name not in weights._contents.tensors)
     if emptied := [one.name for one in tensors if one.pruned and one.pruned == math.prod(one.shape)]:
         say(f"warning: pruning set all of {escape(', '.join(emptied))} to zero; exclude tensors with --keep")
     if values["json"]:

@@ -1,0 +1,72 @@
+"""Finds where the table begins in a CSV file, after any `sep=` line, comments and title, and finds its separator.
+
+A line is skipped only if it cannot be a row or the header. If in doubt, nothing is skipped, and the reader reports the
+line that does not fit.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+KEY_NAME = re.compile(r"(?i:(^|[^a-z])(keys?|ids?|index|indexes|indices))$|[a-z](Key|Id|ID)s?$")
+LINES_MAX = 100
+"""The table must begin within this many lines that are not empty."""
+_SEP = re.compile(r'"?sep=(.)"?[\t;|, ]*', re.IGNORECASE)
+_VALUE = re.compile(r"[(\[]|[+−-]?[.,]?\d[\d.,eE+−-]*$")
+
+
+def table_head(text: Iterator[str]) -> tuple[list[str], str]:
+    """Read the first lines. Return those from the header or else the first row onward, and the separator."""
+    lines = list(islice(filter(str.strip, text), LINES_MAX))
+    declared = _SEP.fullmatch(lines[0].rstrip("\r\n")) if lines else None
+    lines = lines[bool(declared) :]
+    for start in range(len(lines)):
+        separator = declared[1] if declared else _separator(lines[start:])
+        if _begins_table(lines[:start], list(islice(_cells(lines[start:], separator), 2)), separator):
+            return lines[start:], separator
+    return lines, declared[1] if declared else _separator(lines)
+
+
+def _separator(lines: Sequence[str]) -> str:
+    return next((one for one in "\t;|, " if all(one in line.strip(" ") for line in lines[:2])), ",")
+
+
+def _cells(lines: Sequence[str], separator: str) -> Iterator[list[str]]:
+    return ([cell.strip() for cell in row] for row in csv.reader(lines, delimiter=separator, skipinitialspace=True))
+
+
+def _begins_table(above: Sequence[str], rows: Sequence[list[str]], separator: str) -> bool:
+    """Return whether `rows` are the table's first two, and all lines `above` them may be skipped."""
+    first, last = rows[0], rows[-1]
+    has_header = not _VALUE.match(first[0])
+    if len(first) != len(last) or not any(map(_VALUE.match, last)):
+        return False
+    named = any(map(KEY_NAME.search, first))
+    if has_header and not named and (first[0].startswith("#") or (_has_one_cell(first) and len(first) > 1)):
+        return first[0].startswith("#") and sum(map(bool, first)) > 1 and not _is_prose(first, separator)
+    if above and not has_header and not first[0].lstrip("+-").isdigit():
+        return False  # Without a header, the first column must hold the keys.
+    return all(_is_preamble(line, separator, len(first), named=named, has_header=has_header) for line in above)
+
+
+def _has_one_cell(cells: Sequence[str]) -> bool:
+    return not any(cells[1:])
+
+
+def _is_prose(cells: Sequence[str], separator: str) -> bool:
+    """Return whether a comment is a sentence, and not a header that `numpy.savetxt` has written."""
+    return separator == " " or any(" " in cell.lstrip("# ") for cell in cells)
+
+
+def _is_preamble(line: str, separator: str, width: int, *, named: bool, has_header: bool) -> bool:
+    cells = next(_cells([line], separator))
+    if cells[0].startswith("#") or not any(cells):
+        return True
+    if not cells[0] or _VALUE.match(cells[0]):
+        return False
+    if width == 1:  # A title would look like a key that is not an integer.
+        return named
+    return _has_one_cell(cells) or (has_header and (len(cells) != width or not all(cells)) and named)
