@@ -54,11 +54,13 @@ from paramserver.numerics.types import FLOAT
 from paramserver.server.shard.machine.tables.store.arrays import fingerprint_of
 from paramserver.server.shard.machine.tables.store.state import PartCounters, digest_of
 from paramserver.wire.block_runs import blocks_in
+from paramserver.wire.table_usage import totals
 from paramserver.worker.api.client.client import Client, set_access
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.file_flat import is_large
 from paramserver.worker.checkpoint.save import needed_rates
+from paramserver.worker.checkpoint.tables import saved_bytes
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion, Round
 from paramserver.worker.cluster.companions import owner_of
 from paramserver.worker.errors import (
@@ -283,7 +285,7 @@ def _write(
         report.line(f"resuming the backup started at {there.begun}; unchanged files: {done}")
     for name in cut.without:
         report.line(f"{name}: skipped, because it has no values yet")
-    _check_room(to, cut, wanted)
+    _check_room(to, cut, wanted, _table_rows(client, cut))
     # Save published versions first, because the servers drop them sooner than pinned models.
     files = {one.digest: one.stored for one in kept.published}
     found: list[StoredVersion] = []
@@ -320,15 +322,34 @@ def _run_to_save(
     return [replace(newest, size=run.versions[-1].size)]
 
 
-def _check_room(to: BackupWriter, cut: Cut, wanted: Mapping[str, Sequence[PublishedVersion]]) -> None:
+def _table_rows(client: Client, cut: Cut) -> dict[tuple[int, str], int]:
+    """Return the number of rows by model and stored table. A part that no node reports counts as an average one."""
+    if not any(model.spec.tables for model in cut.trained):
+        return {}
+    nodes = status.reached(status.ask_cluster(list(client.nodes.values())))
+    parts = {model.model: model.parts for model in cut.trained}
+    usage = (one for one in totals(group for node in nodes for group in node.groups) if one.model in parts)
+    return {
+        (one.model, one.table): one.rows * parts[one.model] // (parts[one.model] - one.other_parts) for one in usage
+    }
+
+
+def _check_room(
+    to: BackupWriter, cut: Cut, wanted: Mapping[str, Sequence[PublishedVersion]], rows: Mapping[tuple[int, str], int]
+) -> None:
     there = {one.model for one in to.manifest.models}
-    sizes = [_size(model) for model in cut.trained if model.model not in there]
-    needed = sum(sizes) + max(filter(is_large, sizes), default=0)  # A large model also needs temporary files.
+    sizes = [(_size(model), _table_size(model, rows)) for model in cut.trained if model.model not in there]
+    # Tables and a large model's tensors also need temporary files, one model at a time.
+    needed = sum(map(sum, sizes)) + max((dense * is_large(dense) + tables for dense, tables in sizes), default=0)
     versions = {version_file(one): one.size for of_name in wanted.values() for one in of_name}
     needed += sum(versions[file] for file in versions.keys() - {one.stored.file for one in to.manifest.published})
     free = to.free_bytes()
     if needed > free:
         raise BackupError(f"the backup needs {needed} bytes, but {str(to.folder)!r} has {free} free", "free some space")
+
+
+def _table_size(model: Description, rows: Mapping[tuple[int, str], int]) -> int:
+    return sum(saved_bytes(table, rows.get((model.model, table.name), 0)) for table in model.spec.tables)
 
 
 def _size(model: Description) -> int:

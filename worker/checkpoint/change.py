@@ -12,6 +12,7 @@ from paramserver.common.listing import listed
 from paramserver.model.history import Declared, Entry
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.numerics.optimizers import Replace, sgd
+from paramserver.numerics.optimizers.interface import decimal
 from paramserver.numerics.tables.spec import ROWS_MAX, TableSpec
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.tables.names import full_name, is_unnamed, places, with_members
@@ -19,6 +20,8 @@ from paramserver.worker.tables.names import full_name, is_unnamed, places, with_
 log = logging.getLogger("paramserver")
 
 _SETTINGS = ("admit_after", "expire_after_steps")
+_FROZEN = sgd(0.0)
+"""The optimizer of a table that the script has frozen, and so names no optimizer for."""
 _UNNAMED_RESIZE = re.compile(r"\d+ ranks")
 """The name under which a model records a change that has `ranks` but no name."""
 _NEW = "pass a Change that the model has not had; name= makes a repeated one new"
@@ -29,7 +32,8 @@ class Change:
     """One migration of an existing model, which keeps everything that the change does not name.
 
     The model records its changes and applies each only once, so they can stay in the script. Passing any change also
-    lets the script add tables and tensors, and set another `admit_after` or `expire_after_steps`.
+    lets the script add tables and tensors, and set another `admit_after`, `expire_after_steps` or hyperparameter of a
+    table's optimizer.
 
     Attributes:
         rename: The new name of each renamed table, by its old name.
@@ -128,7 +132,17 @@ def differs(found: ModelSpec, asked: ModelSpec) -> bool:
         | {one.name: (one.dim, one.admit_after, one.expire_after_steps) for one in spec.tables}
         for spec in (found, asked)
     ]
-    return shapes[0] != shapes[1] and _comparable(found, asked)
+    there = {one.name: one for one in found.tables}
+    retuned = any(_retuned(there[one.name], one) for one in asked.tables if one.name in there)
+    return (shapes[0] != shapes[1] or retuned) and _comparable(found, asked)
+
+
+def _retuned(was: TableSpec, now: TableSpec) -> dict[str, tuple[float, float]]:
+    """Return the old and new value of each hyperparameter that differs, if the optimizers are of one kind."""
+    if was.optimizer.kind != now.optimizer.kind or now.optimizer == _FROZEN:
+        return {}
+    old, new = was.optimizer.numbers(), now.optimizer.numbers()
+    return {key: (decimal(old[key]), decimal(value)) for key, value in new.items() if value != old[key]}
 
 
 def pending(found: ModelSpec, changes: Sequence[Declared]) -> list[Declared]:
@@ -199,7 +213,7 @@ def _covers(given: Collection[str], name: str) -> bool:
 
 def _reverts(setting: str, earlier: str) -> bool:
     """Return whether `setting` may restore the value that `earlier` replaced. 0.7.0 did not record that value."""
-    new, old = (re.fullmatch(r"(\w+)=(\w+) for (.*?)(?: instead of (\w+))?", one) for one in (setting, earlier))
+    new, old = (re.fullmatch(r"(\w+)=(\S+) for (.*?)(?: instead of (\S+))?", one) for one in (setting, earlier))
     return bool(new and old and new.group(1, 3) == old.group(1, 3) and old[4] in (None, new[2]))
 
 
@@ -339,9 +353,9 @@ class Plan:
                 members.append(one.member)
                 continue
             was, stored, _ = self._old[self.sources[one.name]]
-            if table.optimizer == sgd(0.0):  # The script has frozen the table, and so names no optimizer for it.
+            if table.optimizer == _FROZEN:
                 table = replace(table, optimizer=was.optimizer)
-            if replace(table.optimizer, learning_rate=0.0) != replace(was.optimizer, learning_rate=0.0):
+            if table.optimizer.kind != was.optimizer.kind:
                 cause = f"table {one.name!r} was trained with {was.optimizer}, but the script has {table.optimizer}"
                 raise InvalidArgument(cause, "keep its optimizer, or pass its rows as initial_rows of a new table")
             known = stored in self._found.tables  # The members of an unnamed table have no limits of their own.
@@ -359,6 +373,11 @@ class Plan:
             for key in _SETTINGS
             if (now := getattr(self._new[name].spec, key)) != (was := getattr(self._old[source].spec, key))
         )
+        hyperparameters = (
+            f"{key}={now} for {name} instead of {was}"
+            for name, source in sources.items()
+            for key, (was, now) in _retuned(self._old[source].spec, self._new[name].spec).items()
+        )
         return Entry(
             0,
             tuple(changes),
@@ -366,5 +385,5 @@ class Plan:
             tuple((source, name) for name, source in sources.items() if name != source),
             (*(one for one in self._old if one not in sources.values()), *(one for one in had if one not in shapes)),
             tuple(one for one in shapes if one in had and one not in self.kept),
-            (*settings, *[f"ranks={self.spec.ranks}"] * (self.spec.ranks != self._found.ranks)),
+            (*settings, *hyperparameters, *[f"ranks={self.spec.ranks}"] * (self.spec.ranks != self._found.ranks)),
         )

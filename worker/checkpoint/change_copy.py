@@ -126,11 +126,16 @@ def _scalar_places(layout: Layout, block: int) -> Iterator[tuple[int, slice]]:
 
 def _table(plan: Plan, spec: TableSpec, saved: Checkpoint) -> SavedTable:
     sources = [plan.sources.get(one.name, "") for one in spec.separate]
-    leaves = {one.spec.name: one for table in saved.tables for one in table.with_members}
+    leaves = {
+        one.spec.name: replace(one, trained_with=one.spec.optimizer)
+        for table in saved.tables
+        for one in table.with_members
+    }
     members = tuple(leaves.get(name, SavedTable(spec, 0, {}, {})) for name in sources)
     for table in saved.tables:
         if [one.name for one in table.spec.separate] == sources and table.spec.filter_blocks == spec.filter_blocks:
-            table = replace(table, spec=spec)  # The keys stay the same, so the admission counts remain valid.
+            # The keys stay the same, so the admission counts remain valid.
+            table = replace(table, spec=spec, members=members * bool(table.members), trained_with=table.spec.optimizer)
             break
     else:
         own = [one.updates and one.updates - one.spec.member.behind for one in members]  # A new member has none.

@@ -18,7 +18,7 @@ import numpy as np
 
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.keys import hashed, unhashed
-from paramserver.numerics.tables.optimizers import slot_columns
+from paramserver.numerics.tables.optimizers import RowOptimizer, retuned, slot_columns
 from paramserver.numerics.tables.pages import PAGE_BYTES, STEP, Page
 from paramserver.numerics.tables.spec import COUNTERS_PER_BLOCK, MEMBER_BITS, ROWS_MAX, TableSpec, described
 from paramserver.numerics.types import FLOAT
@@ -52,6 +52,12 @@ def _forms(spec: TableSpec) -> dict[str, tuple[tuple[int, ...], np.dtype[Any]]]:
     return forms | ({COUNTS: ((COUNTERS_PER_BLOCK,), np.dtype(np.uint8))} if spec.counted else {})
 
 
+def saved_bytes(spec: TableSpec, rows: int) -> int:
+    """Return the size of a table's arrays in a checkpoint."""
+    counts = spec.filter_blocks * COUNTERS_PER_BLOCK if spec.counted else 0
+    return rows * (2 * STEP.itemsize + spec.width * FLOAT.itemsize) + counts
+
+
 @dataclass(frozen=True, slots=True)
 class SavedTable:
     """A table whose arrays are on disk.
@@ -68,6 +74,8 @@ class SavedTable:
     """For a shared table, the rows of each member under its own keys. `columns` then has only the admission counts."""
     last_step: int | None = None
     """If set, `pages` reports this as the last update of every row."""
+    trained_with: RowOptimizer | None = None
+    """If set, `pages` converts the rows from these hyperparameters to those of the stored table's spec."""
 
     @property
     def with_members(self) -> tuple[SavedTable, ...]:
@@ -94,6 +102,8 @@ class SavedTable:
                 read = {name: array.read(start, start + size) for name, array in one.columns.items() if name != COUNTS}
                 hashes = hashed(read[KEYS] + (at << MEMBER_BITS))
                 values = np.concatenate([read[name] for name in _value_columns(self.spec)], axis=1)
+                if one.trained_with is not None:
+                    values = retuned(one.trained_with, self.spec.optimizer, values)
                 if self.last_step is not None:
                     read[LAST_STEP][:] = self.last_step
                 order: Any = hashes.argsort() if sort else slice(None)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import IntEnum
 from typing import ClassVar, NamedTuple, TypeAlias
 
@@ -274,6 +274,28 @@ def pretrained(optimizer: RowOptimizer, weights: Flat) -> Flat:
     scale = (optimizer.beta + math.sqrt(optimizer.initial_accumulator_value)) / rate + optimizer.l2
     linear = -(weights * scale + np.sign(weights) * optimizer.l1)
     return np.concatenate([weights, np.zeros_like(weights), linear], axis=1, dtype=FLOAT)
+
+
+def retuned(was: RowOptimizer, now: RowOptimizer, values: Flat) -> Flat:
+    """Return stored rows for other hyperparameters of the same optimizer. The optimizer's state stays the same.
+
+    Only FTRL's weights change, because they are a function of its state, penalties and `beta`. If they were kept, the
+    next update would take the difference for a change of the rate, and adjust the state until it cancels the change.
+    """
+    if not (isinstance(was, Ftrl) and isinstance(now, Ftrl)) or replace(now, learning_rate=was.learning_rate) == was:
+        return values
+    weights, squares, linear = np.split(values, 3, axis=1)
+    rate = was.learning_rate if was.learning_rate > _FTRL_RATE_MIN else 1.0
+    with np.errstate(all="ignore"):
+        old, new = ((one.beta + np.sqrt(squares + one.initial_accumulator_value)) / rate + one.l2 for one in (was, now))
+        # A weight that was computed at another learning rate keeps its own scale.
+        shrunk = np.copysign(np.float32(was.l1), linear) - linear
+        new = np.where((weights != 0) & (shrunk / old != weights), shrunk / weights + (new - old), new)
+        changed = np.where(np.abs(linear) <= now.l1, 0, (np.copysign(np.float32(now.l1), linear) - linear) / new)
+    # Without z, a row still has its initial or written weights.
+    return np.concatenate(
+        [np.where((linear == 0) | ~(new > 0), weights, changed), squares, linear], axis=1, dtype=FLOAT
+    )
 
 
 def _row_sums(squares: Flat) -> Flat:
