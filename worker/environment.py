@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import TypeVar
 
 from paramserver.net import tls
@@ -103,6 +104,18 @@ def rank_from_environment(
         else:
             found.append(int(environment[name]))
     return found[0], found[1]
+
+
+def launched_rank(environment: Mapping[str, str] = os.environ) -> int | None:
+    """Return the rank that `paramserver launch` gave this process, or None."""
+    found = environment.get(RANK[0], "")
+    return int(found) if found.isascii() and found.isdigit() else None
+
+
+def launcher_session(rank: int, ranks: int, environment: Mapping[str, str] = os.environ) -> Path | None:
+    """Return the session file that the launcher gave this process, if the launcher numbers the ranks in this way."""
+    same = (environment.get(RANK[0]), environment.get(RANKS[0])) == (str(rank), str(ranks))
+    return Path(environment[SESSION]) if same and environment.get(LAUNCH) and environment.get(SESSION) else None
 
 
 def local_rank_from_environment(environment: Mapping[str, str] = os.environ) -> int | None:

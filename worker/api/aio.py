@@ -36,6 +36,7 @@ from paramserver.worker.api.model.gather import Gathered
 from paramserver.worker.api.model.handover import Handover as BlockingHandover
 from paramserver.worker.api.model.model import Model as BlockingModel
 from paramserver.worker.api.model.model import components
+from paramserver.worker.api.model.totals import Totals, start_totals
 from paramserver.worker.checkpoint.change import Change
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
@@ -553,6 +554,13 @@ class Model:
         It takes the same arguments and raises the same errors as [`paramserver.Model.begin`][].
         """
         return Handover(await settled(self._steps.begin(step, out, hyperparameters, table_rates, position=position)))
+
+    async def totals(self, *, timeout: float | None = None) -> Totals:
+        """Read the number of pushes, and each table's number of rows and optimizer.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.totals`][].
+        """
+        return await settled(start_totals(components(self._model).handle, timeout))
 
     async def gather(self, value: Any, *, step: int, key: str = "", timeout: float | None = None) -> Gathered:
         """Exchange a small value with the other ranks.

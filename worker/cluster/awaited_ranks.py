@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from pathlib import Path
 
+from paramserver.common import wait_notes
 from paramserver.common.errors import Refusal
 from paramserver.common.listing import listed
 from paramserver.model.spec import RANKS_DEFAULT
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.awaited import awaited
+from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.transport.network import Method, Network
 
 log = logging.getLogger("paramserver")
@@ -32,8 +35,19 @@ def first_s(rank: int | None, ranks: int) -> float:
 
 
 class AwaitedRanks:
-    def __init__(self, network: Network, addresses: Callable[[], Sequence[str]], model: int, first_s: float) -> None:
-        self._first_s = first_s
+    def __init__(
+        self,
+        network: Network,
+        addresses: Callable[[], Sequence[str]],
+        model: int,
+        first_s: float,
+        stragglers: Callable[[], Awaitable[Collection[int]]],
+    ) -> None:
+        """`stragglers` returns the awaited ranks that the servers do not report."""
+        self._first_s, self._stragglers = first_s, stragglers
+        self.launcher_session: Path | None = None
+        """The session file beside which the launcher expects a note about the awaited ranks, if any."""
+        self._noted = False
         self._network, self._addresses, self._model = network, addresses, model
         self._task: asyncio.Task[None] | None = None
         self.text = ""
@@ -47,11 +61,17 @@ class AwaitedRanks:
         timer = asyncio.get_running_loop().call_later(self._first_s, self._start)
         try:
             yield
+            self._note(())  # After a timeout, the note remains for the launcher.
         finally:
             timer.cancel()
             if self._task is not None:
                 self._task.cancel()
                 self._task = None
+
+    def _note(self, ranks: Collection[int]) -> None:
+        if self.launcher_session is not None and (ranks or self._noted):
+            wait_notes.write(self.launcher_session, ranks)
+            self._noted = bool(ranks)
 
     def _start(self) -> None:
         self._task = self._task or asyncio.create_task(self._watch())
@@ -59,7 +79,7 @@ class AwaitedRanks:
     async def _watch(self) -> None:
         waited_s, logged = self._first_s, ""
         while True:
-            statuses = await asyncio.gather(*map(self._status, self._addresses()))
+            statuses = await asyncio.gather(*map(self.status, self._addresses()))
             self.text, found = "", awaited(statuses).get(self._model)
             if found is not None:
                 ranks = (f"rank {rank} ({client or 'not connected yet'})" for rank, client in found.clients.items())
@@ -67,10 +87,13 @@ class AwaitedRanks:
                 if waited_s >= LOG_AFTER_S and self.text != logged:
                     logged = self.text
                     log.warning("step %d of %r is %s after %.0f s", found.step, found.name, self.text, waited_s)
+            if self.launcher_session is not None:
+                with contextlib.suppress(ParameterServerError):
+                    self._note(await self._stragglers() if found is None else found.clients)
             await asyncio.sleep(pause_s := min(waited_s, INTERVAL_S_MAX))
             waited_s += pause_s
 
-    async def _status(self, address: str) -> pb.NodeStatus:
+    async def status(self, address: str) -> pb.NodeStatus:
         try:
             status: pb.NodeStatus = await self._network.call(address, Method.STATUS, pb.StatusRequest(), CALL_S)
         except Refusal:

@@ -130,14 +130,22 @@ def _digest(model: str) -> str:
     return hashlib.sha256(composed(model).encode(errors="replace")).hexdigest()[:12]
 
 
-def default_path(cluster: str, model: str, rank: int) -> Path:
-    """Return the default session file of `paramserver worker` for this cluster, model and rank."""
+class SessionInUse(SessionFileError):
+    """Another client has locked the session file."""
+
+
+def default_path(cluster: str, model: str, rank: int, *, any_rank: bool = False) -> Path:
+    """Return the default session file of `paramserver worker` for this cluster, model and rank.
+
+    With `any_rank`, `rank` only numbers this machine's workers.
+    """
     state = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
     # Replace characters that are unsafe in file names. Two model names can then become equal, so the file name also
     # includes a digest of the original name.
     safe = re.sub(r"[^A-Za-z0-9_-]", "_", model)[:40]
     digest = hashlib.sha256(model.encode()).hexdigest()[:8]
-    return Path(state).expanduser() / "paramserver" / f"{cluster[:12]}-{safe}-{digest}-rank{rank}.session"
+    own = f"any{rank}" if any_rank else f"rank{rank}"
+    return Path(state).expanduser() / "paramserver" / f"{cluster[:12]}-{safe}-{digest}-{own}.session"
 
 
 _open: weakref.WeakSet[SessionFile] = weakref.WeakSet()
@@ -273,7 +281,7 @@ def _take_lock(path: Path) -> int:
                 f"session file {path}: {error.strerror}", "use a file system that supports file locks"
             ) from None
         if any(one.path == path and one._lock is not None for one in list(_open)):
-            raise SessionFileError(
+            raise SessionInUse(
                 f"session file {path} is in use by another client of this process",
                 "call paramserver.connect() once, and pass that client to each optimizer as servers=",
             ) from None
@@ -282,7 +290,7 @@ def _take_lock(path: Path) -> int:
                 f"session file {path} belongs to one rank, but the script has spawned processes that all use it",
                 NO_SPAWN,
             ) from None
-        raise SessionFileError(
+        raise SessionInUse(
             f"session file {path} is in use by another process",
             "stop that worker first, or give this one a session file of its own",
         ) from None

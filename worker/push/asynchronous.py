@@ -36,7 +36,7 @@ from paramserver.worker.push.group_step import GroupStep, ranges
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Budget
-from paramserver.worker.types.consistency import ANY, LINEARIZABLE, NEWEST, Consistency
+from paramserver.worker.types.consistency import ANY, NEWEST, Consistency
 
 
 class AsyncGroupStep(GroupStep):
@@ -76,8 +76,6 @@ class AsyncRowStep(AsyncGroupStep, RowStep):
 
 class AsyncEngine(Engine):
     _base_version: int | None = None
-    _clocks: clocks.Clocks = ()
-    """The clock of each rank, as this handle last saw it."""
 
     async def _first_step(self, lease: RankLease) -> int:
         """Return this rank's clock.
@@ -85,10 +83,7 @@ class AsyncEngine(Engine):
         The clock cannot change during the read, because claiming the rank made all groups reject the rank's old
         process.
         """
-        found = await self._puller.states(consistency=LINEARIZABLE)
-        if self.layout.blocks:
-            found |= await self._puller.part_states(PullTarget(consistency=LINEARIZABLE))
-        self._note(found, with_weights=False)
+        self._note(await self.block_states(), with_weights=False)
         return self._clocks[lease.rank]
 
     @property
@@ -196,6 +191,12 @@ class AsyncEngine(Engine):
 
     def _why_incomplete(self, flight: StepInFlight, waiting: list[int]) -> list[str]:
         return [f"step {flight.step} is not acknowledged in block{'s' * (len(waiting) > 1)} {ranges(waiting)}"]
+
+    async def _stragglers_now(self) -> Collection[int]:
+        if (least := clocks.floor(self.model.spec, self.step + self.in_flight)) <= 0:
+            return ()
+        now = clocks.lowest(one.clocks for one in (await self.block_states()).values())
+        return [rank for rank, clock in enumerate(now) if clock < least and rank != self.rank]
 
     def _stragglers(self) -> str:
         spec = self.model.spec

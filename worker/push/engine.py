@@ -28,15 +28,16 @@ from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.types import GradientCodec
 from paramserver.wire.frames import Hello, PushKind
+from paramserver.worker.cluster.any_rank import claim_any
 from paramserver.worker.cluster.awaited_ranks import AwaitedRanks, first_s
 from paramserver.worker.cluster.catalogue import Catalogue, Description, ShardLocation
 from paramserver.worker.cluster.discovery import Cluster, WatchStreams
-from paramserver.worker.cluster.rank_lease import RankLease, claim_free
+from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.cluster.rate_changes import change_rate
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, RankTaken
+from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.newest import NewestPuller
 from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
@@ -69,6 +70,8 @@ class Engine:
     and computes the new weights itself (see `local_update.py`).
     """
 
+    _clocks: tuple[int, ...] = ()
+    """In asynchronous training, the clock of each rank, as this handle last saw it."""
     nearby_bytes_min = 2 << 20
     """A shard of at least this many bytes is read from a follower on this machine, if there is one. A follower learns
     of a commit a few milliseconds after the leader. For a smaller shard, that delay outweighs the faster transfer.
@@ -140,7 +143,11 @@ class Engine:
     @cached_property
     def awaited(self) -> AwaitedRanks:
         delay_s = first_s(self.rank, self.model.spec.ranks)
-        return AwaitedRanks(self._network, lambda: self.servers, self.model.model, delay_s)
+        return AwaitedRanks(self._network, lambda: self.servers, self.model.model, delay_s, self._stragglers_now)
+
+    async def _stragglers_now(self) -> Collection[int]:
+        """Return the ranks that the step waits for, although no leader reports them."""
+        return ()
 
     @property
     def servers(self) -> list[str]:
@@ -166,19 +173,21 @@ class Engine:
         self._seen = lease.step
         return lease.step
 
-    async def claim_any(self, before: int | None) -> None:
+    async def claim_any(self, before: int | None, launched: int | None = None) -> None:
         """Claim a free rank, or raise ResourceExhausted.
 
-        `before` is the rank that this session held in an earlier process. That rank is preferred if it is available.
+        `before` is the rank that this session held in an earlier process. That rank is preferred if it is available,
+        and then `launched`, which the launcher gave this process.
         """
-        if before is not None and before < self.model.spec.ranks:
-            with contextlib.suppress(RankTaken):
-                return await self.claim(before)
-        return await claim_free(self._catalogue, self.model, self.claim)
+        await claim_any(self._catalogue, self.model, self.claim, before, launched)
 
     @property
     def rank(self) -> int | None:
         return self._lease.rank if self._lease is not None else None
+
+    @property
+    def clocks(self) -> tuple[int, ...]:
+        return self._clocks
 
     @property
     def lease(self) -> RankLease:
@@ -602,6 +611,13 @@ class Engine:
             return mark(tensors, await self._puller.pull(PullTarget(version), tensors.flat, blocks))
         want = PullTarget(None, min_version or 0, consistency, if_newer_than)
         return await pull_recent(self._puller, want, tensors, blocks)
+
+    async def block_states(self) -> dict[int, PulledBlock]:
+        """Return the current version and clocks of every block, including the parts of tables."""
+        found = await self._puller.states(consistency=LINEARIZABLE)
+        if self.layout.blocks:
+            found |= await self._puller.part_states(PullTarget(consistency=LINEARIZABLE))
+        return found
 
     async def pull_after(self, flight: StepInFlight, tensors: Arrived) -> None:
         """Pull the weights that resulted from a finished step."""

@@ -157,6 +157,10 @@ class GradientPreparer:
         whole = self._norms.clip, self._norms.reject
         return whole == (None, None) and self._layout.spec.non_finite is not NonFinite.SKIP
 
+    def limit_with(self, max_grad_norm: float | None) -> float:
+        """Return `limit` for a step whose mean gradient the servers clip to this norm."""
+        return dense_limit(self._layout.spec, self._norms.lowest(max_grad_norm))
+
     def check_tensor(self, flat: Flat, place: slice, step: int) -> None:
         """Check one tensor of a step that is sent tensor by tensor. Raises NonFinite if the policy rejects it."""
         self._finite(flat, (place,), step, "this tensor was not put; the model's policy is to reject it")

@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 
 DESCRIPTION = """\
 Train a small image classifier as one rank of a data-parallel run. By default, each step waits for every rank. If the
-worker is killed, start it with the same flags: it takes its rank back and resumes at its current step."""
+worker is killed, start it with the same flags: it takes its rank back and resumes at its current step. With
+--mode asp and no --rank, it takes the rank of a worker that has ended on this machine, or else begins a new rank."""
 EPILOG = """\
 example, in two terminals (R = 0, 1):
   paramserver worker --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103 --rank R --ranks 2 --steps 400

@@ -59,6 +59,7 @@ MAX_ROWS = Flag(
 )
 YES = Flag("--yes", "do not ask for confirmation")
 FORCE = Flag("--force", "delete the model even if workers hold ranks, or a Run whose files cannot be found")
+PUSHES_TIMEOUT_S = 5.0
 TENSORS_SHOWN = 40
 """The maximum number of tensors that `model show` prints. --json lists all of them."""
 
@@ -145,16 +146,33 @@ def _show(values: flags.Values) -> int:
     with connected_as_operator(values) as client:
         fragments = client.fragments(values["MODEL"])
         run = runs.summary(client, fragments[0]) if _run_version(fragments[0]) else None
+        pushes = _pushes(client, fragments[0])
     used = _table_usage(values, fragments[0])
     if run is not None:
         print(json.dumps(_as_json(fragments[0]) | run) if values["json"] else runs.described(run))
     elif not values["json"]:
-        print("\n\n".join(map(_described, fragments)), *table_usage.lines(used), sep="\n")
+        print("\n\n".join(_described(one, pushes) for one in fragments), *table_usage.lines(used), sep="\n")
     elif len(fragments) == 1:
-        print(json.dumps(_as_json(fragments[0], used)))
+        print(json.dumps(_as_json(fragments[0], used) | {"pushes": pushes}))
     else:
         print(json.dumps({"name": values["MODEL"], "fragments": list(map(_as_json, fragments))}))
     return codes.OK
+
+
+def _pushes(client: Client, model: Description) -> int | None:
+    """Return the pushes of all ranks, or None if the model is not asynchronous or a data group does not respond."""
+    from paramserver.worker.api.model.model import components
+    from paramserver.worker.api.model.totals import start_pushes
+    from paramserver.worker.errors import ParameterServerError
+
+    if not (model.open and model.spec.mode.asynchronous):
+        return None
+    try:
+        with client.model(model.spec.name, timeout=PUSHES_TIMEOUT_S) as reader:
+            return start_pushes(components(reader).handle, PUSHES_TIMEOUT_S).result()
+    except ParameterServerError as error:
+        say(f"warning: the number of pushes is unknown: {escape(error.cause)}")
+        return None
 
 
 def _table_usage(values: flags.Values, model: Description) -> list[TableUsage]:
@@ -200,7 +218,7 @@ def _blocks(numbers: range) -> str:
     return f"{numbers[0]}..{numbers[-1]}{steps}" if numbers else "-"
 
 
-def _described(model: Description) -> str:
+def _described(model: Description, pushes: int | None = None) -> str:
     from paramserver.model.spec import Mode
 
     spec = model.spec
@@ -222,6 +240,7 @@ def _described(model: Description) -> str:
         f"{spec.parameters} parameters in {len(spec.tensors)} tensors, blocks of {spec.block_bytes} bytes",
         f"optimizer {spec.optimizer}, {combined}, ranks held: {held}",
         *waits,
+        *([] if pushes is None else [f"pushes of all ranks: {pushes}"]),
         f"non-finite gradients: {spec.non_finite.name}; sums logged in {spec.log_codec.name}",
         *(f"learning rate {rate:g} from step {step}" for step, rate in sorted(dict(model.rates).items())),
         "",

@@ -11,7 +11,6 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.model.gradient_limits import dense_limit
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.codecs import first_beyond
 from paramserver.numerics.types import Flat
@@ -48,7 +47,7 @@ class Checks:
             NormTooLarge: The norm exceeds `reject_norm`.
         """
         clip, reject, counts = self._norms.clip, self._norms.reject, self._policy.counts
-        limit = dense_limit(self._share.layout.spec, self._norms.lowest(max_grad_norm))
+        limit = self._policy.limit_with(max_grad_norm)
 
         def own() -> list[Any]:
             bounded = self._blocks.values() if self._norms != Norms() else ()

@@ -44,6 +44,7 @@ from paramserver.worker.api.model.model import Model, components
 from paramserver.worker.api.model.rank_holders import default_name
 from paramserver.worker.checkpoint.change import Change, declared
 from paramserver.worker.checkpoint.table_import import with_files_opened
+from paramserver.worker.cluster import any_rank
 from paramserver.worker.cluster import session as sessions
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster, Discovery, WatchStreams, described_problems, tls_hint
@@ -59,7 +60,12 @@ from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.concurrency.within import within
 from paramserver.worker.device.caller import Caller
-from paramserver.worker.environment import certificates_to_show, from_environment, transport_from_environment
+from paramserver.worker.environment import (
+    certificates_to_show,
+    from_environment,
+    launched_rank,
+    transport_from_environment,
+)
 from paramserver.worker.errors import (
     DeadlineExceeded,
     FailedPrecondition,
@@ -395,7 +401,8 @@ class Client(ClientLocks, ModelAdmin):
             name: 1 to 200 printable characters. It is not a path.
             tensors: A `Spec`, or a mapping from names to shapes or to arrays of those shapes. You may pass None if the
                 model already exists, if it consists only of `tables`, or if `initial` is a mapping.
-            rank: The rank that this handle pushes as, from 0. In elastic training and ASP, `"any"` claims a free rank.
+            rank: The rank that this handle pushes as, from 0. In elastic training and ASP, `"any"` claims the rank
+                of the session file or of the launcher, or else a free rank.
                 If None, the handle can only pull.
             initial: The initial weights by name, or a function that returns them. The function runs on its own thread,
                 within `timeout`. Only the first client's values are used, and a synchronous rank warns if its own
@@ -538,19 +545,23 @@ class Client(ClientLocks, ModelAdmin):
                 if rank is not None:
                     check_rank(rank, described.spec)
                 described = await initializer.run(described, None)
-            if rank != "any" or self._file is None:
+            if rank != "any":
                 return await opened(described)
-            # The session file records the rank that this program held before a restart. Several handles of the model
-            # may be opening concurrently, so the lock ensures that only one of them regains that rank.
+            # The session file or the launcher names the rank that this program held before a restart. Several handles
+            # of the model may be opening concurrently, so the lock ensures that only one of them regains that rank.
             async with self._opening.setdefault(described.model, asyncio.Lock()):
                 return await opened(described)
 
         async def opened(described: Description) -> Model:
+            first = rank == "any" and not self._is_open(name)
+            before = self._file.rank_in(name) if first and self._file is not None else None
+            launched = launched_rank() if first else None
             try:
                 await handle.open(
                     described,
                     rank,
-                    before=self._rank_before(name),
+                    before=before,
+                    launched=launched,
                     timeout_s=timeout or self.timeout,
                     norms=norms,
                     frozen=frozen,
@@ -564,6 +575,9 @@ class Client(ClientLocks, ModelAdmin):
                     replicas=self._replicas,
                     local_update=local_update,
                 )
+                if first and model.rank is not None:
+                    clocks, has_session = handle.engine.clocks, self._file is not None
+                    any_rank.report(described, model.rank, before, launched, clocks, has_session=has_session)
                 if self._file is not None and model.rank is not None:
                     await asyncio.to_thread(self._file.note, name, model.rank)
             except asyncio.CancelledError:
@@ -586,12 +600,10 @@ class Client(ClientLocks, ModelAdmin):
     def _trains(self, model: Description) -> bool:
         return any(one.rank is not None and one._engine.model.model == model.model for one in list(self._models))
 
-    def _rank_before(self, name: str) -> int | None:
-        """Return the rank that the session file records for this model, unless the model is already open."""
+    def _is_open(self, name: str) -> bool:
         same = composed(name)
         with self._lock:
-            is_open = any(composed(one.name) == same for one in self._models)
-        return None if self._file is None or is_open else self._file.rank_in(name)
+            return any(composed(one.name) == same and one.rank is not None for one in self._models)
 
     # --- closing
 

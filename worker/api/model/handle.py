@@ -28,6 +28,7 @@ from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.device.staging import Staging
+from paramserver.worker.environment import launcher_session
 from paramserver.worker.errors import Closed, InvalidArgument, ParameterServerError
 from paramserver.worker.pull.parts import Parts
 from paramserver.worker.push.asynchronous import AsyncEngine
@@ -59,9 +60,10 @@ class Handle:
         norms: Norms,
         frozen: Collection[str],
         timeout_s: float = 0.0,
+        launched: int | None = None,
         **parts: Any,
     ) -> None:
-        """Create the engine and claim `rank`. `before` is the rank that this session held in an earlier process."""
+        """Create the engine and claim `rank`. `before` and `launched` are as in `Engine.claim_any`."""
         plan_of(described.spec, self.plan, None)
         self._opened_with = {"norms": norms, "frozen": frozen, **parts}
         mode = described.spec.mode
@@ -79,7 +81,9 @@ class Handle:
             await claim_when_free(partial(self.engine.claim, rank), timeout_s, kept_here)
         elif rank is not None:
             self.takes_any_rank = True
-            await self.engine.claim_any(before)
+            await self.engine.claim_any(before, launched)
+        if isinstance(rank, int) and mode in (Mode.FIXED, Mode.SSP):  # Only these modes wait for a rank that has left.
+            self.engine.awaited.launcher_session = launcher_session(rank, described.spec.ranks)
         self.editor = RowEditor(parts["network"], parts["cluster"], parts["routes"], parts["catalogue"])
         if rank is not None:
             self.engine.rows.min_edits = await self.editor.counts(described)

@@ -21,6 +21,7 @@ from paramserver.worker.api.model.pull import Pulls
 from paramserver.worker.api.model.rounds import ModelRounds
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.api.model.tables import Tables
+from paramserver.worker.api.model.totals import Totals, start_totals
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.futures import Future
@@ -630,6 +631,21 @@ class Model:
         self._calls.result(self._rounds.leave(timeout))
 
     # --- the model as a whole
+
+    def totals(self, *, timeout: float | None = None) -> Totals:
+        """Read the number of pushes, and each table's number of rows and optimizer. The handle needs no rank.
+
+        Args:
+            timeout: Seconds. The default is the client's timeout.
+
+        Returns:
+            The totals, which include every push that was acknowledged before this call.
+
+        Raises:
+            Unavailable: No server reported the rows of some part of a table.
+            DeadlineExceeded: The call timed out.
+        """
+        return self._calls.result(start_totals(self._handle, timeout))
 
     def set_learning_rate(self, value: float, from_step: int | None = None, *, timeout: float | None = None) -> int:
         """Change the learning rate for all ranks, from a given step until the next change.

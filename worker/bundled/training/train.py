@@ -11,10 +11,12 @@ During an outage, the loop reports why it is waiting and retries for up to `pati
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TypeVar
 
 from paramserver.common.allocator import keep_memory
@@ -41,7 +43,7 @@ from paramserver.worker.bundled.training.events import (
     StepDone,
     Waiting,
 )
-from paramserver.worker.cluster.session import default_path
+from paramserver.worker.cluster.session import SessionInUse, default_path
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import DeadlineExceeded, DeviceOutOfMemory, InvalidArgument, RankTaken
 from paramserver.worker.push.diagnostics import ABSENT_HINT
@@ -103,11 +105,25 @@ class _Run:
         )
         self._leaders: dict[int, tuple[str, int]] = {}
 
+    def _connect(self) -> Client:
+        config = self._config
+
+        def with_session(path: SessionPlace) -> Client:
+            timeout = config.connect_timeout_s
+            return connect(config.servers, timeout=timeout, session_file=path, transport=config.transport)
+
+        if config.session_file is not None:
+            return with_session(config.session_file)
+        if config.rank is not None:
+            return with_session(partial(default_path, model=config.model_name, rank=config.rank))
+        # An asynchronous rank counts its own steps, so the worker continues the first session that is not in use.
+        for number in range(config.ranks if config.mode == "asp" else 0):
+            with contextlib.suppress(SessionInUse):
+                return with_session(partial(default_path, model=config.model_name, rank=number, any_rank=True))
+        return with_session(None)
+
     def run(self) -> TrainResult:
         config = self._config
-        path: SessionPlace = config.session_file
-        if path is None and (rank := config.rank) is not None:
-            path = lambda cluster: default_path(cluster, config.model_name, rank)  # noqa: E731
         data = self._data
         loaded = DataLoaded(
             time_s=time.monotonic(),
@@ -121,9 +137,7 @@ class _Run:
             class_names=data.class_names,
         )
         self._emit(loaded)
-        with connect(
-            config.servers, timeout=config.connect_timeout_s, session_file=path, transport=config.transport
-        ) as client:
+        with self._connect() as client:
             self._emit(
                 Connected(
                     time_s=time.monotonic(),

@@ -28,6 +28,7 @@ from types import FrameType
 from typing import BinaryIO, Protocol
 
 from paramserver.cli.jobs.launcher import guard, standby
+from paramserver.cli.jobs.launcher.finished import ADVICE, FinishedRanks
 from paramserver.cli.jobs.launcher.memory import TAKEN_OVER, forbids_restart
 from paramserver.cli.jobs.launcher.plan import JobPlan
 from paramserver.cli.jobs.launcher.workers import READ_BYTES, Worker, how_it_ended
@@ -76,6 +77,7 @@ class Job:
         self._due: dict[int, str] = {}
         """The local ranks that are waiting for a restart, each with the log line to print for it."""
         self._restarts = 0
+        self._finished, self._say_once = FinishedRanks(plan), cache(say)
         self._received: list[signal.Signals] = []
         self._child_exited = False
         self._foreign: set[int] = set()
@@ -167,6 +169,8 @@ class Job:
         for local, worker in self._workers.items():
             if worker.code is None and (code := worker.process.code()) is not None:
                 self._exited(local, worker, code)
+            elif worker.code is None and (awaited := self._finished.awaited_by(local)):
+                self._say_once(f"rank {worker.rank} waits for {awaited}; {ADVICE}")
         if self._child_exited or any(worker.kill_at_s is not None for worker in self._workers.values()):
             self._child_exited = False
             self._collect()
@@ -191,6 +195,7 @@ class Job:
 
     def _start(self, local: int) -> None:
         rank, logs = self._plan.rank(local), self._plan.log_folder
+        self._finished.forget_wait(local)
         worker = Worker(rank, self._starters[local].start, logs and logs / f"rank{rank}.log", self._outputs)
         self._workers[local] = worker
         for pipe in worker.pipes:
@@ -201,10 +206,15 @@ class Job:
         how = f"rank {worker.rank} {how_it_ended(code)} after {now_s - worker.started_s:.1f} s"
         if self.code is None and local not in self._due:
             self._record_exit(worker, code)
+        if code == 0:
+            self._finished.add(local)
         if code == 0 or self.code is not None or local in self._due:
             self._retire(worker, code)
         elif forbids_restart(plan.memory):
             self.fail(128 - code if code < 0 else code, f"{how}: {TAKEN_OVER},")
+        elif awaited := self._finished.awaited_by(local):
+            self._say_once(f"rank {worker.rank} waits for {awaited}; {ADVICE}")
+            self.fail(128 - code if code < 0 else code, f"{how}: no restart, because it would wait again,")
         elif self._restarts >= plan.max_restarts:
             if self._restarts:
                 self._say("read the output before the first restart, because later errors may only be its consequences")

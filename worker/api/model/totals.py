@@ -1,0 +1,65 @@
+"""Reads how far a model has been trained, for `Model.totals` and `paramserver model show`."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+from paramserver.model import clocks
+from paramserver.numerics.tables.optimizers import RowOptimizer
+from paramserver.wire import table_usage
+from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.errors import Unavailable
+from paramserver.worker.push.engine import Engine
+from paramserver.worker.tables.names import places
+
+
+@dataclass(frozen=True, slots=True)
+class Totals:
+    """The result of `Model.totals`.
+
+    Attributes:
+        pushes: In asynchronous training, the complete pushes of all ranks. Otherwise, the complete steps or rounds.
+        rows: The number of stored rows of each table, by name.
+        optimizers: The optimizer of each table, by name.
+    """
+
+    pushes: int
+    rows: dict[str, int]
+    optimizers: dict[str, RowOptimizer]
+
+
+def start_totals(handle: Handle, timeout: float | None) -> Future[Totals]:
+    handle.check()
+    engine = handle.engine
+
+    async def work() -> Totals:
+        optimizers = {name: place.spec.optimizer for name, place in places(engine.model.spec.tables).items()}
+        return Totals(await _pushes(engine), await _rows(engine) if optimizers else {}, optimizers)
+
+    return handle.calls.start(work(), timeout, f"totals of {handle.name!r}", engine.why)
+
+
+def start_pushes(handle: Handle, timeout: float | None) -> Future[int]:
+    return handle.calls.start(_pushes(handle.engine), timeout, f"pushes of {handle.name!r}", handle.engine.why)
+
+
+async def _pushes(engine: Engine) -> int:
+    blocks = (await engine.block_states()).values()
+    if engine.model.spec.mode.asynchronous:
+        return sum(clocks.lowest(one.clocks for one in blocks))
+    return min(one.version for one in blocks)
+
+
+async def _rows(engine: Engine) -> dict[str, int]:
+    statuses = await asyncio.gather(*map(engine.awaited.status, engine.servers))
+    usage = table_usage.totals(group for status in statuses for group in status.groups)
+    found = {one.table: one for one in usage if one.model == engine.model.model and not one.other_parts}
+    rows: dict[str, int] = {}
+    for table in engine.model.spec.tables:
+        if (own := found.get(table.name)) is None:
+            cause = f"some servers did not report the rows of table {table.name!r}"
+            raise Unavailable(cause, "check them with `paramserver status`, and try again")
+        rows |= {name: count for name, _, count in own.members} or {table.separate[0].name: own.rows}
+    return rows
