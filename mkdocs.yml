@@ -87,6 +87,7 @@ nav:
           - guide/asynchronous.md
           - guide/diloco.md
           - guide/tables.md
+          - Learn from a stream: tutorial-online.md
           - guide/changes.md
           - guide/checkpoints.md
           - guide/locks.md

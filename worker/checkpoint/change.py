@@ -122,7 +122,14 @@ def _comparable(found: ModelSpec, asked: ModelSpec) -> bool:
     if found.param_groups and asked.param_groups and not isinstance(found.optimizer, Replace):
         if found.optimizer.kind == asked.optimizer.kind:
             same = replace(same, optimizer=asked.optimizer, param_groups=asked.param_groups)
+    if _has_rate_of_table(found) and _has_rate_of_table(asked):
+        same = replace(same, optimizer=asked.optimizer)
     return same == asked
+
+
+def _has_rate_of_table(spec: ModelSpec) -> bool:
+    """Return whether the model consists of tables alone, and takes its learning rate from one of them."""
+    return not spec.tensors and any(spec.optimizer == sgd(one.optimizer.learning_rate) for one in spec.tables)
 
 
 def differs(found: ModelSpec, asked: ModelSpec) -> bool:

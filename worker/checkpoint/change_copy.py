@@ -52,8 +52,8 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
     if saved.unfinished is not None and not (resized and same_blocks and not plan.entry.reset):
         cause = f"model {saved.spec.name!r} was stopped in the middle of a step"
         raise FailedPrecondition(cause, "run the previous script for one more step, and then change the model")
-    old = Layout(saved.spec)
-    rows = [tuple(saved.scalars[at, : len(first_scalars(old, at))].tolist()) for at in range(old.blocks)]
+    old, rows = Layout(saved.spec), _scalar_rows(saved)
+    _check_batches_are_complete(saved)
     # A worker may have died during an asynchronous push. That push counts as complete, so no value gets it twice.
     ticks = tuple(map(max, zip(*(clocks.in_scalars(saved.spec, one) for one in rows), *saved.part_clocks, strict=True)))
     step, tables = sum(ticks) or saved.step, tuple(_table(plan, table, saved) for table in plan.spec.tables)
@@ -84,6 +84,20 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
         tables=tables,
         part_clocks=(ticks,) if ticks and tables else (),
     )
+
+
+def _scalar_rows(saved: Checkpoint) -> list[tuple[float, ...]]:
+    layout = Layout(saved.spec)
+    return [tuple(saved.scalars[at, : len(first_scalars(layout, at))].tolist()) for at in range(layout.blocks)]
+
+
+def _check_batches_are_complete(saved: Checkpoint) -> None:
+    """Reject half a push that has a position, because counting it as complete would lose events (S27 positions)."""
+    by_block = [*(clocks.in_scalars(saved.spec, one) for one in _scalar_rows(saved)), *saved.part_clocks]
+    for record in saved.records if saved.spec.mode.asynchronous else ():
+        if record.key == POSITION_KEY and {one[record.rank] for one in by_block} == {record.step, record.step + 1}:
+            cause = f"model {saved.spec.name!r} has only a part of the last batch of rank {record.rank}"
+            raise FailedPrecondition(cause, "run the previous script until that rank has pushed once, and try again")
 
 
 def _inherited(saved: Checkpoint, ranks: int) -> tuple[Record, ...]:
@@ -269,6 +283,6 @@ async def divide(editor: RowEditor, new_saver: Callable[[], Saver], found: Descr
         raise FailedPrecondition(f"model {found.spec.name!r} {lacks}, so there is nothing to divide")
     stopped = await _read(editor, new_saver, found, {one.name: one for one in found.spec.tables})
     # An asynchronous push that reached only some parts counts as complete, so no row gets it twice.
-    saved = stopped.saved
+    _check_batches_are_complete(saved := stopped.saved)
     merged = (tuple(map(max, zip(*saved.part_clocks, strict=True))),) if saved.part_clocks else ()
     return await _replace(editor, stopped, replace(saved, part_clocks=merged))

@@ -185,8 +185,8 @@ def test_unsupported_files_are_rejected_with_the_cause(path):
         paramserver.load_weights(path.with_suffix(".pt"))
     with pytest.raises(CheckpointError, match="not an export"):
         paramserver.load_weights(path)
-    path.write_bytes(FIXTURE.read_bytes().replace(b'format\\":1', b'format\\":2'))
-    with pytest.raises(CheckpointError, match="format 2 is unknown"):
+    path.write_bytes(FIXTURE.read_bytes().replace(b'format\\":1', b'format\\":3'))
+    with pytest.raises(CheckpointError, match="format 3 is unknown"):
         paramserver.load_weights(path)
     with pytest.raises(InvalidArgument, match=r"does not end in \.safetensors"):
         check_target(path.with_suffix(".npz"))

@@ -40,6 +40,7 @@ REQUESTS = {
     Method.CLAIM_INITIALIZATION: pb.ClaimInitializationRequest,
     Method.OPEN_MODEL: pb.OpenModelRequest,
     Method.CLAIM_RANK: pb.ClaimRankRequest,
+    Method.GET_STATE: pb.GetStateRequest,
     Method.RENEW_LEASE: pb.RenewLeaseRequest,
     Method.RELEASE_RANK: pb.ReleaseRankRequest,
 }

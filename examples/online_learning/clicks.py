@@ -1,0 +1,144 @@
+"""A click model that learns from a partitioned stream with FTRL, and counts every event exactly once.
+
+The stream is a directory of append-only files, one per partition, with one JSON event per line. Each push carries the
+offsets at which its batch ends, so a restarted worker neither repeats nor skips an event.
+
+    python clicks.py produce stream --events 100000
+    paramserver launch -n 2 -- python clicks.py train stream
+    paramserver serve clicks --module clicks:predict
+    python clicks.py check stream
+
+The commands need servers in PARAMSERVER_SERVERS. docs/tutorial-online.md explains each of them.
+"""
+
+import argparse
+import hashlib
+import json
+import os
+import sys
+import time
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+
+import paramserver
+
+PARTITIONS = 4
+BATCH = 256
+"""The most events that a batch takes from one partition."""
+FIELDS = ("site", "ad", "hour")
+
+
+def key_of(feature):
+    """Hash a feature to a 64-bit key. Python's own hash() differs between processes."""
+    return int.from_bytes(hashlib.blake2b(feature.encode(), digest_size=8).digest(), "little", signed=True)
+
+
+def keys_of(events):
+    """Return one row of keys per event: the bias, and then each field's value."""
+    rows = [[key_of("bias"), *(key_of(f"{field}={event[field]}") for field in FIELDS)] for event in events]
+    return np.array(rows, np.int64).reshape(len(events), 1 + len(FIELDS))
+
+
+def probabilities(table, keys):
+    return 1 / (1 + np.exp(-table.lookup(keys)[..., 0].sum(axis=1).clip(-30, 30)))
+
+
+def predict(weights, events):
+    """Return the click probability of each event. `paramserver serve` calls this."""
+    return probabilities(weights.tables["weights"], keys_of(events))
+
+
+def read(stream, partition, start, end=None):
+    """Return a partition's events from the offset `start`, and the offset after them.
+
+    With `end`, return exactly the events up to that offset. Otherwise, return the next batch, which may be empty.
+    """
+    events = []
+    with open(stream / f"{partition}.jsonl", "rb") as file:
+        file.seek(start)
+        while len(events) < BATCH if end is None else start < end:
+            if not (line := file.readline()).endswith(b"\n"):
+                if end is not None:
+                    raise EOFError(f"partition {partition} ends before offset {end}, which the model has reached")
+                break  # The producer has not finished this line.
+            events.append(json.loads(line))
+            start += len(line)
+    return events, start
+
+
+def train(arguments):
+    rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
+    tables = {
+        "weights": paramserver.table(1, paramserver.ftrl(0.1, l1=arguments.l1), max_rows=100_000, init_scale=0),
+        "seen": paramserver.table(1, paramserver.sgd(1.0), max_rows=100_000, init_scale=0),
+    }
+    with paramserver.connect() as client:
+        # The model stores its number of ranks, so the partitions cannot move to a rank that lacks their offsets.
+        model = client.model(
+            "clicks",
+            tables=tables,
+            mode=paramserver.asp(),
+            rank=rank,
+            ranks=ranks,
+            change=paramserver.Change(name=f"l1={arguments.l1}"),
+        )
+        beginning = dict.fromkeys(range(rank, PARTITIONS, ranks), 0)
+        print(f"starting at step {model.step}, offsets {model.position or beginning}")
+        while True:
+            # After a crash, the batch up to `pending_position` may be partly applied, and must be repeated exactly.
+            start, pending = model.position or beginning, model.pending_position or {}
+            events, end = [], {}
+            for partition, offset in start.items():
+                more, end[partition] = read(arguments.stream, partition, offset, pending.get(partition))
+                events += more
+            if not events:
+                if not arguments.follow:
+                    break
+                time.sleep(0.1)
+                continue
+            keys, clicked = keys_of(events), np.array([event["clicked"] for event in events])
+            errors = probabilities(model.tables["weights"], keys) - clicked
+            gradients = np.broadcast_to(errors[:, None, None], (*keys.shape, 1))
+            rows = {"weights": (keys, gradients), "seen": (keys[:, 1], np.full((len(keys), 1), -1.0))}
+            model.push(rows=rows, position=end).result()
+        print(f"reached the end of the stream at step {model.step}")
+
+
+def produce(arguments):
+    """Append random events. Some sites and ads get more clicks than others."""
+    arguments.stream.mkdir(exist_ok=True)
+    random = np.random.default_rng()
+    for partition, count in enumerate(np.bincount(np.arange(arguments.events) % PARTITIONS, minlength=PARTITIONS)):
+        sites, ads, hours = (random.integers(most, size=count) for most in (1000, 50, 24))
+        clicks = random.random(count) < 1 / (1 + np.exp(2 - 1.0 * (sites % 2) - 2.0 * (ads < 10)))
+        with open(arguments.stream / f"{partition}.jsonl", "a") as file:
+            for site, ad, hour, clicked in zip(sites, ads, hours, clicks, strict=True):
+                event = {"site": int(site), "ad": int(ad), "hour": int(hour), "clicked": int(clicked)}
+                file.write(json.dumps(event) + "\n")
+
+
+def check(arguments):
+    """Compare each site's number of events in the stream with its row in the table `seen`."""
+    lines = (line for path in arguments.stream.glob("*.jsonl") for line in path.read_text().splitlines())
+    expected = Counter(key_of(f"site={json.loads(line)['site']}") for line in lines)
+    with paramserver.connect() as client:
+        model = client.model("clicks")
+        seen, totals = model.tables["seen"].lookup(list(expected))[:, 0], model.totals()
+        zeros = sum(int((rows == 0).sum()) for _, rows in model.tables["weights"].scan())
+    wrong = int((seen != list(expected.values())).sum())
+    print(f"{expected.total()} events in the stream, {seen.sum(dtype=float):.0f} counted, {wrong} sites differ")
+    print(f"{totals.pushes} pushes, {totals.rows['weights']} weights, {zeros} of them zero")
+    sys.exit(1 if wrong else 0)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("command", choices=("produce", "train", "check"))
+    parser.add_argument("stream", type=Path, help="the directory of the partitions")
+    parser.add_argument("--events", type=int, default=100_000, help="the number of events that `produce` appends")
+    parser.add_argument("--follow", action="store_true", help="make `train` wait for more events instead of exiting")
+    parser.add_argument("--l1", type=float, default=1.0, help="FTRL's L1 penalty")
+    given = parser.parse_args()
+    {"produce": produce, "train": train, "check": check}[given.command](given)

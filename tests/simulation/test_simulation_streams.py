@@ -1,0 +1,26 @@
+"""Positions and gradients that would overflow, under faults in every mode with ranks (`streams.py`)."""
+
+import pytest
+
+from paramserver.model.spec import Mode
+from tests.simulation.streams import run_stream
+
+MODES = (Mode.FIXED, Mode.ELASTIC, Mode.SSP, Mode.ASP)
+
+
+@pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.name)
+@pytest.mark.rotating(1)
+def test_positions_match_the_weights_and_no_overflow_is_applied(mode: Mode) -> None:
+    for seed in range(4, 24):
+        report = run_stream(seed, mode)
+        report.raise_if_failed()
+        if report.counts.get("overflow rejected") and report.counts.get("batch repeated"):
+            return
+    pytest.fail("no seed rejected an overflow and repeated a batch")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.name)
+@pytest.mark.parametrize("seed", range(25))
+def test_many_seeds_pass(seed: int, mode: Mode) -> None:
+    run_stream(seed, mode).raise_if_failed()
