@@ -31,6 +31,7 @@ TOPICS = {
     "custom_loops": "Write your own training loop",
     "elastic_training": "Train with workers that join and leave",
     "embedding_tables": "Use embedding tables",
+    "online_learning": "Learn from a stream",
     "reinforcement_learning": "Run reinforcement learning",
 }
 """The heading for each directory of examples/."""
@@ -62,7 +63,7 @@ class Example(NamedTuple):
         script = f"{self.program} {self.name}.py {self.arguments}".strip()
         workers = f"-n {self.workers} " if self.workers > 1 else ""
         return f"paramserver launch {self.flags}{workers}--local-servers state -- " + (
-            f"sh -c '{script}'" if "$" in script else script
+            f"sh -c '{script}'" if "$" in script or "&&" in script else script
         )
 
 
@@ -105,6 +106,8 @@ EXAMPLES = (
             result="result"),
     Example("mapreduce_stats", "Exactly-once statistics over sharded files in a [table](guide/tables.md), with a "
             "worker killed midway.", 4, result="result"),
+    Example("clicks", "FTRL on a partitioned stream, with every event counted once. [The tutorial](tutorial-online.md) "
+            "also serves it.", arguments="produce stream && python clicks.py train stream", result="reached"),
 )  # fmt: skip
 BY_NAME = {example.name: example for example in EXAMPLES}
 SEEDED = ("federated", "federated --server adam", "ensemble", "maddpg", "mapreduce_stats")

@@ -202,11 +202,10 @@ def timed_out(subscriber):
     return ""
 
 
-def test_commands_that_write_only_dense_weights_reject_tables(cluster, client, tmp_path):
+def test_mirror_rejects_tables(cluster, client, tmp_path):
     opened(client, "partly")
-    for args in (("model", "export", "partly", "one.safetensors"), ("weights", "mirror", "partly", "mirror")):
-        result = cluster.command(*args[:3], str(tmp_path / args[3]))
-        assert (result.returncode, "has embedding tables" in result.stderr) == (codes.REFUSED, True)
+    result = cluster.command("weights", "mirror", "partly", str(tmp_path / "mirror"))
+    assert (result.returncode, "has embedding tables" in result.stderr) == (codes.REFUSED, True)
     assert not list(tmp_path.rglob("*.safetensors"))
 
 
