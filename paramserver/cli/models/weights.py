@@ -155,7 +155,7 @@ def _mirror(values: flags.Values) -> int:
             if weights.tables:
                 raise CommandError(
                     f"{escape(values['NAME'])} has embedding tables, which a mirror cannot contain",
-                    "export it with `paramserver model save --weights-only`, or run `paramserver serve`",
+                    "export it with `paramserver model export`, or run `paramserver serve`",
                     code=codes.REFUSED,
                 )
             say(f"wrote {escape(mirror.put(weights), SENTENCE_MAX)}")

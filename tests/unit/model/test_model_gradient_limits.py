@@ -7,11 +7,14 @@ import pytest
 
 import paramserver
 from paramserver.model.gradient_limits import dense_limit, row_limit
+from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec, Reduction, TensorSpec
 from paramserver.numerics.codecs import Codec, encode, first_beyond, received
 from paramserver.numerics.optimizers import OPTIMIZERS
 from paramserver.numerics.tables.optimizers import ROW_OPTIMIZERS, rule_of, updated
 from paramserver.numerics.types import FLOAT_MAX
+from paramserver.worker.device.outgoing import StagedGradient
+from paramserver.worker.push.gradients import GradientPreparer, Norms
 
 RATES = (1e-3, 1.0, 50.0)
 
@@ -42,6 +45,13 @@ def test_largest_row_gradient_leaves_the_row_finite(kind, dim, rate):
     row[:, :dim] = 0.5
     assert np.isfinite(updated(rule_of(table.optimizer, 0, 1, None), row, np.full((1, dim), limit, np.float32))).all()
     assert limit > 1e17
+
+
+def test_gradient_that_a_device_has_encoded_is_checked_too():
+    preparer = GradientPreparer(Layout(spec(paramserver.adam())), Codec.BF16, Norms())
+    values = received(Codec.BF16, encode(Codec.BF16, np.array([1, 1, -1e20, 1], np.float32)), 4)
+    with pytest.raises(paramserver.errors.NonFinite, match="tensor 'w' at element 2, above"):
+        preparer.prepare(StagedGradient(values, None), partial=False, step=0)
 
 
 def test_limit_leaves_room_for_a_sum_and_does_not_apply_to_a_clipped_gradient():
