@@ -55,7 +55,7 @@ def read(stream, partition, start, end=None):
 
     With `end`, return exactly the events up to that offset. Otherwise, return the next batch, which may be empty.
     """
-    events = []
+    events: list[dict] = []
     with open(stream / f"{partition}.jsonl", "rb") as file:
         file.seek(start)
         while len(events) < BATCH if end is None else start < end:

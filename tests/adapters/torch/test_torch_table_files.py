@@ -159,10 +159,11 @@ def test_a_large_row_group_is_read_in_slices(tmp_path):
     assert max(pa.total_allocated_bytes() - before for _ in table_files.read(path, spec)) < path.stat().st_size / 2
 
 
-def test_a_line_above_the_header_is_named(tmp_path):
-    (tmp_path / "a.csv").write_text("sep=,\n" + FRAMES["wide"].to_csv())
-    with pytest.raises(CheckpointError, match="the first line, 'sep=,', has 2"):
-        contents(tmp_path / "a.csv")
+@pytest.mark.parametrize("line", ["sep=,", "Customers", "# from the warehouse, today"])
+def test_a_line_above_the_header_is_skipped(tmp_path, line):
+    (tmp_path / "a.csv").write_text(f"{line}\n" + FRAMES["wide"].to_csv())
+    (tmp_path / "b.csv").write_text(FRAMES["wide"].to_csv())
+    assert contents(tmp_path / "a.csv") == contents(tmp_path / "b.csv")
 
 
 @pytest.mark.parametrize(
