@@ -48,6 +48,7 @@ from paramserver.worker.environment import from_environment
 from paramserver.worker.pull.replicas import PullPolicy
 from paramserver.worker.push.gradients import Counts, Norms
 from paramserver.worker.push.initial_values import Initial
+from paramserver.worker.push.positions import Position
 from paramserver.worker.tables.gradient import Rows
 from paramserver.worker.tables.loading import InitialRows
 from paramserver.worker.transport.channels import GrpcNetwork
@@ -385,12 +386,12 @@ class Model:
         return self._model.step
 
     @property
-    def position(self) -> Any:
+    def position(self) -> Position:
         """The position of this rank's last complete push, as in [`paramserver.Model.position`][]."""
         return self._model.position
 
     @property
-    def pending_position(self) -> Any:
+    def pending_position(self) -> Position:
         """The position of a push that is not complete, as in [`paramserver.Model.pending_position`][]."""
         return self._model.pending_position
 
@@ -488,7 +489,7 @@ class Model:
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
-        position: Any = None,
+        position: Position = None,
     ) -> Tensors:
         """Push this rank's gradient and return the updated weights. Each array must have its tensor's shape.
 
@@ -520,7 +521,7 @@ class Model:
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
-        position: Any = None,
+        position: Position = None,
     ) -> Pushed:
         """Push a gradient without requesting the weights.
 
@@ -547,7 +548,7 @@ class Model:
         out: Mapping[str, Any] | None = None,
         hyperparameters: Hyperparameters | None = None,
         table_rates: Mapping[str, float] | None = None,
-        position: Any = None,
+        position: Position = None,
     ) -> Handover:
         """Begin a step that takes its gradients tensor by tensor.
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from typing import Any
+from typing import Any, TypeAlias
 
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.wire.records import POSITION_BYTES_MAX, POSITION_KEY, STATE_BYTES_MAX, Record
@@ -24,13 +24,16 @@ from paramserver.worker.errors import FailedPrecondition, ParameterServerError
 
 log = logging.getLogger("paramserver")
 
+Position: TypeAlias = Any
+"""Where a batch ends in a stream, as plain data on the host. None means that there is no position."""
+
 UNCERTAIN = (
     "model %r is elastic and may have continued without the push of rank %d that ends at position %r. That batch is "
     "pending again, and may count twice; for exact counts, use fixed ranks or asynchronous training"
 )
 
 
-def decoded(position: bytes | None) -> Any:
+def decoded(position: bytes | None) -> Position:
     return None if position is None else plain_data.loads(position)
 
 
@@ -57,7 +60,7 @@ class Positions:
             if record.step < step and self.pending is not None:
                 self._end(certain=self._spec.mode is not Mode.ELASTIC)
 
-    def checked(self, position: Any) -> bytes | None:
+    def checked(self, position: Position) -> bytes | None:
         """Encode the position of the next push. Raises InvalidArgument, or FailedPrecondition for another batch."""
         given = None if position is None else plain_data.dumps(position, "position", POSITION_BYTES_MAX)
         if self.pending is None or given == self.pending:

@@ -12,8 +12,8 @@ WITHOUT_ARRAYS = """
     AsyncIterator Mapping Sequence Future dict list tuple T
     Adagrad Adam AdamW AsyncLock Asynchronous Bsp Change Client Codec Connecting Consistency Counts DType Description
     Ftrl GradientCodec Handover Loaded Lock Mode Model ModelSpec ModelSummary Momentum Network NonFinite OptimizerSpec
-    ParameterServerError Problem Progress Published Pushed RMSprop Reduction Round Rounds Route RowOptimizer
-    RowwiseAdagrad Saved SessionPlace Sgd Spec TableSpec Tables TensorSpec Tls
+    ParameterServerError Position Problem Progress Published Pushed RMSprop Reduction Round Rounds Route RowOptimizer
+    RowwiseAdagrad Saved SessionPlace Sgd Spec TableSpec Tables TensorSpec Tls Totals
 """
 """The names in annotations that are no array and contain none. Any other name counts as an array."""
 

@@ -27,7 +27,7 @@ from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.gradients import Counts
-from paramserver.worker.push.positions import decoded
+from paramserver.worker.push.positions import Position, decoded
 from paramserver.worker.tables.gradient import Rows
 from paramserver.worker.types.consistency import Consistency
 from paramserver.worker.types.param_groups import Hyperparameters
@@ -279,7 +279,7 @@ class Model:
         return self._steps.step
 
     @property
-    def position(self) -> Any:
+    def position(self) -> Position:
         """The `position` of this rank's last complete push that had one, also from before a restart, or else None.
 
         Raises:
@@ -288,7 +288,7 @@ class Model:
         return decoded(self._engine.positions.applied)
 
     @property
-    def pending_position(self) -> Any:
+    def pending_position(self) -> Position:
         """The `position` of a push that has begun and is not complete, or None.
 
         After a restart, some blocks may have that push. The next push must then have the same batch, from `position` to
@@ -350,7 +350,7 @@ class Model:
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
-        position: Any = None,
+        position: Position = None,
     ) -> Future[Tensors]:
         """Push this rank's gradient for the current step, and request the updated weights.
 
@@ -411,7 +411,7 @@ class Model:
         out: Mapping[str, Any] | None = None,
         hyperparameters: Hyperparameters | None = None,
         table_rates: Mapping[str, float] | None = None,
-        position: Any = None,
+        position: Position = None,
     ) -> Handover:
         """Begin the current step, to submit its gradients tensor by tensor during the backward pass.
 
@@ -447,7 +447,7 @@ class Model:
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
-        position: Any = None,
+        position: Position = None,
     ) -> Future[Pushed]:
         """Push this rank's gradient without requesting the weights.
 

@@ -44,6 +44,7 @@ from paramserver.worker.pull.parts import Part
 from paramserver.worker.push.control import NO_CHECKSUM, Selection, StepControl
 from paramserver.worker.push.gradients import GradientPreparer, PreparedGradient
 from paramserver.worker.push.local_update import Array, ReturnedSum, mean_gradients
+from paramserver.worker.push.positions import Position
 from paramserver.worker.push.rounds import MemberEngine
 from paramserver.worker.tables.gradient import Rows, checked_rates
 from paramserver.worker.transport.retry import Budget
@@ -173,7 +174,7 @@ class ModelSteps(TrainingLoop):
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
-        position: Any = None,
+        position: Position = None,
     ) -> Future[Tensors]:
         def prepare(current: int) -> PreparedGradient:
             return self._prepare(gradients, rows, partial, current)
@@ -205,7 +206,7 @@ class ModelSteps(TrainingLoop):
         hyperparameters: Hyperparameters | None,
         buffers: Mapping[str, Any] | None,
         table_rates: Mapping[str, float] | None = None,
-        position: Any = None,
+        position: Position = None,
     ) -> Future[Tensors]:
         self._handle.check()
         with self.lock:
@@ -235,7 +236,7 @@ class ModelSteps(TrainingLoop):
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
-        position: Any = None,
+        position: Position = None,
     ) -> Future[Pushed]:
         self._handle.check()
         with self.lock:
@@ -274,7 +275,7 @@ class ModelSteps(TrainingLoop):
         table_rates: Mapping[str, float] | None = None,
         *,
         hold: bool = False,
-        position: Any = None,
+        position: Position = None,
     ) -> Future[Handover]:
         """Begin a step.
 
@@ -472,7 +473,7 @@ class ModelSteps(TrainingLoop):
         out: Mapping[str, Any] | None = None,
         *,
         hold: bool = False,
-        position: Any = None,
+        position: Position = None,
     ) -> StepControl:
         """Build the data that accompanies a step's gradient. Raises InvalidArgument."""
         engine, plan = self._handle.engine, self._handle.plan
