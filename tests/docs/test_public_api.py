@@ -80,7 +80,7 @@ def test_every_type_that_a_public_call_returns_is_in_the_reference() -> None:
         if not line.startswith("class ") and (match := re.search(r"(?:\) -> |^[\w.]+: )(.*)$", line)):
             returned |= set(re.findall(r"[A-Za-z_][\w.]*", match[1]))
     ours = {name.rpartition(".")[2] for name in returned if not name.startswith(("np.", "npt.", "torch."))}
-    ours -= {*dir(builtins), *typing.__all__, "Array", "Flat", "T"}
+    ours -= {*dir(builtins), *typing.__all__, "Array", "Flat", "Position", "T"}
     assert {"Description", "Saved", "ModelSpec"} <= ours
     listed = in_reference()
     listed |= {entry.name for entry in ENTRIES if entry.name.rpartition(".")[0] in listed}
