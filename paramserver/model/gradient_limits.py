@@ -9,6 +9,9 @@ from __future__ import annotations
 import math
 
 from paramserver.model.spec import ModelSpec, Reduction
+from paramserver.numerics.codecs import Codec, first_beyond
+from paramserver.numerics.tables.batches import RowGradients
+from paramserver.numerics.tables.keys import unhashed
 from paramserver.numerics.tables.optimizers import largest_row_gradient
 from paramserver.numerics.tables.spec import TableSpec
 
@@ -24,6 +27,15 @@ def dense_limit(spec: ModelSpec, norm: float | None = None) -> float:
 def row_limit(spec: ModelSpec, table: TableSpec, norm: float | None = None) -> float:
     """Return the same limit as `dense_limit` for the summed gradient of a row."""
     return _per_rank(spec, largest_row_gradient(table.optimizer, table.dim), norm)
+
+
+def first_invalid_row(batch: RowGradients, limit: float) -> tuple[int, float] | None:
+    """Return the key and the value of the first gradient that is not finite or exceeds `limit`, or None."""
+    flat = batch.gradients.reshape(-1)
+    if not flat.size or (at := first_beyond(Codec.FP32, flat, largest=limit)) is None:
+        return None
+    row = at // batch.gradients.shape[1]
+    return int(unhashed(batch.hashes[row : row + 1])[0]), float(flat[at])
 
 
 def too_large(limit: float) -> str:

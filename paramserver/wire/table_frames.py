@@ -123,10 +123,10 @@ def _spans(tables: Sequence[TableSpec], head: memoryview, total: int) -> list[sl
     return spans
 
 
-def first_non_finite(batch: RowGradients, largest: float) -> tuple[int, float] | None:
-    """Return the key and the value of the first gradient that is not finite or exceeds `largest`, or None."""
+def first_non_finite(batch: RowGradients) -> tuple[int, float] | None:
+    """Return the key and the value of the first NaN or infinity in the gradients, or None if all are finite."""
     flat = batch.gradients.reshape(-1)
-    at = first_beyond(Codec.FP32, flat, largest=largest) if flat.size else None
+    at = first_beyond(Codec.FP32, flat) if flat.size else None
     if at is None:
         return None
     row = at // batch.gradients.shape[1]

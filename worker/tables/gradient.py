@@ -16,14 +16,14 @@ import numpy as np
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.listing import listed
-from paramserver.model.gradient_limits import row_limit, too_large
+from paramserver.model.gradient_limits import first_invalid_row, row_limit, too_large
 from paramserver.model.plan import FOLLOWS
 from paramserver.model.spec import ModelSpec, NonFinite, rate_problems
 from paramserver.numerics.tables import keys
 from paramserver.numerics.tables.batches import RowGradients, summed
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Flat, float32
-from paramserver.wire.table_frames import STEP_BYTES_MAX, Batches, cut, first_non_finite, pack
+from paramserver.wire.table_frames import STEP_BYTES_MAX, Batches, cut, pack
 from paramserver.worker import errors
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.device.caller import on_host_if_cupy
@@ -101,7 +101,7 @@ def summed_rows(
             "nothing was sent; use smaller batches or more ranks",
         )
     for table, batch in zip(spec.tables, batches, strict=True) if spec.non_finite is not NonFinite.ALLOW else ():
-        if batch is not None and (found := first_non_finite(batch, limit := row_limit(spec, table, norm))) is not None:
+        if batch is not None and (found := first_invalid_row(batch, limit := row_limit(spec, table, norm))) is not None:
             if spec.non_finite is NonFinite.SKIP:
                 return RowGradient(skips=True)
             cause = f"gradient of step {step}: {found[1]} in table {table.name!r} at key {found[0]}"

@@ -16,7 +16,7 @@ import numpy as np
 from paramserver.common.checksum import crc32c, joined_crc32c
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.model.gradient_limits import row_limit
+from paramserver.model.gradient_limits import first_invalid_row, row_limit
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM, SKIPPED, exact_sum
@@ -34,7 +34,7 @@ from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.tables.commands import UpdateRows, header
 from paramserver.server.shard.machine.tables.shard import buckets_of
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, PushFrame, PushKind
-from paramserver.wire.table_frames import Batches, cut, first_non_finite, joined, pack, unpack
+from paramserver.wire.table_frames import Batches, cut, joined, pack, unpack
 
 _SHARED_FIELDS = tuple(field.name for field in fields(UpdateBlock))
 
@@ -160,7 +160,7 @@ class RowSum:
             if batch is None:
                 continue
             limit = row_limit(spec, table, norm) if limited else math.inf
-            if (found := first_non_finite(batch, limit)) is not None:
+            if (found := first_invalid_row(batch, limit)) is not None:
                 expected = expected_instead(found[1], limit)
                 what = f"{found[1]} from {who} in table {table.name!r} at key {found[0]} (step {self._step})"
                 raise Refusal(
