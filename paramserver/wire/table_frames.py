@@ -21,9 +21,8 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.model.spec import BLOCK_BYTES_MIN, TABLES_MAX
-from paramserver.numerics.codecs import Codec, first_beyond
 from paramserver.numerics.tables.batches import RowGradients, rows_in
-from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes, unhashed
+from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT
 
@@ -126,16 +125,6 @@ def _spans(tables: Sequence[TableSpec], head: memoryview, total: int) -> list[sl
     if at != total:
         raise ValueError(f"the tables have {at} bytes, not {total}")
     return spans
-
-
-def first_non_finite(batch: RowGradients) -> tuple[int, float] | None:
-    """Return the key and the value of the first NaN or infinity in the gradients, or None if all are finite."""
-    flat = batch.gradients.reshape(-1)
-    at = first_beyond(Codec.FP32, flat) if flat.size else None
-    if at is None:
-        return None
-    row = at // batch.gradients.shape[1]
-    return int(unhashed(batch.hashes[row : row + 1])[0]), float(flat[at])
 
 
 def cut(buffers: Iterable[Bytes], size: int, *, head: int = 0, tail: int = 0) -> list[npt.NDArray[np.uint8]]:

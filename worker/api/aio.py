@@ -36,6 +36,7 @@ from paramserver.worker.api.model.gather import Gathered
 from paramserver.worker.api.model.handover import Handover as BlockingHandover
 from paramserver.worker.api.model.model import Model as BlockingModel
 from paramserver.worker.api.model.model import components
+from paramserver.worker.api.model.totals import Totals, start_totals
 from paramserver.worker.checkpoint.change import Change
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
@@ -47,6 +48,7 @@ from paramserver.worker.environment import from_environment
 from paramserver.worker.pull.replicas import PullPolicy
 from paramserver.worker.push.gradients import Counts, Norms
 from paramserver.worker.push.initial_values import Initial
+from paramserver.worker.push.positions import Position
 from paramserver.worker.tables.gradient import Rows
 from paramserver.worker.tables.loading import InitialRows
 from paramserver.worker.transport.channels import GrpcNetwork
@@ -383,6 +385,16 @@ class Model:
         """The next step to compute and push."""
         return self._model.step
 
+    @property
+    def position(self) -> Position:
+        """The position of this rank's last complete push, as in [`paramserver.Model.position`][]."""
+        return self._model.position
+
+    @property
+    def pending_position(self) -> Position:
+        """The position of a push that is not complete, as in [`paramserver.Model.pending_position`][]."""
+        return self._model.pending_position
+
     def steps(self, until: int) -> Iterator[int]:
         """Iterate over the remaining steps with an ordinary `for`.
 
@@ -477,6 +489,7 @@ class Model:
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
+        position: Position = None,
     ) -> Tensors:
         """Push this rank's gradient and return the updated weights. Each array must have its tensor's shape.
 
@@ -493,6 +506,7 @@ class Model:
                 buffers=buffers,
                 rows=rows,
                 table_rates=table_rates,
+                position=position,
             )
         )
 
@@ -507,6 +521,7 @@ class Model:
         buffers: Mapping[str, Any] | None = None,
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
+        position: Position = None,
     ) -> Pushed:
         """Push a gradient without requesting the weights.
 
@@ -522,6 +537,7 @@ class Model:
                 buffers=buffers,
                 rows=rows,
                 table_rates=table_rates,
+                position=position,
             )
         )
 
@@ -532,12 +548,20 @@ class Model:
         out: Mapping[str, Any] | None = None,
         hyperparameters: Hyperparameters | None = None,
         table_rates: Mapping[str, float] | None = None,
+        position: Position = None,
     ) -> Handover:
         """Begin a step that takes its gradients tensor by tensor.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.begin`][].
         """
-        return Handover(await settled(self._steps.begin(step, out, hyperparameters, table_rates)))
+        return Handover(await settled(self._steps.begin(step, out, hyperparameters, table_rates, position=position)))
+
+    async def totals(self, *, timeout: float | None = None) -> Totals:
+        """Read the number of pushes, and each table's number of rows and optimizer.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.totals`][].
+        """
+        return await settled(start_totals(components(self._model).handle, timeout))
 
     async def gather(self, value: Any, *, step: int, key: str = "", timeout: float | None = None) -> Gathered:
         """Exchange a small value with the other ranks.

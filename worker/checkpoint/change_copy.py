@@ -25,7 +25,7 @@ from paramserver.numerics.tables.keys import member_numbers
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT
-from paramserver.wire.records import TRACKED_KEY, Record
+from paramserver.wire.records import POSITION_KEY, TRACKED_KEY, Record
 from paramserver.worker.checkpoint.change import Plan, warn_not_reset
 from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
 from paramserver.worker.checkpoint.load import Loader
@@ -52,8 +52,8 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
     if saved.unfinished is not None and not (resized and same_blocks and not plan.entry.reset):
         cause = f"model {saved.spec.name!r} was stopped in the middle of a step"
         raise FailedPrecondition(cause, "run the previous script for one more step, and then change the model")
-    old = Layout(saved.spec)
-    rows = [tuple(saved.scalars[at, : len(first_scalars(old, at))].tolist()) for at in range(old.blocks)]
+    old, rows = Layout(saved.spec), _scalar_rows(saved)
+    _check_batches_are_complete(saved)
     # A worker may have died during an asynchronous push. That push counts as complete, so no value gets it twice.
     ticks = tuple(map(max, zip(*(clocks.in_scalars(saved.spec, one) for one in rows), *saved.part_clocks, strict=True)))
     step, tables = sum(ticks) or saved.step, tuple(_table(plan, table, saved) for table in plan.spec.tables)
@@ -80,19 +80,37 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
         weights=flats[0],
         slots=tuple(flats[1:]),
         scalars=saved.scalars if saved.unfinished else _scalars(plan, old, rows, new, ticks),
-        records=_inherited(saved) if resized else saved.records,
+        records=_inherited(saved, spec.ranks) if resized else saved.records,
         tables=tables,
         part_clocks=(ticks,) if ticks and tables else (),
     )
 
 
-def _inherited(saved: Checkpoint) -> tuple[Record, ...]:
-    """Return the records for another number of ranks, which all resume from the newest tracked state of rank 0."""
+def _scalar_rows(saved: Checkpoint) -> list[tuple[float, ...]]:
+    layout = Layout(saved.spec)
+    return [tuple(saved.scalars[at, : len(first_scalars(layout, at))].tolist()) for at in range(layout.blocks)]
+
+
+def _check_batches_are_complete(saved: Checkpoint) -> None:
+    """Reject half a push that has a position, because counting it as complete would lose events (S27 positions)."""
+    by_block = [*(clocks.in_scalars(saved.spec, one) for one in _scalar_rows(saved)), *saved.part_clocks]
+    for record in saved.records if saved.spec.mode.asynchronous else ():
+        if record.key == POSITION_KEY and {one[record.rank] for one in by_block} == {record.step, record.step + 1}:
+            cause = f"model {saved.spec.name!r} has only a part of the last batch of rank {record.rank}"
+            raise FailedPrecondition(cause, "run the previous script until that rank has pushed once, and try again")
+
+
+def _inherited(saved: Checkpoint, ranks: int) -> tuple[Record, ...]:
+    """Return the records for another number of ranks, which all resume from the newest tracked state of rank 0.
+
+    Each remaining rank keeps its own position.
+    """
     records = {one.key: one for one in saved.records if not one.rank}
+    positions = [one for one in saved.records if one.key == POSITION_KEY and 0 < one.rank < ranks]
     if (tracked := records.get(TRACKED_KEY)) is None:
-        return tuple(records.values())
+        return (*records.values(), *positions)
     others = (one for key, one in records.items() if not key.startswith(TRACKED_KEY))
-    return (*others, replace(tracked, key=f"{TRACKED_KEY}/{saved.spec.ranks}"))
+    return (*others, *positions, replace(tracked, key=f"{TRACKED_KEY}/{saved.spec.ranks}"))
 
 
 def _scalars(plan: Plan, old: Layout, rows: Sequence[tuple[float, ...]], new: Layout, ticks: clocks.Clocks) -> Any:
@@ -122,11 +140,16 @@ def _scalar_places(layout: Layout, block: int) -> Iterator[tuple[int, slice]]:
 
 def _table(plan: Plan, spec: TableSpec, saved: Checkpoint) -> SavedTable:
     sources = [plan.sources.get(one.name, "") for one in spec.separate]
-    leaves = {one.spec.name: one for table in saved.tables for one in table.with_members}
+    leaves = {
+        one.spec.name: replace(one, trained_with=one.spec.optimizer)
+        for table in saved.tables
+        for one in table.with_members
+    }
     members = tuple(leaves.get(name, SavedTable(spec, 0, {}, {})) for name in sources)
     for table in saved.tables:
         if [one.name for one in table.spec.separate] == sources and table.spec.filter_blocks == spec.filter_blocks:
-            table = replace(table, spec=spec)  # The keys stay the same, so the admission counts remain valid.
+            # The keys stay the same, so the admission counts remain valid.
+            table = replace(table, spec=spec, members=members * bool(table.members), trained_with=table.spec.optimizer)
             break
     else:
         own = [one.updates and one.updates - one.spec.member.behind for one in members]  # A new member has none.
@@ -260,6 +283,6 @@ async def divide(editor: RowEditor, new_saver: Callable[[], Saver], found: Descr
         raise FailedPrecondition(f"model {found.spec.name!r} {lacks}, so there is nothing to divide")
     stopped = await _read(editor, new_saver, found, {one.name: one for one in found.spec.tables})
     # An asynchronous push that reached only some parts counts as complete, so no row gets it twice.
-    saved = stopped.saved
+    _check_batches_are_complete(saved := stopped.saved)
     merged = (tuple(map(max, zip(*saved.part_clocks, strict=True))),) if saved.part_clocks else ()
     return await _replace(editor, stopped, replace(saved, part_clocks=merged))

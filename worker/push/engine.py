@@ -28,15 +28,16 @@ from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.types import GradientCodec
 from paramserver.wire.frames import Hello, PushKind
+from paramserver.worker.cluster.any_rank import claim_any
 from paramserver.worker.cluster.awaited_ranks import AwaitedRanks, first_s
 from paramserver.worker.cluster.catalogue import Catalogue, Description, ShardLocation
 from paramserver.worker.cluster.discovery import Cluster, WatchStreams
-from paramserver.worker.cluster.rank_lease import RankLease, claim_free
+from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.cluster.rate_changes import change_rate
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, RankTaken
+from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.newest import NewestPuller
 from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
@@ -48,6 +49,7 @@ from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.flight import StepInFlight
 from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.push.local_update import LocalCopy, ReturnedSum
+from paramserver.worker.push.positions import Positions
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.tables.lane_lookups import LaneRowReader
@@ -68,6 +70,8 @@ class Engine:
     and computes the new weights itself (see `local_update.py`).
     """
 
+    _clocks: tuple[int, ...] = ()
+    """In asynchronous training, the clock of each rank, as this handle last saw it."""
     nearby_bytes_min = 2 << 20
     """A shard of at least this many bytes is read from a follower on this machine, if there is one. A follower learns
     of a commit a few milliseconds after the leader. For a smaller shard, that delay outweighs the faster transfer.
@@ -127,6 +131,7 @@ class Engine:
         self._copy: LocalCopy | None = None
         if local_update:
             self._copy = LocalCopy(self.layout, Puller(**reading | {"codec": Codec.FP32}))
+        self._positions: Positions | None = None
         self._flight: StepInFlight | None = None
         self._failure: ParameterServerError | None = None
         self._finishing: dict[asyncio.Task[None], None] = {}
@@ -138,7 +143,11 @@ class Engine:
     @cached_property
     def awaited(self) -> AwaitedRanks:
         delay_s = first_s(self.rank, self.model.spec.ranks)
-        return AwaitedRanks(self._network, lambda: self.servers, self.model.model, delay_s)
+        return AwaitedRanks(self._network, lambda: self.servers, self.model.model, delay_s, self._stragglers_now)
+
+    async def _stragglers_now(self) -> Collection[int]:
+        """Return the ranks that the step waits for, although no leader reports them."""
+        return ()
 
     @property
     def servers(self) -> list[str]:
@@ -152,7 +161,7 @@ class Engine:
         lease = RankLease(self._catalogue, self.model, rank, changed=self._lease_changed, lost=self._fail)
         await lease.claim()
         self.step = await self._first_step(lease)
-        self._lease = lease
+        self._lease, self._positions = lease, Positions(self.model.spec, self.values, lease)
         self._resumed_step = self.step if lease.lease_epoch > 1 or self.step else None
         lease.start()
         for shard in self.model.shards:
@@ -164,24 +173,33 @@ class Engine:
         self._seen = lease.step
         return lease.step
 
-    async def claim_any(self, before: int | None) -> None:
+    async def claim_any(self, before: int | None, launched: int | None = None) -> None:
         """Claim a free rank, or raise ResourceExhausted.
 
-        `before` is the rank that this session held in an earlier process. That rank is preferred if it is available.
+        `before` is the rank that this session held in an earlier process. That rank is preferred if it is available,
+        and then `launched`, which the launcher gave this process.
         """
-        if before is not None and before < self.model.spec.ranks:
-            with contextlib.suppress(RankTaken):
-                return await self.claim(before)
-        return await claim_free(self._catalogue, self.model, self.claim)
+        await claim_any(self._catalogue, self.model, self.claim, before, launched)
 
     @property
     def rank(self) -> int | None:
         return self._lease.rank if self._lease is not None else None
 
     @property
+    def clocks(self) -> tuple[int, ...]:
+        return self._clocks
+
+    @property
     def lease(self) -> RankLease:
         """The lease on this handle's rank. Raises FailedPrecondition if the handle holds no rank."""
         return self._held()
+
+    @property
+    def positions(self) -> Positions:
+        """The positions of this handle's rank. Raises FailedPrecondition if it has none."""
+        if self._positions is None:
+            raise FailedPrecondition("only a rank that pushes steps has a position", "open the model with rank=...")
+        return self._positions
 
     def _lease_changed(self) -> None:
         for pusher in self._pushers.values():
@@ -253,13 +271,30 @@ class Engine:
             step, tensors, parts, done, control, gradient is not None, pending=set(parts), ready=ready, local=local
         )
         self._flight = flight
+        if control.position is not None:
+            self.positions.begin(step, control.position, done)
         if self._pass_over(flight):
             return flight
-        for group, part in parts.items():
-            self._pushers[group].submit(part)
-            if ready is not None:
-                self._pushers[group].resume()  # Send the ready blocks before any call waits for the step.
+        if control.position is None:
+            self._submit(flight)
+        else:
+            self._spawn(self._submit_after_position(flight))
         return flight
+
+    def _submit(self, flight: StepInFlight) -> None:
+        for group, part in flight.parts.items():
+            self._pushers[group].submit(part)
+            if flight.ready is not None:
+                self._pushers[group].resume()  # Send the ready blocks before any call waits for the step.
+
+    async def _submit_after_position(self, flight: StepInFlight) -> None:
+        try:
+            await self.positions.store(flight.step)
+        except ParameterServerError as error:
+            self._fail(error)
+        else:
+            if flight.pending and not flight.done.done():  # Elastic training may have passed the step meanwhile.
+                self._submit(flight)
 
     def _reads_nearby(self, shard: ShardLocation) -> bool:
         """Return whether to read the shard's new weights from a follower on this machine.
@@ -577,6 +612,13 @@ class Engine:
         want = PullTarget(None, min_version or 0, consistency, if_newer_than)
         return await pull_recent(self._puller, want, tensors, blocks)
 
+    async def block_states(self) -> dict[int, PulledBlock]:
+        """Return the current version and clocks of every block, including the parts of tables."""
+        found = await self._puller.states(consistency=LINEARIZABLE)
+        if self.layout.blocks:
+            found |= await self._puller.part_states(PullTarget(consistency=LINEARIZABLE))
+        return found
+
     async def pull_after(self, flight: StepInFlight, tensors: Arrived) -> None:
         """Pull the weights that resulted from a finished step."""
         await self.pull(tensors, version=flight.version)
@@ -657,7 +699,9 @@ class Engine:
     def why(self) -> str:
         """Describe in one line what the current step or pull is waiting for. Return "" if no problem is known."""
         flight, unreachable = self._flight, self._watchers.unreachable()
-        if flight is not None and not flight.done.done():
+        if flight is not None and self.in_flight and self._positions is not None and self._positions.storing:
+            parts = [f"the position of step {flight.step} is not stored yet", *filter(None, [self.values.why()])]
+        elif flight is not None and not flight.done.done():
             parts, waiting = diagnostics.why_pushing(flight, self._routes, self._pushers, bool(unreachable))
             if waiting:
                 parts += self._why_incomplete(flight, waiting)
@@ -695,6 +739,8 @@ class Engine:
             task.cancel()
         if self._lease is not None:
             await self._lease.close()
+            if self._positions is not None:
+                await self._positions.flush()
             if release:
                 await self._lease.release()
 

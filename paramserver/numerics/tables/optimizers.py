@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import IntEnum
 from typing import ClassVar, NamedTuple, TypeAlias
 
@@ -19,8 +19,8 @@ import numpy as np
 
 from paramserver.common.errors import Problem
 from paramserver.numerics.optimizers import Adagrad, Adam, Sgd
-from paramserver.numerics.optimizers.interface import canonicalise, decimal
-from paramserver.numerics.types import FLOAT, Flat, float32
+from paramserver.numerics.optimizers.interface import SQUARED_MAX, canonicalise, decimal
+from paramserver.numerics.types import FLOAT, FLOAT_MAX, Flat, float32
 
 _LANES = 8
 """The number of partial sums in `_row_sums`. Column j is added to sum j % 8, and the sums are then added pairwise."""
@@ -150,6 +150,15 @@ def slot_columns(optimizer: RowOptimizer, dim: int) -> dict[str, slice]:
     return {name: slice(dim + at * size, dim + (at + 1) * size) for at, name in enumerate(optimizer.slots)}
 
 
+def largest_row_gradient(optimizer: RowOptimizer, dim: int) -> float:
+    """Return `OptimizerSpec.largest_gradient` for rows of `dim` weights."""
+    if isinstance(optimizer, RowwiseAdagrad):  # It adds the squares of a row.
+        return SQUARED_MAX / math.sqrt(dim)
+    if isinstance(optimizer, Ftrl):  # It also divides the gradient by the rate.
+        return min(SQUARED_MAX, FLOAT_MAX * max(optimizer.learning_rate, _FTRL_RATE_MIN))
+    return optimizer.largest_gradient()
+
+
 class Formula(IntEnum):
     """The update formulas. The values must match the enum in `numerics/kernels/rows.c`."""
 
@@ -265,6 +274,28 @@ def pretrained(optimizer: RowOptimizer, weights: Flat) -> Flat:
     scale = (optimizer.beta + math.sqrt(optimizer.initial_accumulator_value)) / rate + optimizer.l2
     linear = -(weights * scale + np.sign(weights) * optimizer.l1)
     return np.concatenate([weights, np.zeros_like(weights), linear], axis=1, dtype=FLOAT)
+
+
+def retuned(was: RowOptimizer, now: RowOptimizer, values: Flat) -> Flat:
+    """Return stored rows for other hyperparameters of the same optimizer. The optimizer's state stays the same.
+
+    Only FTRL's weights change, because they are a function of its state, penalties and `beta`. If they were kept, the
+    next update would take the difference for a change of the rate, and adjust the state until it cancels the change.
+    """
+    if not (isinstance(was, Ftrl) and isinstance(now, Ftrl)) or replace(now, learning_rate=was.learning_rate) == was:
+        return values
+    weights, squares, linear = np.split(values, 3, axis=1)
+    rate = was.learning_rate if was.learning_rate > _FTRL_RATE_MIN else 1.0
+    with np.errstate(all="ignore"):
+        old, new = ((one.beta + np.sqrt(squares + one.initial_accumulator_value)) / rate + one.l2 for one in (was, now))
+        # A weight that was computed at another learning rate keeps its own scale.
+        shrunk = np.copysign(np.float32(was.l1), linear) - linear
+        new = np.where((weights != 0) & (shrunk / old != weights), shrunk / weights + (new - old), new)
+        changed = np.where(np.abs(linear) <= now.l1, 0, (np.copysign(np.float32(now.l1), linear) - linear) / new)
+    # Without z, a row still has its initial or written weights.
+    return np.concatenate(
+        [np.where((linear == 0) | ~(new > 0), weights, changed), squares, linear], axis=1, dtype=FLOAT
+    )
 
 
 def _row_sums(squares: Flat) -> Flat:
