@@ -58,9 +58,11 @@ def step_of(model: paramserver.Model, rank: int) -> str:
 def train(client: paramserver.Client, name: str, ranks: int, lines: Lines) -> None:
     """Train until a worker raises an exception."""
     steps, lock, stopped = [0] * ranks, threading.Lock(), threading.Event()
+    # A client claims one rank at a time, and threads that are already training would slow that down.
+    models = [open_model(client, name, ranks, rank) for rank in range(ranks)]
 
     def work(rank: int) -> None:
-        model = open_model(client, name, ranks, rank)
+        model = models[rank]
         while not stopped.is_set():
             if found := step_of(model, rank):
                 lines.write("differs", what=f"in the {name} model, {found}")
