@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -25,7 +26,10 @@ BATCHES = 64
 """Each client draws this many batches of keys before a burst, and then cycles through them."""
 
 
-def _repeat(point: Point, gradient: np.ndarray, until_s: float, operation: Operation, keys: np.ndarray) -> list[float]:
+def _repeat(
+    point: Point, gradient: np.ndarray, until_s: float, start: threading.Barrier, operation: Operation, keys: np.ndarray
+) -> list[float]:
+    start.wait()  # Otherwise, the first clients would keep the process from starting the others.
     times = [time.perf_counter()]
     while len(times) == 1 or times[-1] < until_s:
         batch = keys[len(times) % len(keys)]
@@ -52,7 +56,8 @@ def main(system: str, address: str, first: str, stride: str) -> None:
             )
         gradient = random.standard_normal(VALUES if point.workload == "dense" else (point.keys, DIM), np.float32)
         keys = random.integers(ROWS, size=(len(clients), BATCHES, point.keys))
-        repeat = partial(_repeat, point, gradient, time.perf_counter() + order["seconds"])
+        start = threading.Barrier(len(clients) or 1)
+        repeat = partial(_repeat, point, gradient, time.perf_counter() + order["seconds"], start)
         _respond([one for some in threads.map(repeat, clients, keys) for one in some])
 
 

@@ -23,7 +23,7 @@ LABELS = {
     "redis": "Redis",
     "ray": "Ray",
 }
-SERVER_CORES = 1.25
+SERVER_CORES = 1.4
 """The servers' usual share of the benchmark's two cores. The clients use the rest."""
 
 
@@ -102,23 +102,33 @@ def rates(result: Result) -> str:
     return sourced(grid(("Workload", *(LABELS[name] for name in next(iter(result["points"].values())))), rows), result)
 
 
-def predicted_and_measured() -> dict[str, tuple[float, float]]:
+def _measured_rates() -> Iterator[tuple[Point, int, float]]:
+    """Yield each stored point with its number of servers and its operations per second."""
+    for name, systems in (stored("clients")["points"] | stored("clients_range")["points"]).items():
+        yield Point.parse(name), 3, _median(systems["ours"], "per_s")
+    for name, systems in stored("clients_servers")["points"].items():
+        for servers in (6, 12):
+            yield Point.parse(name), servers, _median(systems[f"ours, {servers} servers"], "per_s")
+
+
+def predicted_and_measured() -> dict[tuple[Point, int], tuple[float, float]]:
     """Return `plan`'s and the stored operations per second, for the default reads and updates of 16 or more clients."""
     table = paramserver.table(DIM, paramserver.adagrad(RATE), max_rows=2 * ROWS)
     found = {}
-    for name, systems in (stored("clients")["points"] | stored("clients_range")["points"]).items():
-        if (point := Point.parse(name)).clients >= 16 and point.workload in ("lookup", "rows", "dense"):
+    for point, servers, measured in _measured_rates():
+        if point.clients >= 16 and point.workload in ("lookup", "rows", "dense"):
             model: dict[str, Any] = {"parameters": VALUES} if point.workload == "dense" else {"tables": (table,)}
             workload = sizing.Workload(
-                **model, ranks=point.clients, keys=point.keys, cores=SERVER_CORES, servers_per_machine=3
+                **model, ranks=point.clients, keys=point.keys, cores=SERVER_CORES, servers_per_machine=servers
             )
-            plan = sizing.estimate(workload, 3, 3)
-            predicted = plan.lookups_per_s if point.only_reads else plan.async_updates_per_s
-            found[name] = predicted, _median(systems["ours"], "per_s")
+            plan = sizing.estimate(workload, servers, servers)
+            found[point, servers] = plan.lookups_per_s if point.only_reads else plan.async_updates_per_s, measured
     return found
 
 
 def predictions() -> str:
-    pairs = predicted_and_measured().items()
-    rows = [(_label(name), _short(one), _short(other), f"{one / other:.2f}") for name, (one, other) in pairs]
-    return "\n".join(grid(("Workload", "Predicted per second", "Measured", "Ratio"), rows))
+    rows = [
+        (_label(point.name), str(servers), _short(one), _short(other), f"{one / other:.2f}")
+        for (point, servers), (one, other) in predicted_and_measured().items()
+    ]
+    return "\n".join(grid(("Workload", "Servers", "Predicted per second", "Measured", "Ratio"), rows))

@@ -15,10 +15,10 @@ from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
 
 REQUEST_S = 0.5e-3
 """The cost of each server that a lookup asks, including its share of the confirmations."""
-PART_S = 0.25e-3
+PART_S = 0.65e-3
 """The cost of each part that a lookup reads."""
 LOOKUP_S_PER_BYTE = 4e-9
-BLOCK_S, ROWS_S = 1.0e-3, 2.0e-3
+BLOCK_S, ROWS_S = 1.6e-3, 3.5e-3
 """The fixed cost of a push on all replicas together, for each dense block and for each part."""
 DENSE_S_PER_BYTE, ROWS_S_PER_BYTE = 8e-9, 25e-9
 LEADER_SHARE = 0.5

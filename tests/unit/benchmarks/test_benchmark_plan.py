@@ -17,5 +17,5 @@ def test_the_prediction_is_within_a_factor_of_two_of_the_stored_measurement(name
 
 def test_the_predicted_rates_of_small_clients_are_within_a_factor_of_two():
     pairs = predicted_and_measured()
-    assert {name.partition(":")[0] for name in pairs} == {"lookup", "rows", "dense"}
+    assert {point.workload for point, _ in pairs} == {"lookup", "rows", "dense"}
     assert {name: pair for name, pair in pairs.items() if not 0.5 < pair[0] / pair[1] < 2} == {}
