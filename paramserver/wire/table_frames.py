@@ -151,7 +151,8 @@ def joined(pieces: Sequence[Bytes]) -> memoryview:
 
 def pack_keys(hashes: Sequence[Hashes]) -> bytes:
     """Encode lookup keys. `hashes` has one array per table of the model."""
-    return b"".join([struct.pack(f"<{len(hashes)}Q", *map(len, hashes)), *map(memoryview, filter(len, hashes))])
+    counts = struct.pack(f"<{len(hashes)}Q", *map(len, hashes))
+    return b"".join([counts, *(one.data for one in hashes if len(one))])
 
 
 def unpack_keys(tables: int, data: bytes) -> list[Hashes]:
