@@ -4,12 +4,12 @@ Lease reads (6.4.1) are not implemented. They would be unsafe, because a closed 
 (R2 linearizable-reads).
 """
 
-from paramserver.consensus.core.interface import ReadRequest, ReadResponse, ReadResult, Role
+from paramserver.consensus.core.interface import Configuration, ReadRequest, ReadResponse, ReadResult, Role
 from tests.unit.consensus.core.harness import Cluster, Heartbeat, Host, follower, leader, of, only
 
 
-def serving_leader() -> Host:
-    host = leader(1)
+def serving_leader(**options) -> Host:
+    host = leader(1, **options)
     for peer in (2, 3):
         host.match(peer, 2)
     host.persist()
@@ -128,13 +128,17 @@ def test_6_4_follower_gets_a_read_index_from_the_leader() -> None:
 
     "Followers could also help offload the processing of read-only queries ... the follower can issue a request to the
     leader that just asks for a current readIndex (the leader would execute steps 1–3 above)."
+
+    The group has five voters. With three, the follower and the leader are a quorum, and need no round.
     """
-    reader, host = follower(1, term=2, replica=3), serving_leader()
+    five = Configuration((1, 2, 3, 4, 5))
+    reader, host = follower(1, term=2, replica=3, configuration=five), serving_leader(configuration=five)
     reader.heartbeat(sender=1)
     reader.core.read(9)
     host.step(only(ReadRequest, reader.drain()))
-    sent = host.respond_to_round(2, latest_heartbeat_round(host))
-    reader.step(only(ReadResponse, sent))
+    begun = latest_heartbeat_round(host)
+    assert of(ReadResponse, host.respond_to_round(2, begun)) == []
+    reader.step(only(ReadResponse, host.respond_to_round(4, begun)))
     assert reader.reads == [ReadResult(9, 2)]
 
 
