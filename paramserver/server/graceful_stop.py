@@ -79,4 +79,5 @@ async def hand_over(
         async with asyncio.timeout(HAND_OVER_S * patience):
             await over.wait()
     except TimeoutError:
-        log.warning("stopping while this node still leads group%s %s", "s" * (len(waiting) > 1), sorted(waiting))
+        if waiting:  # The last transfer can end together with the timeout.
+            log.warning("stopping while this node still leads group%s %s", "s" * (len(waiting) > 1), sorted(waiting))
