@@ -71,7 +71,7 @@ def table(result: Result) -> str:
         for point, systems in result["points"].items()
         for position, (name, bursts) in enumerate(systems.items())
     ]
-    return sourced(grid(head, rows), result)
+    return sourced(grid(head, rows), result | {"command": result["command"].replace(RELEASED, "COMMIT")})
 
 
 def ratios(result: Result) -> str:
