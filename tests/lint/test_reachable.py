@@ -15,6 +15,7 @@ ROOTS = (*PUBLIC, "wire.kernels", *STUBS)
 COMPUTED = {
     # Modules whose names are computed at run time, and the module that loads each one.
     "cli.jobs.launcher.hook.sitecustomize": "cli.jobs.launcher.standby",
+    "lab.chaos.asynchronous": "lab.chaos.load",
     "lab.chaos.counter": "lab.chaos.load",
     "lab.chaos.large": "lab.chaos.load",
     "lab.chaos.reader": "lab.chaos.load",
