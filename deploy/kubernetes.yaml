@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 64bcbaa504ca4d6cc0bf27ef3ddbf8141803c1088d074d6a91ca19e212ea2370
+# chart: 5e0b8bfd4ec415c5ed846a351ee91b0bf1393321d2cc481dd2f0253c3fce9a6f
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
