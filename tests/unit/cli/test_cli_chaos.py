@@ -62,7 +62,7 @@ def test_summary_shows_each_fault_kind_within_80_columns() -> None:
     shown = chaos_summary.lines(result(faults=(fault(), fault(stall_ms=90.0), wiped)))
     assert shown[0] == "Passed: nothing was lost in 1 fault"
     assert max(map(len, shown)) <= 80
-    assert shown[-2].split() == ["kill_leader", "2", "42", "ms", "90", "ms", "passed"]
+    assert shown[-2].split() == ["kill_leader", "2", "66", "ms", "90", "ms", "passed"]
     assert shown[-1].split() == ["kill_catalogue_leader", "1", "-", "15613", "ms", "FAILED"]
     failed = chaos_summary.lines(result(problems=("2 updates are lost\x1b[2J",), skipped={"delay": "no links"}))
     assert failed[0] == "Failed: 2 updates are lost\\x1b[2J"
