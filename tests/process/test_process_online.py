@@ -339,7 +339,9 @@ def test_reader_and_model_show_get_the_totals(client, cli):
             model.push(rows=rows([10 * rank + step], 1)).result()
     totals = client.model("totals").totals()
     assert (totals.pushes, totals.rows, totals.optimizers) == (5, {"t": 5}, {"t": optimizer})
-    assert "pushes of all ranks: 5" in cli("model", "show", "totals")[1]
+    shown = cli("model", "show", "totals")[1]
+    assert "pushes of all ranks: 5" in shown
+    assert "no dense parameters\none update per push" in shown, "the unused dense optimizer is omitted"
     assert json.loads(cli("model", "show", "totals", "--json")[1])["pushes"] == 5
 
 

@@ -235,10 +235,12 @@ def _described(model: Description, pushes: int | None = None) -> str:
     if spec.mode.asynchronous:
         limit = f" with staleness {spec.staleness}" if spec.mode is Mode.SSP else ""
         combined = f"one update per push of {spec.ranks} ranks ({spec.mode.name}{limit})"
+    dense = f"{spec.parameters} parameters in {len(spec.tensors)} tensors, blocks of {spec.block_bytes} bytes"
+    optimizer = f"optimizer {spec.optimizer}, " if spec.tensors else ""  # Each table has its own optimizer.
     lines = [
         f"model {escape(spec.name)}: id {model.model}, generation {model.generation}, {state}",
-        f"{spec.parameters} parameters in {len(spec.tensors)} tensors, blocks of {spec.block_bytes} bytes",
-        f"optimizer {spec.optimizer}, {combined}, ranks held: {held}",
+        dense if spec.tensors else "embedding tables only, no dense parameters",
+        f"{optimizer}{combined}, ranks held: {held}",
         *waits,
         *([] if pushes is None else [f"pushes of all ranks: {pushes}"]),
         f"non-finite gradients: {spec.non_finite.name}; sums logged in {spec.log_codec.name}",
@@ -248,9 +250,9 @@ def _described(model: Description, pushes: int | None = None) -> str:
             ("group", "blocks"),
             [(str(one.group), _blocks(one.numbers)) for one in model.shards],
         ),
-        "",
-        *listing(("tensor", "shape"), [(escape(one.name), str(one.shape)) for one in spec.tensors[:TENSORS_SHOWN]]),
     ]
+    if shapes := [(escape(one.name), str(one.shape)) for one in spec.tensors[:TENSORS_SHOWN]]:
+        lines += ["", *listing(("tensor", "shape"), shapes)]
     if len(spec.tensors) > TENSORS_SHOWN:
         lines.append(f"and {len(spec.tensors) - TENSORS_SHOWN} more; --json lists all")
     if spec.tables:
