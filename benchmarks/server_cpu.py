@@ -155,13 +155,14 @@ def cpu_ratio(ours: Result, other: Result) -> float:
 
 
 def comparison(result: Result) -> str:
-    """Return the ratios to the earlier commit. The manual shows only the present cost."""
+    """Return the ratios to the earlier commit."""
     rows = []
     for name, found in result["workloads"].items():
         ours, earlier = found["current"], found["earlier"]
         ratios = [new / old for new, old in zip(ours["cpu_ms"], earlier["cpu_ms"], strict=True)]
         steps = f"{ours['step_ms']:,.0f} / {earlier['step_ms']:,.0f}" if name != IDLE else None
-        rows.append((name, cpu_ratio(ours, earlier), f"{min(ratios):.2f} to {max(ratios):.2f}", steps))
+        label = WORKLOADS[name].label if name != IDLE else name
+        rows.append((label, cpu_ratio(ours, earlier), f"{min(ratios):.2f} to {max(ratios):.2f}", steps))
     return "\n".join(grid(("Workload", "CPU ratio", "Range of the pairs", "Mean step, ms (now / earlier)"), rows))
 
 

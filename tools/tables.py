@@ -59,6 +59,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "real-size": lambda: real_size.table(stored("real_size")),
     "server-cpu": lambda: server_cpu.table(stored("server_cpu")),
     "server-cpu-large": lambda: server_cpu.table(stored("server_cpu_large")),
+    "server-cpu-ratios": lambda: server_cpu.comparison(stored("server_cpu_ratios")),
     "plan-cpu": lambda: server_cpu.predictions(stored("server_cpu")),
     "clients": lambda: clients.table(stored("clients")),
     "clients-ratios": lambda: clients.ratios(stored("clients")),
