@@ -38,7 +38,8 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("systems", nargs="*", default=["ours", "floor"], help=f"ours, a commit, or {', '.join(PEERS)}")
     points = [Point.parse(one) for one in POINTS.split()]
-    parser.add_argument("--points", nargs="+", type=Point.parse, default=points, metavar="WORKLOAD:CLIENTS[:KEYS]")
+    form = "WORKLOAD:CLIENTS[:KEYS[:MODELS]]"
+    parser.add_argument("--points", nargs="+", type=Point.parse, default=points, metavar=form)
     parser.add_argument("--servers", nargs="+", type=int, default=[3], help="each with as many data groups [3]")
     parser.add_argument("--tls", action="store_true", help="use mutual TLS in paramserver")
     parser.add_argument("--election-timeout-ms", type=int, default=2000, help="[2000]")

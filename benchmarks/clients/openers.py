@@ -56,19 +56,24 @@ class Ours(Opener):
             self._client.close(release=False)
         self._client = client = paramserver.connect(self.address, timeout=TIMEOUT_S)
         tables = {"t": paramserver.table(DIM, paramserver.adagrad(RATE), max_rows=2 * ROWS)}
+        ranks = point.clients // point.models
         if point.only_reads:
-            client.model("readers", tables=tables, initial_rows={"t": (np.arange(ROWS), initial_rows())})
+            for one in range(point.models):
+                client.model(f"readers-{one}", tables=tables, initial_rows={"t": (np.arange(ROWS), initial_rows())})
             consistency = paramserver.bounded(BOUND_MS) if point.workload == "bounded" else None
-            return lambda _: partial(_look_up, client.model("readers").tables["t"], consistency)
+            return lambda number: partial(_look_up, client.model(f"readers-{number // ranks}").tables["t"], consistency)
         self._models += 1
-        model = partial(client.model, f"workers-{self._models}", ranks=point.clients, mode=paramserver.asp())
+
+        def model(number: int, *tensors: Any, **settings: Any) -> Any:
+            name, mode = f"workers-{self._models}-{number // ranks}", paramserver.asp()
+            return client.model(name, *tensors, ranks=ranks, rank=number % ranks, mode=mode, **settings)
+
         if point.workload == "dense":
             zeros = {"w": np.zeros(VALUES, np.float32)}
-            return lambda rank: partial(
-                _push_pull, model(zeros, optimizer=paramserver.sgd(RATE), initial=zeros, rank=rank)
-            )
+            optimizer = paramserver.sgd(RATE)
+            return lambda number: partial(_push_pull, model(number, zeros, optimizer=optimizer, initial=zeros))
         update = _update_rows if point.workload == "rows" else _update_rows_with_overlap
-        return lambda rank: partial(update, model(tables=tables, rank=rank))
+        return lambda number: partial(update, model(number, tables=tables))
 
 
 def _look_up(table: Any, consistency: Any, keys: np.ndarray, _: np.ndarray) -> Any:

@@ -47,9 +47,10 @@ def progress(point: Point, systems: dict[str, Bursts]) -> Iterator[str]:
 
 
 def _label(name: str) -> str:
-    workload, clients, keys = Point.parse(name)
+    workload, clients, keys, models = Point.parse(name)
     who = f"{clients:,} {'reader' if workload in ('lookup', 'bounded') else 'worker'}{'s' * (clients > 1)}"
     what = "16 KiB" if workload == "dense" else f"{keys:,} key{'s' * (keys > 1)}"
+    what += f", {models} models" * (models > 1)
     return f"{who}, {what}" + {"bounded": ", `bounded`", "overlap": ", overlapped"}.get(workload, "")
 
 
@@ -116,10 +117,11 @@ def predicted_and_measured() -> dict[tuple[Point, int], tuple[float, float]]:
     table = paramserver.table(DIM, paramserver.adagrad(RATE), max_rows=2 * ROWS)
     found = {}
     for point, servers, measured in _measured_rates():
-        if point.clients >= 16 and point.workload in ("lookup", "rows", "dense"):
+        if point.clients >= 16 and point.models == 1 and point.workload in ("lookup", "rows", "dense"):
             model: dict[str, Any] = {"parameters": VALUES} if point.workload == "dense" else {"tables": (table,)}
+            ranks = 1 if point.only_reads else point.clients
             workload = sizing.Workload(
-                **model, ranks=point.clients, keys=point.keys, cores=SERVER_CORES, servers_per_machine=servers
+                **model, ranks=ranks, keys=point.keys, cores=SERVER_CORES, servers_per_machine=servers
             )
             plan = sizing.estimate(workload, servers, servers)
             found[point, servers] = plan.lookups_per_s if point.only_reads else plan.async_updates_per_s, measured

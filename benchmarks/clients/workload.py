@@ -26,17 +26,24 @@ class Point(NamedTuple):
     workload: str
     clients: int
     keys: int = 100
+    models: int = 1
+    """The clients are divided evenly among this many models. The other systems have only one."""
 
     @classmethod
     def parse(cls, text: str) -> Point:
-        """Read WORKLOAD:CLIENTS[:KEYS]. Raises ValueError."""
+        """Read WORKLOAD:CLIENTS[:KEYS[:MODELS]]. Raises ValueError."""
         workload, *numbers = text.split(":")
-        if workload not in WORKLOADS or not 1 <= len(numbers) <= 2 or min(map(int, numbers)) < 1:
+        if workload not in WORKLOADS or not 1 <= len(numbers) <= 3 or min(map(int, numbers)) < 1:
             raise ValueError(text)
-        return cls(workload, *map(int, numbers))
+        point = cls(workload, *map(int, numbers))
+        if point.clients % point.models:
+            raise ValueError(text)
+        return point
 
     @property
     def name(self) -> str:
+        if self.models > 1:
+            return ":".join(map(str, self))
         return f"dense:{self.clients}" if self.workload == "dense" else f"{self.workload}:{self.clients}:{self.keys}"
 
     @property

@@ -23,6 +23,8 @@ BLOCK_S, ROWS_S = 1.6e-3, 3.5e-3
 DENSE_S_PER_BYTE, ROWS_S_PER_BYTE = 8e-9, 25e-9
 LEADER_SHARE = 0.5
 """The leader's share of the cost of a push."""
+IDLE_CORES = 0.04
+"""The cores that a server uses for timers and heartbeats if it holds none of the model."""
 
 
 class Rates(NamedTuple):
@@ -54,12 +56,15 @@ def rates(
         asked = min(read, math.ceil(parts / DATA_REPLICAS))
         return asked * REQUEST_S + read * PART_S + row_bytes * LOOKUP_S_PER_BYTE
 
-    def per_s(total_s: float, busiest_share: float) -> float:
-        return min(1 / busiest_share, cores) / total_s if total_s else 0.0
+    def per_s(total_s: float, parts: int, least_share: float = 0.0) -> float:
+        """`least_share` is a lower limit on the busiest server's share of `total_s`."""
+        holders = min(servers, parts * DATA_REPLICAS)
+        left = max(0.0, cores - IDLE_CORES * (servers - holders))
+        return min(1 / max(1 / holders, least_share), left) / total_s if total_s else 0.0
 
     blocks = math.ceil(4 * parameters / BLOCK_BYTES_MAX)
     update_s = blocks * BLOCK_S + 4 * parameters * DENSE_S_PER_BYTE
     if tables:
         update_s += lookup_s(asynchronous_groups) + asynchronous_groups * ROWS_S + row_bytes * ROWS_S_PER_BYTE
     leaders = max(1, min(servers, asynchronous_groups, servers if tables else blocks))
-    return Rates(per_s(lookup_s(groups), 1 / servers), per_s(update_s, max(1 / servers, LEADER_SHARE / leaders)))
+    return Rates(per_s(lookup_s(groups), groups), per_s(update_s, asynchronous_groups, LEADER_SHARE / leaders))

@@ -97,10 +97,17 @@ class Estimate:
     """The lookups and pushes that the cluster serves to many asynchronous workers."""
 
 
+def _groups_used(workload: Workload, servers: int, groups: int, *, asynchronous: bool) -> int:
+    if not workload.tables:
+        return groups
+    usable, blocks = min(groups, servers), math.ceil(4 * workload.parameters / BLOCK_BYTES_MAX)
+    return parts_for(usable, workload.tables, ranks=workload.ranks, asynchronous=asynchronous, dense_blocks=blocks)
+
+
 def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
     """Estimate a balanced cluster. If `groups` is 0, use the number of groups that the Helm chart would create."""
     groups = groups or groups_for(servers, GROWTH_SERVERS)
-    used = min(groups, servers) if workload.tables else groups  # Tables get one part per server.
+    used = _groups_used(workload, servers, groups, asynchronous=False)
     replicas, sharing = min(DATA_REPLICAS, servers), min(workload.servers_per_machine, servers)
     hosted, led = math.ceil(used * replicas / servers), math.ceil(used / servers)
     # Each rank has a stream to the leader of each group. After a server fails, the server that takes over its groups
@@ -143,8 +150,7 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
     others_s = max(seconds["the workers' links"], link_s, disk_s, cores_s)
     machines = math.ceil(servers / sharing)
     useful = min(round(sharing * process_s / others_s) if others_s else 0, NODES_MAX // machines)
-    blocks = math.ceil(4 * workload.parameters / BLOCK_BYTES_MAX)
-    parts = parts_for(used, asynchronous_ranks=workload.ranks, dense_blocks=blocks) if workload.tables else used
+    parts = _groups_used(workload, servers, groups, asynchronous=True)
     by_cpu = rates(
         parameters=workload.parameters,
         tables=workload.tables,
@@ -164,7 +170,8 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
         * (1 + stored / log_files)
         / workload.disk_bytes_per_s
     )
-    lookup_link_s = HEADERS * (workload.pushed_bytes() - 4 * workload.parameters) / machines / workload.link_bytes_per_s
+    links = min(machines, used * replicas)
+    lookup_link_s = HEADERS * (workload.pushed_bytes() - 4 * workload.parameters) / links / workload.link_bytes_per_s
     return Estimate(
         servers=servers,
         groups=groups,

@@ -18,4 +18,5 @@ if __name__ == "__main__":
     from paramserver.server.catalogue.models import table_groups
 
     table_groups.usable_parts = len
+    table_groups.SMALL_BYTES = 0
     runpy.run_module("paramserver", run_name="__main__")

@@ -97,6 +97,19 @@ def test_readers_spread_over_the_replicas(cluster, client, sent):
     wait_for(servers_of_new_readers, "two readers per server", 60)
 
 
+def test_large_lookups_spread_over_the_replicas_of_a_single_part(cluster, client, sent):
+    opened(client, "one-part", ranks=16, mode=paramserver.asp())
+    assert client.describe("one-part").parts == 1
+
+    def servers_of_new_readers():
+        sent.clear()
+        for _ in range(3):
+            client.model("one-part").tables["ids"].lookup(MANY_KEYS)
+        return Counter(sent) == dict.fromkeys(cluster.addresses.values(), 1)
+
+    wait_for(servers_of_new_readers, "one reader per server", 60)
+
+
 def test_threads_and_tasks_that_share_a_handle_get_their_own_rows(cluster, client, sent):
     keys = np.arange(40 * 30).reshape(40, 30)
     rows = keys.astype(np.float32).reshape(-1, 1).repeat(4, axis=1)

@@ -130,9 +130,10 @@ class LaneRowReader(RowReader):
         """Return the server for each part.
 
         Small lookups go to as few servers as possible, and equally good servers take turns. Large lookups are spread
-        over the leaders, so that they use the links of all servers.
+        over the leaders, so that they use the links of all servers. A single part has only one leader, so its
+        replicas take turns for large lookups too.
         """
-        eager, chosen = self._eager or not small, dict[int, str]()
+        eager, chosen = self._eager or (not small and len(leaders) > 1), dict[int, str]()
         options = {
             part: self._replicas.preferred(self._candidates(shard.group, set()), leader=leaders[part], eager=eager)
             for part, shard in enumerate(self._model().shards)

@@ -128,9 +128,12 @@ def run(values: flags.Values, problems: list[str]) -> int:
             f"step     {size(found.step_bytes)} of traffic in about {found.step_seconds:.3g} s, "
             f"limited by {found.limited_by}"
         )
-        readers = f"{found.lookups_per_s:,} lookups or " if values["table"] else ""
         updates = f"{found.async_updates_per_s:,.{0 if found.async_updates_per_s >= 10 else 2}f}"
-        print(f"clients  {readers}{updates} asynchronous updates per second")
+        if values["table"]:
+            keys = f"{values['keys']:,} key{'s' * (values['keys'] > 1)} per table"
+            print(f"readers  {found.lookups_per_s:,} lookups per second by all readers together, of {keys}")
+        each = ", each with a lookup" if values["table"] else ""
+        print(f"async    {updates} pushes per second by all workers together{each}, if they train asynchronously")
         if (more := found.advised_servers_per_machine) > values["servers_per_machine"]:
             print(f"advice   each machine could serve {more} servers; see the result with --servers-per-machine {more}")
     if found.memory_bytes > memory:

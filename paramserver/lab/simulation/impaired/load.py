@@ -103,8 +103,9 @@ class ImpairedLoad(SystemLoad):
             self._start_job(SteadyTraining(self._seed, _spec("second", MB // 8, ranks=1)), think_ms=(100, 500))
         if self._scenario.space is Space.AMPLE:
             # Admission uses real sizes, which scaled-down volumes would fail. An empty table makes it check them.
+            # With two ranks, the table gets a part on every server.
             table = TableSpec(name="rows", dim=16, optimizer=sgd(0.1), max_rows=400_000)
-            self._start(Creator(self, replace(_spec("later", MB // 8, ranks=1), tables=(table,))))
+            self._start(Creator(self, replace(_spec("later", MB // 8, ranks=2), tables=(table,))))
 
     def _strand(self, unreachable: NodeId) -> None:
         spec = _spec("stranded", len(self.cluster.nodes) * SMALL_BLOCK_BYTES, ranks=1)

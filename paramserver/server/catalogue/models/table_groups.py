@@ -2,8 +2,8 @@
 
 Each such group holds one *part* of every table, and costs every step a request, a log entry and its replication. A
 model therefore gets one part per server that can lead, however many groups the cluster has. A model for many
-asynchronous workers gets a third as many. The leader of the metadata group makes this choice, and records it in the
-command that creates the model.
+asynchronous workers gets a third as many, and a small model may stay on three servers. The leader of the metadata group
+makes this choice, and records it in the command that creates the model.
 """
 
 from __future__ import annotations
@@ -12,15 +12,17 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.model import clocks
 from paramserver.model.layout import Layout as BlockLayout
 from paramserver.model.spec import ModelSpec
+from paramserver.numerics.tables.spec import TableSpec
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, DATA_REPLICAS
 from paramserver.server.catalogue.placement.balance import Layout
 from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.state import ModelRecord, NodeRecord, NodeState
 
 MANY_WORKERS = 16
+SMALL_BYTES = 64 << 20
+"""Tables that need at most this much memory when they are full count as small."""
 
 
 def staying_voters(nodes: Mapping[NodeId, NodeRecord], layout: Layout) -> Layout:
@@ -44,17 +46,26 @@ def usable_parts(layout: Layout) -> int:
     return max(1, min(len(layout), len({node for voters in layout.values() for node in voters})))
 
 
-def parts_for(usable: int, *, asynchronous_ranks: int, dense_blocks: int) -> int:
+def parts_for(usable: int, tables: Iterable[TableSpec], *, ranks: int, asynchronous: bool, dense_blocks: int) -> int:
     """Return the number of parts of a model whose memory does not require more, if `usable` servers can lead.
 
     Asynchronous pushes are not summed, so every replica of every part pays a fixed cost for each. With many workers,
     that cost is the largest, and a server should pay it once. Dense blocks use the same groups, and need all leaders.
+
+    Each further server that a request visits adds a fixed cost too. Small tables therefore stay on three servers,
+    unless their leaders must receive and sum the pushes of several ranks in each step.
     """
-    return max(1, usable // DATA_REPLICAS) if asynchronous_ranks >= MANY_WORKERS and dense_blocks <= 1 else usable
+    if dense_blocks > 1:
+        return usable
+    small = sum(table.memory_bytes() for table in tables) <= SMALL_BYTES
+    if small and usable > DATA_REPLICAS and (asynchronous or ranks == 1):
+        return 1
+    return max(1, usable // DATA_REPLICAS) if asynchronous and ranks >= MANY_WORKERS else usable
 
 
 def _parts_of(spec: ModelSpec, layout: Layout) -> int:
-    return parts_for(usable_parts(layout), asynchronous_ranks=clocks.count(spec), dense_blocks=BlockLayout(spec).blocks)
+    usable, blocks = usable_parts(layout), BlockLayout(spec).blocks
+    return parts_for(usable, spec.tables, ranks=spec.ranks, asynchronous=spec.mode.asynchronous, dense_blocks=blocks)
 
 
 def part_counts(spec: ModelSpec, layout: Layout) -> list[int]:
@@ -69,13 +80,17 @@ def choose(layout: Layout, reserved: Mapping[GroupId, int], count: int) -> tuple
     """Choose `count` groups. `reserved` gives the bytes that other models need in each group.
 
     The choice spreads the model's leaders over the servers first, and then its followers. Among equally good groups it
-    takes the emptiest, so several models use different groups.
+    takes the emptiest, and then the one on the emptiest servers, so several models use different groups and servers.
     """
     led, held, left = Counter[NodeId](), Counter[NodeId](), dict(layout)
+    stored = Counter[NodeId]()
+    for group, voters in layout.items():
+        stored.update(dict.fromkeys(voters, reserved.get(group, 0)))
 
-    def cost(group: GroupId) -> tuple[int, int, int, int]:
+    def cost(group: GroupId) -> tuple[int, ...]:
         voters = left[group]
-        return sum(led[node] for node in voters[:1]), sum(held[node] for node in voters), reserved.get(group, 0), group
+        shared = sum(led[node] for node in voters[:1]), sum(held[node] for node in voters)
+        return *shared, reserved.get(group, 0), sum(stored[node] for node in voters), group
 
     for _ in range(count):
         voters = left.pop(min(left, key=cost))

@@ -48,6 +48,28 @@ def test_each_server_holds_one_part_of_a_model_for_many_asynchronous_workers(ser
         assert table_groups.part_counts(other, layout)[0] == servers
 
 
+SMALL = replace(SPEC, tables=(paramserver.table(16, paramserver.sgd(1.0), max_rows=200_000).named("ids"),))
+
+
+@pytest.mark.parametrize("servers", [4, 6, 12])
+def test_a_small_model_stays_on_three_servers_unless_its_pushes_are_summed(servers):
+    layout = layout_of(servers, 12)
+    for spec in (SMALL, replace(SMALL, ranks=2, mode=Mode.ASP), replace(SMALL, ranks=64, mode=Mode.ASP)):
+        counts = table_groups.part_counts(spec, layout)
+        assert (counts[0], counts[-1]) == (1, 12)
+    for spec in (SPEC, replace(SMALL, ranks=2), replace(SMALL, tables=SMALL.tables * 4)):
+        assert table_groups.part_counts(spec, layout)[0] == servers
+    assert table_groups.part_counts(SMALL, layout_of(3, 12))[0] == 3
+
+
+@pytest.mark.parametrize("servers", [6, 12])
+def test_models_with_one_part_take_different_servers(servers):
+    layout, reserved = layout_of(servers, 12), Counter()
+    for _ in range(servers // 3):
+        reserved.update(table_groups.choose(layout, reserved, 1))
+    assert sorted(node for group in reserved for node in layout[group]) == list(range(1, servers + 1))
+
+
 @pytest.mark.parametrize("seed", range(30))
 def test_models_fill_the_groups_evenly_and_never_share_a_leader_needlessly(seed):
     source = random.Random(seed)
